@@ -5,14 +5,16 @@ python benchmarks/plans.py halving        # against simulating every candidate f
 python benchmarks/plans.py proxy          # the proxies' critical batch
 """
 
+import os
 import re
 import sys
 import tempfile
 import time
 import tomllib
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from decentral.experiment.executors import executor_from
+from decentral.experiment.executors import ONE_THREAD, executor_from
 from decentral.planning.candidates import candidates, distinct, estimate
 from decentral.planning.command import plan
 from decentral.planning.question import LARGE, SMALL, ask
@@ -76,36 +78,38 @@ def published():
     write(["paper and cluster", "faster", "slower", "published", "our hours", "our order"], rows)
 
 
+def raced(settings):
+    """A row of the table. In a new process, so that the first plan has to compile everything."""
+    question = ask("a40_25gbe", "300m", None, None, 512, {"network.graph.n": 16} | settings)
+    fit = distinct(question, {one: estimate(question, one) for one in candidates(4)})
+
+    def timed(halving):
+        began = time.process_time()
+        with executor_from("inline", Path()) as where:
+            race = Race(question, where, lambda line: None, progress=False)
+            return race.run(fit, named=False, halving=halving), time.process_time() - began
+
+    (planned, cold_s), (_, warm_s), ((best, *_), all_s) = timed(True), timed(True), timed(False)
+    places = {one.candidate: str(k) for k, one in enumerate(planned, 1)}
+    return {
+        "candidates": str(len(fit)),
+        "the best of all": label(question, best.candidate, fit[best.candidate]),
+        "its place in the plan": places.get(best.candidate, "**dropped**"),
+        "plan's first is slower by": f"{planned[0].mean_s / best.mean_s - 1:.0%}",
+        "all": f"{all_s:.0f} s",
+        "plan": f"{warm_s:.0f} s, {warm_s / all_s:.0%}",
+        "both with compiling": f"{cold_s:.0f} s, {cold_s / (all_s + cold_s - warm_s):.0%}",
+    }
+
+
 def halving():
+    os.environ.update(ONE_THREAD, JAX_ENABLE_COMPILATION_CACHE="0")
     rows = []
-    with executor_from("spawn", Path()) as where:
-        for name, settings in SMALL_CLUSTERS.items():
-            question = ask("a40_25gbe", "300m", None, None, 512, {"network.graph.n": 16} | settings)
-            fit = distinct(question, {one: estimate(question, one) for one in candidates(4)})
-            race, rankings, seconds = Race(question, where, lambda line: None, progress=False), [], []
-            for halves in (False, True):
-                began = time.perf_counter()
-                rankings.append(race.run(fit, named=False, halving=halves))
-                seconds.append(time.perf_counter() - began)
-            (best, *_), planned = rankings
-            place = next(
-                (str(k) for k, one in enumerate(planned, 1) if one.candidate == best.candidate), "**dropped**"
-            )
-            words = label(question, best.candidate, fit[best.candidate])
-            lost = f"{planned[0].mean_s / best.mean_s - 1:.0%}"
-            rows.append([name, str(len(fit)), words, place, lost, f"{seconds[1]:.0f} s / {seconds[0]:.0f} s"])
+    with ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:
+        for name, row in zip(SMALL_CLUSTERS, pool.map(raced, SMALL_CLUSTERS.values()), strict=True):
+            rows.append([name, *row.values()])
             print(*rows[-1], sep="  ", flush=True)
-    write(
-        [
-            "cluster",
-            "candidates",
-            "the best of all",
-            "its place in the plan",
-            "plan's first is slower by",
-            "time",
-        ],
-        rows,
-    )
+            write(["cluster", *row], rows)
 
 
 def proxy():

@@ -27,6 +27,9 @@ from decentral.engine.trace import Trace
 BLOCKS, EVERYWHERE = P("workers"), P()
 """Where an array lies on several devices: a part of its first axis on each, or all of it on every one."""
 
+KEPT_PROGRAMS = 16
+"""Of so many the compiled functions stay in memory, and with them their problems' data."""
+
 Banks = dict[str, Any]
 """Bank name -> pytree whose leaves have the elements as their first axis."""
 
@@ -444,7 +447,7 @@ class Executor:
         return {op.name: compiled(op) for op in self.program.active()}
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=KEPT_PROGRAMS)
 def executor(program: Program) -> Executor:
     """The compiled functions of a program; asking again for the same program compiles nothing."""
     return Executor(program)

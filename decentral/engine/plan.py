@@ -466,9 +466,10 @@ def _choose(
     sections = _sections(first, barriers[barriers <= stop])
     rows = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
     filled = np.bincount(rows.of_event[rows.of_event >= 0], minlength=1)
-    # Rows that are all equally full stay so; else rows a little narrower than the average are nearly full.
+    # Rows that are about equally full stay whole: one place less would make two of each.
+    # Else rows a little narrower than the average are nearly full.
     mean = filled.mean()
-    at_once = mean if filled.max() <= 1.1 * mean else 0.75 * mean
+    at_once = filled.max() if filled.max() <= 1.1 * mean else 0.75 * mean
     arity = np.array([len(op.operands) for op in trace.ops], float)
     mean_bytes = float((share * np.broadcast_to(np.asarray(event_bytes, float), counts.shape)).sum())
     room = ROW_BYTES / mean_bytes if mean_bytes else np.inf

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.execute import Context, Program
+from decentral.engine.execute import KEPT_PROGRAMS, Context, Program
 from decentral.engine.metrics import better_direction
 
 AT_ONCE = 256
@@ -45,7 +45,7 @@ class _Models(NamedTuple):
     recorded: Any
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=KEPT_PROGRAMS)
 def recorder(program: Program, bank: str, per_problem: bool, evaluate: bool, norm: bool = False):
     """The compiled ``record(banks, elapsed, context, targets) -> Metrics`` of a program; arguments as of :func:`measures`.
 
@@ -71,7 +71,7 @@ def recorder(program: Program, bank: str, per_problem: bool, evaluate: bool, nor
     return record
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=KEPT_PROGRAMS)
 def _loss_recorder(problem: Any, per_problem: bool, norm: bool):
     of_models = _of_models(problem, per_problem, norm)
     return jax.jit(lambda *arguments: _packed(of_models(*arguments), problem.dtype))

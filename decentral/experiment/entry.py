@@ -216,12 +216,15 @@ def decide(
     """
     found = Decided(dict(conditions), problems, {}, {}, {}, {}, {})
     clocks: dict[Any, str] = {}
+    # Seeds that share graph and problem share their network, for which the algorithm has to be traced.
+    pairs = [(tuple(map(id, pair)), pair) for pair in zip(topologies, problems, strict=True)]
     for name, algorithm in algorithms.items():
         run = conditions[name]
-        networks = [
-            network_of(run.protocol, topology, algorithm, problem, run.cluster)
-            for topology, problem in zip(topologies, problems, strict=True)
-        ]
+        made = {
+            key: network_of(run.protocol, topology, algorithm, problem, run.cluster)
+            for key, (topology, problem) in dict(pairs).items()
+        }
+        networks = [made[key] for key, _ in pairs]
         # One that is alone may have a protocol that cannot be compared.
         same = (run.protocol, *(network.clocks for network in networks)) if len(algorithms) > 1 else name
         if same not in clocks and not run.live:

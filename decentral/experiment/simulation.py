@@ -215,8 +215,7 @@ class Simulation:
         """The states at the start, on the devices."""
         start, points = self.start.states_at, self.start.starting_points
         if self.mesh is None or self.initial is not None:
-            given = placed(points(roots), self.mesh, BLOCKS)
-            return compiled(start, self.mesh, BLOCKS)(given, self.context)
+            return start(placed(points(roots), self.mesh, BLOCKS), self.context)
         # No device ever holds all of them.
         begin = compiled(lambda roots, context: start(points(roots), context), self.mesh, BLOCKS)
         return begin(placed(list(roots), self.mesh, EVERYWHERE), self.context)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import jax
@@ -15,12 +15,13 @@ import numpy as np
 from decentral.algorithm import Algorithm
 from decentral.algorithm.optimizer import bound_to, check_proportional, own_noise
 from decentral.analysis.pipeline import broadcasts_errors
-from decentral.engine.execute import Context, Program
+from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, Context, Program
 from decentral.engine.instructions import Draw
 from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
 from decentral.engine.record import RECORDED_WORKERS
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
+from decentral.experiment.devices import compiled
 from decentral.experiment.shapes import Shapes, shapes_of
 from decentral.optical.feedback import as_feedback, check_feedback
 from decentral.problem import Problem
@@ -96,21 +97,30 @@ class Start:
 
         Where workers meet servers ``{"worker": states, "server": states}``; servers start where the first worker does.
         """
+        servers = self.trace.lasting["server"] if self.served else 0
+        return _starter(self.program, self.models, servers)(params, context)
 
+
+@lru_cache(maxsize=KEPT_PROGRAMS)
+def _starter(program: Program, models: int, servers: int) -> Callable:
+    n = program.n_workers
+
+    def states_at(params: Any, context: Context) -> Any:
         def begun(name: str, first: slice | np.ndarray) -> Any:
             def start(params, key, replica):
-                algorithm = self.program.algorithm_of(context, replica)
+                algorithm = program.algorithm_of(context, replica)
                 key = jax.random.fold_in(key, int(Draw.INITIAL_STATE))
                 return own_noise(getattr(algorithm, name)(params, key), key)
 
             own = jax.tree.map(lambda leaf: leaf[first], params)
             return jax.vmap(start)(own, context.keys[first], context.replica_of[first])
 
-        n = self.trace.n_workers
-        if not self.served:
-            return begun("init", slice(None, None, n // self.models))
-        firsts = np.repeat(np.arange(len(self.trace.replicas)) * n, self.trace.lasting["server"])
+        if not servers:
+            return begun("init", slice(None, None, n // models))
+        firsts = np.repeat(np.arange(0, len(context.keys), n), servers)
         return {"worker": begun("init", slice(None)), "server": begun("init_server", firsts)}
+
+    return compiled(states_at, program.mesh, BLOCKS)
 
 
 class Targets(NamedTuple):

@@ -122,18 +122,14 @@ class Candidate:
     def proxy_steps(self, stride: float) -> int:
         """Between two messages of a proxy, of which a step stands for ``stride``: about as many meetings in the whole run."""
         unit = FRAGMENTS if self.name == "streaming_diloco" else 1
-        least = (
-            min(self.steps, 2) if self.name == "diloco" else 1
-        )  # with one, its copies would not drift at all
+        # With one, DiLoCo's copies would not drift at all.
+        least = min(self.steps, 2) if self.name == "diloco" else 1
         return unit * max(round(self.steps / stride / unit), least)
 
     def tables(self, question: Question, stride: float) -> dict[str, Any]:
         """Those of a spec that say who meets whom when. Whatever the stride, seconds and shares of the time are the real ones."""
-        n, steps, cluster = (
-            question.workers,
-            self.proxy_steps(stride),
-            question.table | self.machines(question),
-        )
+        n, steps = question.workers, self.proxy_steps(stride)
+        cluster = question.table | self.machines(question)
         algorithm: dict[str, Any] = {"kind": self.method.kind} | ({"compressor": "int8"} if self.int8 else {})
         protocol: dict[str, Any] = {"kind": self.method.protocol}
         if self.name == "all_reduce":
@@ -145,9 +141,8 @@ class Candidate:
             protocol |= {"mixing": "one_peer_exponential"} if self.graph == "exponential" else {}
         elif self.name != "acco":
             algorithm["local_steps"] = protocol["local_steps"] = steps
-        if self.name.endswith(
-            "diloco"
-        ):  # the best outer rate grows with the workers (arXiv:2503.09799, recalled)
+        if self.name.endswith("diloco"):
+            # The best outer rate grows with the workers (arXiv:2503.09799, recalled).
             algorithm["outer_learning_rate"] = round(min(0.25 * math.sqrt(n), 0.8), 2)
             # As little of Adam's momentum outlasts a round as in the real run: with the outer one on top it would swing.
             algorithm["optimizer"] = {"b1": round(0.9 ** (self.steps / steps), 3)}
@@ -233,10 +228,8 @@ def estimate(question: Question, one: Candidate) -> Estimate:
     n, graph, batch = question.workers, _graph(one.graph, question.workers), one.batch
     size = cluster.parameters * _bytes_per_parameter(one.method.kind, one.int8, cluster.message_bits)
     times_s = cluster.gradient_s(n, 0)
-    gradient_s, apart = (
-        times_s.max() if one.waits else 1 / (1 / times_s).mean(),
-        one.proxy_steps(question.stride) * one.batch,
-    )
+    gradient_s = times_s.max() if one.waits else 1 / (1 / times_s).mean()
+    apart = one.proxy_steps(question.stride) * one.batch
     if one.method.gossips:
         links = links_of(graph, cluster, size, 0)
         each_s = (links["latency_ns"] + links["transmission_ns"]) / 1e9

@@ -71,7 +71,7 @@ def plan(
         tell(f"{setting(question)}\n{first_answer(question, estimates)}")
         race = Race(question, where, tell, progress and sys.stderr.isatty())
         ranking = race.run(fit, named=bool(only))
-        found = Plan(question, ranking, race.tuned, estimates, race.what_if(ranking), price, path)
+        found = Plan(question, ranking, race.dropped(ranking), estimates, race.what_if(ranking), price, path)
     small = ranking[0].trials[0]
     whole = dataclasses.replace(small, length=ranking[0].mean_s / small.pass_s)
     winner = tomli_w.dumps(whole.spec(question, 1.0) | {"record": {"trace": False}})

@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -69,9 +69,23 @@ class Finalist:
 
 
 def leaders(finalists: Sequence[Finalist]) -> list[Finalist]:
-    """The fastest, and those that it does not beat."""
-    first, *others = sorted(finalists, key=lambda one: one.mean_s)
-    return [first, *(other for other in others if not first.beats(other))]
+    """From the fastest to the last that it does not beat."""
+    order = sorted(finalists, key=lambda one: one.mean_s)
+    while order[0].beats(order[-1]):
+        order.pop()
+    return order
+
+
+class WhatIf(NamedTuple):
+    """A worse cluster.
+
+    Attributes:
+        finalists: in their old order, with their times there.
+        others_s: rough times of methods that had dropped out, and are ahead of all finalists there.
+    """
+
+    finalists: list[Finalist]
+    others_s: dict[Candidate, float]
 
 
 def _ahead(seconds: Mapping[Candidate, float], count: int, *, everyone: bool, each: int) -> list[Candidate]:
@@ -108,10 +122,8 @@ class Race:
 
     def _all(self, words: str, function: Callable, tasks: dict[Any, tuple]) -> dict:
         self.say(f"{words} ...")
-        found, work = (
-            dict.fromkeys(tasks),
-            {key: (self.question, *arguments) for key, arguments in tasks.items()},
-        )
+        found = dict.fromkeys(tasks)
+        work = {key: (self.question, *arguments) for key, arguments in tasks.items()}
         with bar(shown=self.progress, total=len(tasks), leave=False, unit="run") as shown:
             for key, answer in carry_out(*self.where, f"{function.__module__}:{function.__name__}", work):
                 if answer.error is not None:
@@ -163,24 +175,44 @@ class Race:
         ]
         return sorted(finalists, key=lambda one: one.mean_s)
 
-    def what_if(self, finalists: Sequence[Finalist]) -> dict[str, list[Finalist]]:
-        """Words -> the finalists, in their order, on a cluster that is worse in that way; by the small proxy."""
-        table, speeds = (
-            self.question.table,
-            self.question.cluster().speed_of(self.question.workers, 0).tolist(),
-        )
+    def dropped(self, finalists: Sequence[Finalist]) -> list[Trial]:
+        """The best of each method that has no finalist, fastest first."""
+        stayed = {one.candidate.asked for one in finalists}
+        seconds = {one: trial.mean_s for one, trial in self.tuned.items() if one.asked not in stayed}
+        return [self.tuned[one] for one in _ahead(seconds, len(seconds), everyone=True, each=1)]
+
+    def what_if(self, finalists: Sequence[Finalist]) -> dict[str, WhatIf]:
+        """Words -> the times on a cluster that is worse in that way; by the small proxy."""
+        table = self.question.table
+        first, *speeds = self.question.cluster().speed_of(self.question.workers, 0).tolist()
         changes = {
             "twice the latency": {"latency_factor": 2 * table.get("latency_factor", 1.0)},
             "half the bandwidth": {"bandwidth_factor": table.get("bandwidth_factor", 1.0) / 2},
-            "one worker half as fast": {"speeds": [speeds[0] / 2, *speeds[1:]]},
+            "one worker half as fast": {"speeds": [first / 2, *speeds]},
         }
-        tasks = {
-            (words, one.candidate): (self.laws[SMALL], one.trials[0], changes[words])
-            for one in finalists
+
+        def slowdowns(doing: str, field: list[tuple[str, Trial]]) -> dict[tuple[str, Trial], float]:
+            tasks = {(words, one.candidate): (self.laws[SMALL], one, changes[words]) for words, one in field}
+            return dict(zip(field, self._all(doing, trials.slowdown, tasks).values(), strict=True))
+
+        factors = slowdowns(
+            "trying worse clusters", [(words, one.trials[0]) for one in finalists for words in changes]
+        )
+        found = {
+            words: WhatIf(
+                [Finalist(one.trials, one.seconds * factors[words, one.trials[0]]) for one in finalists], {}
+            )
             for words in changes
         }
-        factors = self._all("trying worse clusters", trials.slowdown, tasks)
-        return {
-            words: [Finalist(one.trials, one.seconds * factors[words, one.candidate]) for one in finalists]
+        # Nobody gains by a worse cluster: only who is ahead of these times already can be ahead there.
+        best_s = {words: min(one.mean_s for one in found[words].finalists) / MARGIN for words in changes}
+        field = [
+            (words, trial)
+            for trial in self.dropped(finalists)
             for words in changes
-        }
+            if trial.reached and trial.mean_s < best_s[words]
+        ]
+        for (words, trial), factor in slowdowns("and there the methods that dropped out", field).items():
+            if trial.mean_s * factor < best_s[words]:
+                found[words].others_s[trial.candidate] = trial.mean_s * factor
+        return found

@@ -14,14 +14,16 @@ import numpy as np
 from decentral.analysis.plots import BLUE, GREEN, INK, ORANGE, PURPLE, RED
 from decentral.analysis.tables import comparison_table
 from decentral.experiment.figures import canvas, curve
-from decentral.planning.candidates import GRAPHS, Candidate, Estimate
+from decentral.planning.candidates import GRAPHS, Candidate, Estimate, estimate
 from decentral.planning.question import PROXY_FEWEST_STEPS, Question
-from decentral.planning.race import Finalist, leaders
+from decentral.planning.race import Finalist, WhatIf, leaders
 from decentral.planning.trials import Trial
 
 __all__ = ["Plan"]
 
 WIDTH = 120
+USUAL = Candidate("all_reduce")
+"""The run that sets the target."""
 ROUGH = {
     "rough": "the best of a method that dropped out after a few seeds; easily off by a quarter",
     "guess": "its run ended far from the target; it may never get there",
@@ -47,11 +49,11 @@ def hours(seconds: float) -> str:
     return number(seconds / 3600)
 
 
-def label(question: Question, one: Candidate, estimate: Estimate) -> str:
+def label(question: Question, one: Candidate, found: Estimate) -> str:
     """A candidate's method and settings."""
     words = [one.method.title + (f" every {one.steps} steps" if one.steps > 1 else "")]
     words += [f"{one.graph} graph"] * one.method.gossips + ["8 bits"] * one.int8
-    return ", ".join([*words, f"batch {number(question.tokens / question.steps * estimate.batch)}"])
+    return ", ".join([*words, f"batch {number(question.tokens / question.steps * found.batch)}"])
 
 
 def _paragraphs(*texts: str) -> str:
@@ -67,15 +69,16 @@ def setting(question: Question) -> str:
     return _paragraphs(
         f"A model of {number(cluster.parameters)} parameters on {network['name']}: {cluster.workers} workers of "
         f"{cluster.devices} x {network['hardware']['device']}, each with a copy of the model.",
-        f"Target: the loss that all-reduce (DDP) has after {number(question.tokens)} {question.unit}, "
-        f"in {number(question.steps)} steps of {number(cluster.compute.mean_s)} s.",
-        f"If nobody ever waited that would take {hours(question.ideal_s)} hours, at {cluster.mfu:.0%} of the devices' peak.",
+        f"Target: the loss that the usual way (all-reduce, DDP) has after {number(question.tokens)} {question.unit}, "
+        f"in {number(question.steps)} steps with a batch of {number(question.tokens / question.steps)}. "
+        f"By formulas that takes {hours(estimate(question, USUAL).pass_s)} hours, of which {hours(question.ideal_s)} are "
+        f"computing at {cluster.mfu:.0%} of the devices' peak.",
     )
 
 
 def first_answer(question: Question, estimates: Mapping[Candidate, Estimate]) -> str:
     """What closed forms say."""
-    cut = Counter(estimate.unfit for estimate in estimates.values() if estimate.unfit)
+    cut = Counter(found.unfit for found in estimates.values() if found.unfit)
     best: dict[str, Candidate] = {}
     for one in sorted(
         (one for one in estimates if not estimates[one].unfit), key=lambda one: estimates[one].seconds
@@ -98,18 +101,18 @@ class Plan:
     Attributes:
         question: model, cluster and target.
         ranking: the finalists, fastest first, with ``candidate``, ``mean_s`` and ``band_s``.
-        tuned: all that were simulated.
+        dropped: the best of each other method.
         estimates: what closed forms say of all.
-        what_if: words -> the finalists, in the same order, on a worse cluster.
+        what_if: words -> the times on a worse cluster.
         price: of an hour of one device; None: not known.
         folder: has ``plan.txt``, ``plan.json``, ``plan.png`` and ``winner.toml``.
     """
 
     question: Question
     ranking: list[Finalist]
-    tuned: dict[Candidate, Trial]
+    dropped: list[Trial]
     estimates: dict[Candidate, Estimate]
-    what_if: dict[str, list[Finalist]]
+    what_if: dict[str, WhatIf]
     price: float | None
     folder: Path
 
@@ -140,11 +143,20 @@ class Plan:
         rows = [
             vars(one.candidate) | {"label": self.label(one.candidate), "seconds": one.mean_s, "band_s": one.band_s}
             | {"seconds_by_proxy_and_seed": one.seconds.tolist(), "leads": one in self.leaders, "reached": one.reached}
-            | {"what_if_s": {words: others[k].mean_s for words, others in self.what_if.items()}}
+            | {"what_if_s": {words: there.finalists[k].mean_s for words, there in self.what_if.items()}}
             | self._cost(one.trials[0], one.mean_s)
             for k, one in enumerate(self.ranking)
         ]  # fmt: skip
-        return {"cluster": self.question.table, "tokens": self.question.tokens, "ranking": rows}
+        overtaking_s = {
+            words: {self.label(one): seconds for one, seconds in there.others_s.items()}
+            for words, there in self.what_if.items()
+        }
+        return {
+            "cluster": self.question.table,
+            "tokens": self.question.tokens,
+            "ranking": rows,
+            "overtaking_s": overtaking_s,
+        }
 
     def _row(self, trial: Trial, seconds: float, band: str) -> dict[str, str]:
         cost = self._cost(trial, seconds)
@@ -152,31 +164,44 @@ class Plan:
         columns = {self.question.unit: "tokens", "GPU hours": "device_hours", "kWh": "kwh", "money": "money"}
         return row | {title: number(cost[key]) for title, key in columns.items() if cost[key] is not None}
 
-    def _table(self) -> tuple[str, list[Candidate]]:
-        """The finalists, and the best of each other method; and who is in it."""
-        shown = {one.candidate.asked: one.candidate for one in self.ranking}
+    @property
+    def _shown(self) -> list[Candidate]:
+        return [one.candidate for one in (*self.ranking, *self.dropped)]
+
+    def _table(self) -> str:
         rows = {
             f"{k} {self.label(one.candidate)}": self._row(
                 one.trials[0], one.mean_s, "-".join(map(hours, one.band_s)) if one.reached else "guess"
             )
             for k, one in enumerate(self.ranking, 1)
         }
-        for one, trial in sorted(self.tuned.items(), key=lambda item: item[1].mean_s):
-            if one.asked not in shown:
-                shown[one.asked] = one
-                rows[f"  {self.label(one)}"] = self._row(
-                    trial, trial.mean_s, "rough" if trial.reached else "guess"
-                )
-        return comparison_table(rows, first="way to train"), list(shown.values())
+        for trial in self.dropped:
+            if trial.candidate != USUAL:  # its time is known better, and stands above
+                band = "rough" if trial.reached else "guess"
+                rows[f"  {self.label(trial.candidate)}"] = self._row(trial, trial.mean_s, band)
+        return comparison_table(rows, first="way to train")
+
+    def _worse(self) -> str:
+        rows, notes = {}, []
+        for words, (finalists, others_s) in self.what_if.items():
+            rows[words] = {str(k): hours(one.mean_s) for k, one in enumerate(finalists, 1)}
+            rows[words]["then"] = "another method, see below" if others_s else self._verdict(finalists)
+            ahead = [
+                f"{self.label(one)}: {hours(others_s[one])} hours"
+                for one in sorted(others_s, key=others_s.__getitem__)
+            ]
+            notes += [f"- With {words}, roughly: {'; '.join(ahead)}."] if ahead else []
+        return (comparison_table(rows, first="hours on a worse cluster") + _paragraphs(*notes)).rstrip()
 
     def _answer(self) -> str:
         question, first = self.question, self.ranking[0]
         answer = f"Answer: {self._verdict(self.ranking)}. "
-        answer += f"Number 1 is {self.label(first.candidate)}: about {hours(first.mean_s)} hours."
+        answer += f"Number 1 is {self.label(first.candidate)}: about {hours(first.mean_s)} hours, "
+        answer += f"against {hours(estimate(question, USUAL).pass_s)} the usual way."
         if question.budget_s is not None:
             tokens = number(question.tokens * question.budget_s / first.mean_s)
             answer += f" In your {hours(question.budget_s)} hours it gets to the loss of about {tokens} {question.unit}."
-        left = {one.asked for one in self.estimates} - {one.asked for one in self.tuned}
+        left = {one.asked for one in self.estimates} - {one.asked for one in self._shown}
         answer += f" Not run, for want of memory or bandwidth: {', '.join(sorted(left))}." if left else ""
         layout = question.cluster(**first.candidate.machines(question)).layout
         return _paragraphs(answer, f"Inside each worker: {layout}.")
@@ -204,34 +229,31 @@ class Plan:
             f"- {'Matched' if 2 / 3 < own / real < 3 / 2 else 'Not matched'}: noise against signal. The usual batch is "
             f"{real:.2g} of the one that needs twice the data ({rule}); the stand-ins' is set to {own:.2g}.",
             f"- Partly matched: staleness, or how far copies drift apart. One step of a stand-in stands for "
-            f"{question.stride:.0f} of yours, so gossip that sends more often than that gets no credit for it.",
+            f"{question.stride:.0f} of yours, so the drift within so many is not seen: that flatters a method which "
+            "sends about that often, and wrongs one which sends at every step.",
             "- Not matched: the model, and differences between the workers' data: there are none. Only the learning rate is "
             "tuned; neither it nor a stand-in's loss is your model's.",
         )
 
     def __repr__(self) -> str:
-        table, shown = self._table()
+        table, shown = self._table(), self._shown
         words = {one.method.title: one.method.words for one in shown}
         words |= {f"{one.graph} graph": GRAPHS[one.graph] for one in shown if one.method.gossips}
-        words |= {"batch": f"the {self.question.unit} of one step of all workers"}
+        words["batch"] = f"the {self.question.unit} of one step of all workers; smaller ones waste fewer"
         words |= {name: meaning for name, meaning in ROUGH.items() if f" {name} " in table}
         words |= {"money": "say what a GPU hour costs, with --price"} if self.price is None else {}
         notes = [f"- {name}: {meaning}." for name, meaning in words.items()]
-        worse = {
-            words: {str(k): hours(one.mean_s) for k, one in enumerate(others, 1)}
-            | {"then": self._verdict(others)}
-            for words, others in self.what_if.items()
-        }
         parts = setting(self.question), self._answer(), table + "\n" + _paragraphs(*notes)
-        return "\n\n".join([*parts, comparison_table(worse, first="hours with").rstrip(), self._trust()])
+        return "\n\n".join([*parts, self._worse(), self._trust()])
 
     def figure(self) -> Any:
         """Loss against hours of the first five, and below it when each is at the target."""
         cluster, best = self.question.cluster(), self.ranking[:5]
         title = f"A {number(cluster.parameters)} model on {self.question.table['network']['name']}: {self._verdict(self.ranking)}"
         note = (
-            "Two tiny networks stand in for the model. Above: the larger one, stretched to the hours below; the learning "
-            "rate falls to 0 at its end. Bars show chance, not how far a stand-in is from the real model."
+            "Two tiny networks stand in for the model. Above: the larger one, stretched to the hours below; its learning "
+            "rate falls to 0, so only the ends of the curves can be compared. Bars show chance, "
+            "not how far a stand-in is from the real model."
         )
         with canvas(title, rows=2, panel=(7.6, 2.7), note=note) as (figure, ((above,), (below,))):
             for k, (one, colour) in enumerate(zip(best, (BLUE, RED, ORANGE, GREEN, PURPLE), strict=False)):
@@ -261,6 +283,13 @@ class Plan:
                 ylim=(len(best) - 0.5, -0.8),
             )
             right_h = max(above.get_xlim()[1], below.get_xlim()[1])
+            usual_s = estimate(self.question, USUAL).pass_s
+            below.set_title(
+                f"the usual way (all-reduce): {hours(usual_s)} h",
+                loc="right",
+                fontsize=9,
+                fontweight="normal",
+            )
             for axes in (above, below):
                 axes.set_xlim(0, right_h)
         return figure

@@ -110,16 +110,23 @@ def _spec(tables: dict, width: int, gradients: float, time_s: float, learning_ra
 
 
 class _Run(Simulation):
+    """Its shapes do not depend on length, seeds or times, so that all runs of a method share what is compiled."""
+
     def _capacities(self, plan: Plan) -> tuple[int, int]:
-        """The same for runs of any length, which then share what is compiled."""
         return 256, 64
+
+    def next_window(self) -> None:
+        # Without rounds, about an eighth of the workers can do the same at once.
+        if not self.program.active_groups():
+            width, active = max(self.trace.total_workers // 8, 2), self.program.active()
+            self._widths = tuple(width * (op in active) for op in self.trace.ops)
+        super().next_window()
 
 
 def _decided(tables: dict[str, Any], seeds: range) -> tuple[Trace, Any, Any, Any]:
     """Events, problem, algorithm and clocks of a spec."""
-    tables["algorithm"][0]["inner"].pop(
-        "local_steps", None
-    )  # the protocol has them; here each number would be compiled
+    # The protocol has them; here each number would be compiled.
+    tables["algorithm"][0]["inner"].pop("local_steps", None)
     spec = validate(tables | {"seed": seeds[0], "seeds": len(seeds)})
     problem, (name,) = spec.problem_of(0), spec.algorithm_names()
     with warnings.catch_warnings():
@@ -162,9 +169,8 @@ def _best(rates: Sequence[float], losses: np.ndarray) -> tuple[float, float]:
     k = int(y.argmin())
     if k in (0, len(x) - 1):
         return rates[k], math.exp(y[k])
-    a, b, c = np.polyfit(
-        x[k - 1 : k + 2], np.minimum(y[k - 1 : k + 2], y[k] + 1), 2
-    )  # one that diverged says no more
+    near = np.minimum(y[k - 1 : k + 2], y[k] + 1)  # one that diverged says no more
+    a, b, c = np.polyfit(x[k - 1 : k + 2], near, 2)
     return math.exp(-b / (2 * a)), math.exp(c - b * b / (4 * a))
 
 
