@@ -6,9 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import pytest
 
 import decentral
+from decentral import problem, topology
 
 PROGRAM = """
 from decentral.cache import keep_compiled
@@ -105,3 +107,17 @@ def test_a_protocol_is_compiled_again_when_the_loop_has_changed(tmp_path):
     assert text.count("now + took_ns, COMPUTED") == 1
     loop.write_text(text.replace("now + took_ns, COMPUTED", "now + 2 * took_ns, COMPUTED"))
     assert sends() < before
+
+
+def test_a_run_with_another_learning_rate_compiles_nothing(caplog):
+    quadratic, ring = problem.quadratic(4, d=3), topology.named("ring", n=4)
+
+    def compiled(learning_rate):
+        caplog.clear()
+        gossip = decentral.Gossip({"kind": "sgd", "learning_rate": learning_rate})
+        with jax.log_compiles():
+            decentral.simulate(quadratic, ring, gossip, decentral.Poisson(), stop=3.0)
+        return [line for line in caplog.messages if line.startswith("Compiling")]
+
+    assert compiled(0.01)
+    assert not compiled(0.02)

@@ -176,7 +176,8 @@ def test_figures_from_nothing_and_again(root, capsys):
     lines = []
     assert make_figures(runs=root / "runs", root=root, jobs=1, say=lines.append) == 1
     assert lines[0] == "1 run folders, 1 of them to be made, for 2 figures."
-    assert any(line.startswith("failed: paper_figures/bad_figure.py: ValueError: no (") for line in lines)
+    # It needs no run, so it waits for none.
+    assert lines[1].startswith("failed: paper_figures/bad_figure.py: ValueError: no (")
     assert "| **all** | 1 | 1 |" in (root / "docs" / "claims.md").read_text()
     (root / "paper_figures" / "bad_figure.py").unlink()
     assert make_figures(runs=root / "runs", root=root, jobs=1, say=lines.append) == 0

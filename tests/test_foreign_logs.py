@@ -167,3 +167,11 @@ def test_a_file_does_not_grow_without_bound(tmp_path, monkeypatch):
     (tmp_path / "a.json.gz").write_bytes(gzip.compress(b" " * 10**6))
     with pytest.raises(InvalidInput, match="would become more"):
         import_trace(tmp_path)
+
+
+def test_the_last_record_of_a_replica_that_was_killed_is_left_out(tmp_path):
+    log = commits(tmp_path, *((step + 1, name, step, True) for step in range(3) for name in "ab"))
+    whole = members(import_trace(log))
+    log.write_text(log.read_text() + '[rank0]:{\n[rank0]:    "body": "", "attri')
+    with pytest.warns(UserWarning, match="cut off"):
+        assert members(import_trace(log)) == whole

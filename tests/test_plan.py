@@ -149,6 +149,12 @@ def test_padding_is_distinct_and_out_of_range():
     assert sorted(every[every < 4].tolist()) == [0, 1, 2]
 
 
+def test_steps_that_all_take_together_are_a_row_each_though_a_record_cuts_one():
+    workers = np.tile(np.arange(48), 20)
+    trace = Trace.from_arrays(np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48)
+    assert choose_widths(trace, barriers=[100])[0] == 48
+
+
 def test_a_row_never_has_a_single_operand():
     """XLA copies the whole bank for a scatter of one index."""
     for n, size in [(2, 0), (4, 10**9), (64, 400_000)]:

@@ -1,6 +1,7 @@
 """A run in a large model's seconds, and the plan that is made of such runs. benchmarks/plans.py holds it against papers."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,13 +10,14 @@ import decentral as d
 from decentral import problem, topology
 from decentral.algorithm import Annealed
 from decentral.cli import main
+from decentral.experiment.executors import executor_from
 from decentral.experiment.prepared import prepare_run
 from decentral.experiment.projected import projected
 from decentral.experiment.projections import load_plan, model_from
 from decentral.experiment.spec import validate
 from decentral.planning.candidates import METHODS, Candidate, candidates, distinct, estimate
 from decentral.planning.question import SMALL, ask
-from decentral.planning.race import Finalist, leaders
+from decentral.planning.race import Finalist, Race, leaders
 from decentral.planning.trials import Trial
 from decentral.problem import Quadratic
 from decentral.timing.compute import Constant
@@ -101,20 +103,35 @@ def test_every_packaged_network_has_candidates_and_a_budget_sets_the_target(name
     assert {"all_reduce", "diloco"} <= {one.name for one in fit}
 
 
+def finalist(seconds):
+    return Finalist(tuple(Trial(Candidate("acco"), SMALL, 1.0, 1.0, seconds=row) for row in seconds), seconds)
+
+
+def test_nobody_is_ruled_out_who_is_ahead_of_one_that_is_not():
+    field = [finalist(np.outer(both, np.ones(12))) for both in ([1, 1], [1.1, 1.1], [1, 1.5], [2, 2])]
+    assert leaders(field) == field[:3]
+
+
+@pytest.mark.slow
+def test_with_a_slow_worker_a_method_that_dropped_out_overtakes_those_that_wait():
+    question = ask("a40_25gbe", "300m", None, None, 1024, {"network.graph.n": 16})
+    both = {
+        one: estimate(question, one) for one in candidates(4, ["all_reduce", "gossip:1:ring:plain"], [1.0])
+    }
+    with executor_from("inline", Path()) as where:
+        race = Race(question, where, print, progress=False)
+        worse = race.what_if([one for one in race.run(both, named=True) if one.candidate.waits])
+    (waiting,), others_s = worse["one worker half as fast"]
+    assert others_s[Candidate("gossip")] < 0.85 * waiting.mean_s
+
+
 @pytest.mark.parametrize(
     ("small", "large", "spread", "decided"),
     [(1.3, 1.3, 0.1, True), (1.5, 0.95, 0.0, False), (1.02, 1.02, 0.0, False), (1.1, 1.1, 0.5, False)],
 )
 def test_a_winner_leads_on_both_proxies_by_more_than_chance(small, large, spread, decided):
-    def finalist(seconds):
-        return Finalist(
-            tuple(Trial(Candidate("acco"), SMALL, 1.0, 1.0, seconds=row) for row in seconds), seconds
-        )
-
-    first, second = (
-        finalist(np.ones((2, 12))),
-        finalist(np.outer([small, large], np.exp([spread, -spread] * 6))),
-    )
+    first = finalist(np.ones((2, 12)))
+    second = finalist(np.outer([small, large], np.exp([spread, -spread] * 6)))
     assert leaders([second, first]) == ([first] if decided else [first, second])
 
 

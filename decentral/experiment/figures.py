@@ -2,7 +2,7 @@
 
 A script is a Python file with ``EXPERIMENTS`` (a sequence of :class:`Experiment`; ``SMOKE_EXPERIMENTS``: fewer, for a look),
 ``draw(runs) -> Figure`` (or name -> Figure, for several) and, where it checks claims, ``claims(runs) -> list[Claim]``.
-``decentral figures`` makes the run folders that are missing, then draws.
+``decentral figures`` makes the run folders that are missing, and draws each figure as soon as it has its own.
 """
 
 from __future__ import annotations
@@ -388,42 +388,44 @@ def make_figures(
     scripts = _scripts(root, paper)
     runs.mkdir(parents=True, exist_ok=True)
     began, failed = time.perf_counter(), []
-    experiments = {
-        e.path(runs): e for script in scripts for e in experiments_of(load_script(script), smoke=smoke)
+    needs = {
+        script.relative_to(root).as_posix(): experiments_of(load_script(script), smoke=smoke)
+        for script in scripts
     }
-    missing = [e for e in experiments.values() if not _ready(e, runs, smoke)]
-    # First one of every spec: the others find its programs compiled.
-    specs = [e.spec for e in missing]
-    missing = [missing[k] for k in sorted(range(len(missing)), key=lambda k: specs[:k].count(specs[k]))]
+    experiments = {e.name: e for of in needs.values() for e in of}
+    missing = {name for name, e in experiments.items() if not _ready(e, runs, smoke)}
     say(f"{len(experiments)} run folders, {len(missing)} of them to be made, for {len(scripts)} figures.")
+    work: dict[str, tuple] = {
+        name: (_make, e, runs, smoke) for name, e in experiments.items() if name in missing
+    }
+
+    def draw_what_is_ready() -> None:
+        """Ahead of the other runs: all of them take hours."""
+        later = {name: work.pop(name) for name in list(work)}
+        for script in [script for script, of in needs.items() if missing.isdisjoint(e.name for e in of)]:
+            del needs[script]
+            work[script] = _publish, root / script, runs, out or runs, smoke
+        work.update(later)
+
     claims: dict[str, list[Claim]] = {}
     place = executor_from("spawn" if jobs is None else f"spawn:{jobs}", runs / "jobs")
     with interruptible() as way_on, place as (executor, at_once):
         way_on("Runs that are finished stay. To go on: the same command again.")
-        to_make: dict[Any, tuple] = {e.name: (e, runs, smoke) for e in missing}
-        to_draw: dict[Any, tuple] = {
-            script.relative_to(root).as_posix(): (script, runs, out or runs, smoke) for script in scripts
-        }
-        for task, work in ((_make, to_make), (_publish, to_draw)):
-            for name, answer in carry_out(executor, at_once, f"{__name__}:{task.__name__}", work):
-                if answer.error is not None:
-                    failed.append(name)
-                    say(f"failed: {name}: {answer.error}")
-                    continue
-                seconds, lines, checked = answer.value
-                say("\n  ".join([f"{name} in {seconds:.1f} s", *lines]))
-                if task is _publish:
-                    claims[name] = checked
+        draw_what_is_ready()
+        for name, answer in carry_out(executor, at_once, "operator:call", work):
+            missing.discard(name)
+            draw_what_is_ready()
+            if answer.error is not None:
+                failed.append(name)
+                say(f"failed: {name}: {answer.error}")
+                continue
+            seconds, lines, checked = answer.value
+            say("\n  ".join([f"{name} in {seconds:.1f} s", *lines]))
+            if name not in experiments:
+                claims[name] = checked
     if not smoke:
-        say(
-            str(
-                write_table(
-                    root,
-                    claims,
-                    present=[script.relative_to(root).as_posix() for script in _scripts(root, None)],
-                )
-            )
-        )
+        present = [script.relative_to(root).as_posix() for script in _scripts(root, None)]
+        say(str(write_table(root, claims, present)))
     say(f"{time.perf_counter() - began:.0f} s in total")
     if failed:
         say(f"{len(failed)} failed: {', '.join(failed)}")
