@@ -237,6 +237,17 @@ def test_a_model_in_a_pipeline_drifts_with_its_data():
         assert (labels != other).all() == (labels != other).any() == ((shard, count) == (1, 2))
 
 
+def test_gradients_of_a_whole_network_drift():
+    network = mlp(2, hidden=(4,), batch_size=4)
+    changed, params = drifting(network, worker=1, after=2), network.initial(KEY)
+    for count in (1, 2):
+        one, other = (
+            jax.jit(p.gradient)(params, p.shards, jnp.int32(1), KEY, jnp.uint32(count))[-1]["bias"]
+            for p in (network, changed)
+        )
+        assert np.allclose(one, other) == (count < 2)
+
+
 def test_a_drifting_problem_has_what_its_problem_has():
     network = mlp(2, hidden=(4,), batch_size=4, parametrization="mup")
     assert drifting(network).roles is network.roles

@@ -158,7 +158,9 @@ class Problem(abc.ABC):
             return kind.oracle(self)
         if kind == "gradient":
             return self.gradient
-        return lambda dual, shards, worker, key, count: self.dual_gradient(dual, take(shards, worker))
+        return lambda dual, shards, worker, key, count: self.dual_gradient(
+            dual, take(*self._now(shards, worker, count))
+        )
 
     @abc.abstractmethod
     def evaluate(self, params: PyTree, samples: PyTree) -> dict[str, jax.Array]:
@@ -177,6 +179,10 @@ class Problem(abc.ABC):
     def measured(self, shards: PyTree) -> PyTree:
         """The shards that losses and scores are of: all there is, unless the problem drifts."""
         return shards
+
+    def _now(self, shards: PyTree, worker: jax.Array, count: jax.Array) -> tuple[PyTree, jax.Array]:
+        """``(shards, row)`` that a worker's gradient number ``count`` reads: the same, unless the problem drifts."""
+        return shards, worker
 
     def worker_weights(self, shards: PyTree) -> jax.Array | None:
         """w_i, ``(rows of the shards,)`` of mean 1; None: all are 1. ``shards`` are those of one problem."""

@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.errors import InvalidInput, check_integer, suggest
-from decentral.problem.base import PyTree, take
+from decentral.errors import InvalidInput, check_choice, check_integer
+from decentral.problem.base import PyTree, pad, take
 from decentral.problem.checks import random_generator
 from decentral.problem.finite_sum import FiniteSum, check_samples
 
@@ -68,33 +68,16 @@ class Drifting(FiniteSum):
         """Before the drift."""
         return super().dual_gradient(dual, _before(shard))
 
-    def oracle(self, kind: Any) -> Callable:
-        """The inner problem's, of the worker's samples before or after."""
-        if kind != "dual":
-            return super().oracle(kind)
-        return lambda dual, shards, worker, key, count: self.dual_gradient(
-            dual, take(*_now(shards, worker, count))
-        )
-
-    def _sampled(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
-        return super()._sampled(*_now(shards, worker, count), key, count)
-
-    def batch(self, shards: PyTree, shard: jax.Array, key: jax.Array, count: jax.Array) -> Any:
-        """Of a model made of stages: as there, before or after."""
-        return super().batch(*_now(shards, shard, count), key, count)  # type: ignore[misc]
+    def _now(self, shards: PyTree, worker: jax.Array, count: jax.Array) -> tuple[PyTree, jax.Array]:
+        # Both kinds of samples of a worker stand next to each other: to look at one of them no data are copied.
+        rows = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), shards["data"])
+        worker = jnp.minimum(worker, shards["since"].shape[0] - 1)
+        return rows, 2 * worker + (jnp.asarray(count, jnp.uint32) >= shards["since"][worker])
 
 
 def _before(shard: PyTree) -> PyTree:
     """One row of the shards without its later samples; a row of the inner problem's stays."""
     return take(shard["data"], jnp.int32(0)) if "data" in shard else shard
-
-
-def _now(shards: PyTree, worker: jax.Array, count: jax.Array) -> tuple[PyTree, jax.Array]:
-    """``(shards, row)`` as the inner problem has them, of a worker's gradient number ``count``."""
-    # Both kinds of samples of a worker stand next to each other: to look at one of them no data are copied.
-    rows = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), shards["data"])
-    worker = jnp.minimum(worker, shards["since"].shape[0] - 1)
-    return rows, 2 * worker + (jnp.asarray(count, jnp.uint32) >= shards["since"][worker])
 
 
 @cache
@@ -138,10 +121,8 @@ def drifting(
     rng = random_generator(seed, "drift", worker)
     if callable(change):
         changed = change(before, rng)
-    elif change in CHANGES:
-        changed = _changed(before, change, samples, rng)
     else:
-        raise InvalidInput("problem.change", change, "one of the names below", suggest(str(change), CHANGES))
+        changed = _changed(before, check_choice("problem.change", change, CHANGES), samples, rng)
     if jax.tree.map(np.shape, changed) != jax.tree.map(np.shape, before):
         got = jax.tree.map(np.shape, changed)
         raise InvalidInput("problem.change", got, f"the shapes {jax.tree.map(np.shape, before)}")
@@ -149,8 +130,7 @@ def drifting(
 
     def both(leaf, new):
         twice = np.repeat(np.asarray(leaf)[:, None], 2, axis=1)
-        twice[row, 1, :count] = new
-        twice[row, 1, count:] = new[-1]
+        twice[row, 1] = pad(new, twice.shape[2])
         return jnp.asarray(twice)
 
     data = {

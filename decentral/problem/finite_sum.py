@@ -125,11 +125,17 @@ class FiniteSum(Problem):
     def _sampled(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
         """The loss, a function of the parameters, that a worker's gradient number ``count`` is of."""
         if self.batch_size is None:
-            shard = take(shards, worker)
+            shard = take(*self._now(shards, worker, count))
             return lambda x: self.loss(x, shard)
-        rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], worker))
-        batch = jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"])
+        batch = self._drawn(shards, worker, key, count)
         return lambda x: jnp.mean(jax.vmap(self.sample_loss, (None, 0))(x, batch))
+
+    def _drawn(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> PyTree:
+        """The samples of its mini-batch."""
+        assert self.batch_size is not None
+        shards, row = self._now(shards, worker, count)
+        rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], row))
+        return jax.tree.map(lambda leaf: leaf.at[row, rows].get(mode="clip"), shards["samples"])
 
     @property
     def has_dual(self) -> bool:

@@ -15,7 +15,7 @@ import numpy as np
 
 from decentral.engine.ops import StageShape
 from decentral.errors import InvalidInput, check_choice, check_flag, check_integer
-from decentral.problem.base import WEIGHTS, PyTree, take
+from decentral.problem.base import WEIGHTS, PyTree
 from decentral.problem.checks import check_dtype
 from decentral.problem.finite_sum import (
     AT_ONCE,
@@ -25,7 +25,6 @@ from decentral.problem.finite_sum import (
     make_shards,
 )
 from decentral.problem.layers import accuracy, cross_entropy, with_loss
-from decentral.problem.sampling import batch_rows
 
 
 @dataclass(frozen=True, eq=False)
@@ -438,10 +437,7 @@ class StagedProblem(FiniteSum):
         self, shards: PyTree, shard: jax.Array, key: jax.Array, count: jax.Array
     ) -> tuple[PyTree, jax.Array]:
         """``(x, labels)`` of the mini-batch that ``gradient`` looks at when it is given the same."""
-        assert self.batch_size is not None
-        samples = take(shards["count"], shard)
-        rows = batch_rows(self.sampling, self.batch_size, key, count, samples)
-        drawn = jax.tree.map(lambda leaf: leaf.at[shard, rows].get(mode="clip"), shards["samples"])
+        drawn = self._drawn(shards, shard, key, count)
         return drawn["features"], drawn["target"]
 
     def _sampled(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
