@@ -17,12 +17,7 @@ import numpy as np
 import decentral
 from decentral.algorithm import ADOMState
 from decentral.engine.groups import Groups
-from decentral.problem import (
-    Quadratic,
-    least_squares_from_arrays,
-    logistic_from_arrays,
-    noise_table_from_events,
-)
+from decentral.problem import Quadratic, least_squares_from_arrays, logistic_from_arrays
 
 FIELDS = {  # name in the npz -> field of the state
     "x": "x", "xt": "x_tilde",
@@ -55,6 +50,15 @@ def load(
 def arrays(folder: Path, name: str) -> dict[str, np.ndarray]:
     with np.load(folder / f"{name}.npz") as file:
         return {key: file[key] for key in file.files}
+
+
+def noise_table_from_events(workers, noise, n: int) -> np.ndarray:
+    """Noise (gradients, d) in the order of a run as a table (n, K, d) by worker; NaN where nothing was recorded."""
+    table = np.full((n, np.bincount(workers).max(initial=0), np.shape(noise)[1]), np.nan)
+    for worker in range(n):
+        own = np.asarray(noise)[np.equal(workers, worker)]
+        table[worker, : len(own)] = own
+    return table
 
 
 def problem_of(run: dict, data: dict):

@@ -109,7 +109,7 @@ def test_specs_folders_and_names(tmp_path, capsys):
     found = capsys.readouterr().out
     assert {*keys(found)[2:]} == {"nabli2023dadao", "nabli2023a2cid2", "alpaydin1998digits"}
     assert decentral.cite(folder) == found == decentral.cite("quickstart")
-    assert keys(decentral.cite(["petra", "mnist1d"]))[2:] == ["rivaud2025petra", "greydanus2024mnist1d"]
+    assert keys(decentral.cite(["petra", "mnist"]))[2:] == ["rivaud2025petra", "lecun1998mnist"]
     for spec, key in (  # arguments that make it another paper's
         ("stragglers", "maranjyan2025ringmaster"),
         ("stragglers", "chen2016backupworkers"),
@@ -133,12 +133,12 @@ def test_a_sweep_is_cited_with_all_it_tried(tmp_path):
     source = {
         "algorithm": [{"kind": "gossip"}], "problem": {"kind": "mlp"}, "protocol": {"kind": "server"}, "topology": {"n": 4},
     }  # fmt: skip
-    points = [{"problem.data": "mnist"}, {"problem.data": "mnist1d", "protocol.max_delay": 8}]
+    points = [{"problem.data": "mnist"}, {"problem.data": "digits", "protocol.max_delay": 8}]
     runs = [{"id": f"{number:012x}", "set": point, "group": 0} for number, point in enumerate(points)]
     sweep = {"name": "a", "source": source, "search": "list", "provenance": {}, "runs": runs}
     (tmp_path / "sweep.json").write_text(json.dumps(sweep))
     assert {*keys(decentral.cite(tmp_path))[2:]} == {
-        "agarwal2011delayed", "greydanus2024mnist1d", "lecun1998mnist", "maranjyan2025ringmaster", "nabli2023a2cid2",
+        "agarwal2011delayed", "alpaydin1998digits", "lecun1998mnist", "maranjyan2025ringmaster", "nabli2023a2cid2",
     }  # fmt: skip
 
 

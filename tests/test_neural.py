@@ -104,7 +104,7 @@ def test_sizes_are_the_documented_ones():
         return sum(leaf.size for leaf in jax.tree.leaves(shapes))
 
     assert [size("mlp"), size("mlp", data="mnist", hidden=(128,))] == [2410, 101_770]
-    assert [size("cnn", data=data) for data in ("digits", "mnist", "mnist1d")] == [6090, 20_490, 4842]
+    assert [size("cnn", data=data) for data in ("digits", "mnist")] == [6090, 20_490]
     assert size("transformer") == 26_504
     assert size("moe") == 14_024
 
@@ -514,7 +514,7 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
         ("mlp", {"data": "libsvm", "path": "nowhere.svm"}, "no such file"),
         ("cnn", {"data": "cifar10", "path": "nowhere"}, "binary version"),
         ("mlp", {"path": "here"}, "problem.path: got 'here'; allowed: nothing with data = 'digits'"),
-        ("mlp", {"data": "mnist1d", "test_fraction": 0.1}, "problem.test_fraction"),
+        ("mlp", {"data": "cifar10", "test_fraction": 0.1}, "problem.test_fraction"),
         ("mlp", {"partition": "share"}, "Did you mean 'shared'"),
         ("mlp", {"sampling": "shuffled"}, "Did you mean 'shuffle'"),
         ("mlp", {"initialisation": "he"}, "problem.initialisation: got 'he'"),

@@ -15,7 +15,7 @@ from decentral.problem.other_networks import coordinates, gcn, recommender
 from decentral.problem.parametrization import Role
 from decentral.problem.partitions import partition
 from decentral.problem.proxies import proxy
-from decentral.problem.quadratics import Quadratic, noise_table_from_events, quadratic
+from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.stages import Stage, StagedProblem, Stages, from_stages, residual
 from decentral.problem.synthetic import least_squares, logistic
 
@@ -64,7 +64,6 @@ __all__ = [
     "logistic_from_arrays",
     "mlp",
     "moe",
-    "noise_table_from_events",
     "partition",
     "proxy",
     "quadratic",

@@ -159,28 +159,6 @@ def _mnist_5k() -> tuple[np.ndarray, np.ndarray]:
     return features.astype(np.float32), labels
 
 
-@cache
-def mnist1d() -> DataSet:
-    """4,000 + 1,000 signals of 40 x 1 points, ten classes: the standard MNIST-1D, with its own split.
-
-    Made by the package mnist1d with its own seed, 42: the same for every seed of a run. Greydanus and Kobak, "Scaling
-    down deep learning with MNIST-1D", ICML 2024, Apache-2.0.
-    """
-    try:
-        from mnist1d.data import make_dataset
-    except ImportError:
-        raise MissingExtra("The data set 'mnist1d'", "mnist1d", "data") from None
-    import random
-
-    states = random.getstate(), np.random.get_state()  # noqa: NPY002  the package seeds the global generators
-    try:
-        data = make_dataset()
-    finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])  # noqa: NPY002
-    return standardised((data["x"][..., None], data["y"]), (data["x_test"][..., None], data["y_test"]), 10)
-
-
 def cifar10(*, path: str) -> DataSet:
     """CIFAR-10 in the user's own files: 50,000 + 10,000 images of 32 x 32 x 3 pixels, float32.
 

@@ -51,7 +51,6 @@ DATA = {
         sets.parity,
         sets.teacher,
         sets.mnist,
-        sets.mnist1d,
         sets.cifar10,
         sets.libsvm,
     )
@@ -501,7 +500,7 @@ def mlp(
 
     Args:
         n: workers.
-        data: "digits", "clusters", "parity", "teacher", "mnist", "mnist1d", "cifar10" or "libsvm";
+        data: "digits", "clusters", "parity", "teacher", "mnist", "cifar10" or "libsvm";
             see ``decentral.problem.data``.
         path: the user's own files, for "cifar10" and "libsvm".
         scaling: of "digits" and "mnist": "standard" (the default) or "range", see ``decentral.problem.data.SCALINGS``.
@@ -542,26 +541,26 @@ def mlp(
 def cnn(samples: Samples, *, channels: tuple[int, ...] = (16, 32), initialisation: str = "pytorch") -> Chain:
     """A small convolutional network with softmax cross-entropy, a stage for each layer.
 
-    Convolution of width 3 (zero padding), ReLU and max-pooling by 2, as often as there are channels; then one dense layer. In
-    one spatial dimension (signals) or two (images). 3^dimensions x c_in x c_out + c_out parameters for each convolution;
-    channels (16, 32) make 6,090 for 8 x 8 digits, 20,490 for MNIST, 25,578 for CIFAR-10 and 4,842 for MNIST-1D.
+    Convolution 3 x 3 (zero padding), ReLU and max-pooling by 2, as often as there are channels; then one dense layer.
+    9 x c_in x c_out + c_out parameters for each convolution; channels (16, 32) make 6,090 for 8 x 8 digits, 20,490 for MNIST
+    and 25,578 for CIFAR-10.
 
     Args:
-        channels: of each convolution; each halves the image, or the signal.
+        channels: of each convolution; each halves the image.
         others: as of ``mlp``.
     """
     *space, depth = samples.shape
     if not isinstance(channels, tuple | list):
         raise InvalidInput("problem.channels", channels, "a list of whole numbers")
     channels = tuple(check_integer("problem.channels", c) for c in channels)
-    if len(space) not in (1, 2) or min(space) < 2 ** len(channels):
+    if len(space) != 2 or min(space) < 2 ** len(channels):
         raise InvalidInput(
             "problem.data", f"samples of shape {tuple(samples.shape)}",
-            f"signals or images of at least {2 ** len(channels)} points a side", "Take an MLP, or fewer channels.",
+            f"images of at least {2 ** len(channels)} points a side", "Take an MLP, or fewer channels.",
         )  # fmt: skip
     layer, widths = layers(initialisation), (depth, *channels)
     left = math.prod(side // 2 ** len(channels) for side in space) * widths[-1]
-    shapes = [(*(3,) * len(space), *pair) for pair in itertools.pairwise(widths)]
+    shapes = [(3, 3, *pair) for pair in itertools.pairwise(widths)]
     kinds = {
         f"layer_{number}": Stage(
             lambda key, shape=shape: layer(key, shape), lambda p, x: halved(jax.nn.relu(convolution(p, x)))

@@ -256,32 +256,3 @@ def quadratic(
             matrix = (basis * spectrum) @ basis.T
             matrices[worker] = (matrix + matrix.T) / 2
     return Quadratic.of(matrices, centres, noise=noise, dtype=dtype, initial=initial)
-
-
-def noise_table_from_events(workers: np.ndarray, noise: np.ndarray, n: int) -> np.ndarray:
-    """Turns noise recorded by global gradient number into a table by (worker, that worker's gradient number).
-
-    Args:
-        workers: worker of each gradient, in the order of the run, shape (n_grad,).
-        noise: what was added to each of these gradients, shape (n_grad, d).
-        n: number of workers.
-
-    Returns:
-        The table (n, K, d), K the largest number of gradients of one worker; entries not recorded are NaN.
-    """
-    workers, noise = np.asarray(workers), np.asarray(noise)
-    if workers.ndim != 1 or noise.ndim != 2 or len(workers) != len(noise):
-        raise InvalidInput(
-            "noise", f"shapes {workers.shape} and {noise.shape}", "shapes (n_grad,) and (n_grad, d)"
-        )
-    if len(workers) and not (workers.min() >= 0 and workers.max() < n):
-        raise InvalidInput(
-            "workers", f"{workers.min()} to {workers.max()}", f"worker indices from 0 to {n - 1}"
-        )
-    totals = np.bincount(workers, minlength=n)
-    table = np.full((n, totals.max(initial=0), noise.shape[1]), np.nan)
-    order = np.argsort(workers, kind="stable")
-    starts = np.cumsum(totals) - totals
-    counts = np.arange(len(workers)) - starts[workers[order]]
-    table[workers[order], counts] = noise[order]
-    return table
