@@ -58,7 +58,7 @@ def test_entropy_of_two_states_is_the_textbooks():
 
 @pytest.mark.parametrize("order", [1, 2, 3])
 def test_contexts_are_stationary_and_the_rate_is_that_of_independent_tokens_if_they_are(order):
-    _, language = data.markov(vocabulary=3, order=order, sequences=1, test_sequences=0, seed=5)
+    language = data.markov(vocabulary=3, order=order, sequences=1, test_sequences=0, seed=5).language
     joint = language.contexts[..., None] * language.table
     np.testing.assert_allclose(joint.sum(0), language.contexts, atol=1e-14)
     assert language.contexts.sum() == pytest.approx(1)
@@ -70,10 +70,8 @@ def test_contexts_are_stationary_and_the_rate_is_that_of_independent_tokens_if_t
 
 def test_sequences_are_of_the_language():
     """Counts of (context, token) against the table, and the mean surprise of who knows it against the entropy rate."""
-    loaded, language = data.markov(
-        vocabulary=4, order=2, length=10, sequences=4000, concentration=1.0, seed=3
-    )
-    features, labels = loaded.train_features, loaded.train_labels
+    loaded = data.markov(vocabulary=4, order=2, length=10, sequences=4000, concentration=1.0, seed=3)
+    features, labels, language = loaded.train_features, loaded.train_labels, loaded.language
     assert features.shape == labels.shape == (4000, 10)
     assert (labels[:, 0] == -1).all()  # its context is half unknown
     np.testing.assert_array_equal(labels[:, 1:-1], features[:, 2:])
@@ -95,10 +93,10 @@ def test_sequences_are_of_the_language():
 
 def test_language_and_sequences_come_from_the_seed():
     one, again, other = (data.markov(sequences=20, seed=seed) for seed in (1, 1, 2))
-    np.testing.assert_array_equal(one[0].train_features, again[0].train_features)
-    assert not np.array_equal(one[1].table, other[1].table)
+    np.testing.assert_array_equal(one.train_features, again.train_features)
+    assert not np.array_equal(one.language.table, other.language.table)
     longer = data.markov(sequences=20, test_sequences=3, seed=1)
-    np.testing.assert_array_equal(one[0].train_features, longer[0].train_features)
+    np.testing.assert_array_equal(one.train_features, longer.train_features)
 
 
 # -- users' files ------------------------------------------------------------------------------------------------------

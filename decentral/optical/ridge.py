@@ -20,7 +20,7 @@ from decentral.problem.base import PyTree
 from decentral.problem.checks import check_dtype, random_generator
 from decentral.problem.data import digits
 from decentral.problem.finite_sum import FiniteSum, from_loss
-from decentral.problem.linear import gram_eigenvalues
+from decentral.problem.linear import gram_eigenvalues, with_intercept
 from decentral.problem.partitions import partition
 
 ALPHA = 0.1
@@ -60,7 +60,7 @@ def ridge_across_workers(
 
     def project(worker: int) -> tuple[np.ndarray, np.ndarray]:
         unit = OpticalRandomFeatures(components, encoder="thermometer", device_id=worker, random_state=seed)
-        return unit.fit_transform(x), _with_one(unit.transform(test_x))
+        return unit.fit_transform(x), with_intercept(unit.transform(test_x))
 
     def fit(features: np.ndarray, part: Any = slice(None)) -> np.ndarray:
         """``(m + 1, classes)``; the last row is the intercept."""
@@ -114,20 +114,18 @@ def random_features(
 
     check_choice("problem.units", units, ("shared", "private"))
     l2, real = check_number("problem.l2", l2), check_dtype(dtype)
-    found = digits(test_fraction=0.2, seed=seed)
-    x, tests = (part.reshape(len(part), -1) for part in (found.train_features, found.test_features))
-    parts = partition(found.train_labels, n, "iid", random_generator(seed, "partition"))
-    unit = OpticalRandomFeatures(components, encoder="thermometer", random_state=seed).fit(x)
+    found = digits(seed=seed).mapped(lambda x: x.reshape(len(x), -1))
+    parts = found.dealt(n, "iid", seed)
+    unit = OpticalRandomFeatures(components, encoder="thermometer", random_state=seed).fit(
+        found.train_features
+    )
     devices = range(n if units == "private" else 1)
 
     def project(device: int, numbers: np.ndarray) -> np.ndarray:
-        return _with_one(unit.set_params(device_id=device).transform(numbers)).astype(real)
+        return with_intercept(unit.set_params(device_id=device).transform(numbers)).astype(real)
 
-    shards = [
-        {"features": project(i % len(devices), x[part]), "target": found.train_labels[part]}
-        for i, part in enumerate(parts)
-    ]
-    by_unit = np.stack([project(device, tests) for device in devices], axis=1)
+    shards = [{"features": project(i % len(devices), x), "target": y} for i, (x, y) in enumerate(parts)]
+    by_unit = np.stack([project(device, found.test_features) for device in devices], axis=1)
     problem = from_loss(
         partial(_squared_residual, classes=found.classes, l2=l2),
         np.zeros((components + 1, found.classes), real),
@@ -139,11 +137,7 @@ def random_features(
     )
 
     def constants() -> tuple[np.ndarray, np.ndarray]:
-        features, counts = (
-            np.asarray(problem.shards["samples"]["features"]),
-            np.asarray(problem.shards["count"]),
-        )
-        smallest, largest = gram_eigenvalues(a[:m] for a, m in zip(features, counts, strict=True))
+        smallest, largest = gram_eigenvalues(shard["features"] for shard in shards)
         return 2 * (smallest + l2), 2 * (largest + l2)
 
     return dataclasses.replace(problem, constants=constants, convex=True)
@@ -167,7 +161,3 @@ def _share_right(params: PyTree, sample: PyTree) -> jax.Array:
     scores = sample["features"] @ params
     best = jax.lax.argmax(scores, scores.ndim - 1, jnp.int32)
     return jnp.mean((best == sample["target"]).astype(scores.dtype))
-
-
-def _with_one(features: np.ndarray) -> np.ndarray:
-    return np.concatenate([features, np.ones((len(features), 1), features.dtype)], axis=1)

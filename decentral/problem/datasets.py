@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
+from decentral.errors import check_choice
 from decentral.problem import data as sets
-from decentral.problem.checks import random_generator, scikit_table
+from decentral.problem.checks import scikit_table
 from decentral.problem.finite_sum import FiniteSum
-from decentral.problem.linear import logistic_from_arrays, softmax_from_arrays
-from decentral.problem.partitions import partition as deal
+from decentral.problem.linear import logistic_from_arrays, softmax_from_arrays, with_intercept
+from decentral.problem.partitions import PARTITIONS
 
 
 def breast_cancer(
@@ -31,29 +32,19 @@ def breast_cancer(
 
     Args:
         n: workers.
-        partition: "iid", "label" or "dirichlet", see ``decentral.problem.partition``.
-        alpha: of "dirichlet".
-        weights: "workers" or "samples", what counts alike in the objective, see ``decentral.problem.Problem``.
-        test_fraction: share of samples held out, at least 0 and below 1.
-        l2: at least 0.
-        batch_size: samples per gradient, with replacement; None: full gradients.
-        seed: drives the split and the partition.
-        dtype: "float32" or "float64" (needs x64).
+        partition, alpha, weights, test_fraction, l2, batch_size, seed, dtype: as of ``digits``.
         initial: "zeros", "common", "per_worker" or an array (31,).
     """
     table = scikit_table("breast_cancer.csv")
-    samples, labels = table[:, :-1], 2 * table[:, -1].astype(int) - 1
-    train, test = sets.split(len(labels), test_fraction, seed)
-    mean, deviation = samples[train].mean(axis=0), samples[train].std(axis=0)
-    features = _with_intercept((samples - mean) / deviation)
-    parts = [train[part] for part in _deal(labels[train], n, partition, alpha, seed)]
+    data = sets.DataSet.of(table[:, :-1], 2 * table[:, -1] - 1, 2, test_fraction, seed)
+    mean, deviation = data.train_features.mean(axis=0), data.train_features.std(axis=0)
+    data = data.mapped(lambda x: with_intercept((x - mean) / deviation))
     return logistic_from_arrays(
-        [features[part] for part in parts],
-        [labels[part] for part in parts],
+        *_dealt(data, n, partition, alpha, seed),
         l2=l2,
         batch_size=batch_size,
         weights=weights,
-        held_out=(features[test], labels[test]) if len(test) else None,
+        held_out=data.held_out,
         dtype=dtype,
         initial=initial,
         name="breast_cancer",
@@ -90,27 +81,21 @@ def digits(
         initial: "zeros", "common", "per_worker" or an array (65, 10).
     """
     data = sets.digits(test_fraction=test_fraction, seed=seed)
-    features, test = (
-        _with_intercept(part.reshape(-1, 64)) for part in (data.train_features, data.test_features)
-    )
-    parts = _deal(data.train_labels, n, partition, alpha, seed)
+    data = data.mapped(lambda x: with_intercept(x.reshape(-1, 64)))
     return softmax_from_arrays(
-        [features[part] for part in parts],
-        [data.train_labels[part] for part in parts],
+        *_dealt(data, n, partition, alpha, seed),
         classes=data.classes,
         l2=l2,
         batch_size=batch_size,
         weights=weights,
-        held_out=(test, data.test_labels) if len(test) else None,
+        held_out=data.held_out,
         dtype=dtype,
         initial=initial,
         name="digits",
     )
 
 
-def _deal(labels: np.ndarray, n: int, kind: str, alpha: float, seed: int) -> list[np.ndarray]:
-    return deal(labels, n, kind, random_generator(seed, "partition"), alpha)
-
-
-def _with_intercept(features: np.ndarray) -> np.ndarray:
-    return np.concatenate([features, np.ones((len(features), 1))], axis=1)
+def _dealt(data: sets.DataSet, n: int, kind: str, alpha: float, seed: int) -> tuple[list, list]:
+    """Features and labels of each worker; linear models share none."""
+    parts = data.dealt(n, check_choice("problem.partition", kind, PARTITIONS), seed, alpha)
+    return [features for features, _ in parts], [labels for _, labels in parts]

@@ -214,3 +214,8 @@ def gram_eigenvalues(features: Iterable[np.ndarray]) -> tuple[np.ndarray, np.nda
         found.append((eigenvalues[0] * (eigenvalues[0] > 1e-12 * eigenvalues[-1]), eigenvalues[-1]))
     smallest, largest = np.array(found).T
     return smallest, largest
+
+
+def with_intercept(features: np.ndarray) -> np.ndarray:
+    """``(samples, d)`` and a last feature that is 1."""
+    return np.concatenate([features, np.ones((len(features), 1), features.dtype)], axis=1)

@@ -16,12 +16,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from decentral.errors import InvalidInput, check_choice, check_flag, check_integer, check_number
-from decentral.problem import data as sets
 from decentral.problem.base import PyTree
-from decentral.problem.checks import random_generator
+from decentral.problem.data import DataSet, labelled, markov
 from decentral.problem.layers import (
     Layer,
     attended,
@@ -38,106 +36,8 @@ from decentral.problem.layers import (
     one_hot,
 )
 from decentral.problem.parametrization import PARAMETRIZATIONS, Role
-from decentral.problem.partitions import PARTITIONS, check_alpha
-from decentral.problem.partitions import partition as deal
 from decentral.problem.precision import product
 from decentral.problem.stages import Stage, StagedProblem, from_stages, models_of, residual
-
-DATA = {
-    function.__name__: function
-    for function in (
-        sets.digits,
-        sets.clusters,
-        sets.parity,
-        sets.teacher,
-        sets.mnist,
-        sets.cifar10,
-        sets.libsvm,
-    )
-}
-"""Name -> data set to classify."""
-
-
-@dataclasses.dataclass(frozen=True)
-class Samples:
-    """What a network learns from.
-
-    Attributes:
-        name: of the data set.
-        kinds: ``(samples,)`` the class of each for ``partition``.
-        rows: numbers of samples -> their ``(features, labels)``.
-        held_out: ``(features, labels)`` for tests; or None.
-        classes: how many different labels there can be.
-        best_loss: mean loss of the best possible predictor, where it is known.
-    """
-
-    name: str
-    kinds: np.ndarray
-    rows: Callable[[np.ndarray], tuple[np.ndarray, np.ndarray]]
-    held_out: tuple[np.ndarray, np.ndarray] | None
-    classes: int
-    best_loss: float | None = None
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """Of the features of a sample."""
-        return self.rows(np.zeros(1, int))[0].shape[1:]
-
-
-def samples_of(name: str, found: sets.DataSet, kinds: np.ndarray | None = None, **more: Any) -> Samples:
-    """The samples of a data set, with their labels as ``kinds`` unless others are given."""
-
-    def rows(numbers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        return found.train_features[numbers], found.train_labels[numbers]
-
-    held_out = (found.test_features, found.test_labels) if len(found.test_labels) else None
-    return Samples(
-        name, found.train_labels if kinds is None else kinds, rows, held_out, found.classes, **more
-    )
-
-
-def labelled(
-    *,
-    data: str = "digits",
-    path: str | None = None,
-    scaling: str | None = None,
-    test_fraction: float | None = None,
-    seed: int = 0,
-) -> Samples:
-    """A data set to classify, by its name."""
-    build = DATA[check_choice("problem.data", data, DATA)]
-    takes = inspect.signature(build).parameters
-    given = {"path": path, "test_fraction": test_fraction, "scaling": scaling}
-    for key, value in given.items():
-        if value is not None and key not in takes:
-            raise InvalidInput(f"problem.{key}", value, f"nothing with data = {data!r}", "Leave it out.")
-    if "path" in takes and path is None:
-        raise InvalidInput("problem.path", None, f"where your files of {data!r} are", "Set problem.path.")
-    arguments: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
-    if "seed" in takes:
-        arguments["seed"] = seed
-    return samples_of(data, build(**arguments))
-
-
-def language(
-    *,
-    data: str = "markov",
-    vocabulary: int = 8,
-    order: int = 2,
-    concentration: float = 0.3,
-    length: int = 16,
-    sequences: int = 2048,
-    test_sequences: int = 512,
-    seed: int = 0,
-) -> Samples:
-    """Sequences of a Markov language, each of which counts as a sample of its most frequent token."""
-    check_choice("problem.data", data, ["markov"])
-    found, markov = sets.markov(
-        vocabulary=vocabulary, order=order, concentration=concentration, length=length,
-        sequences=sequences, test_sequences=test_sequences, seed=seed,
-    )  # fmt: skip
-    frequent = (found.train_features[..., None] == np.arange(vocabulary)).sum(1).argmax(1)
-    return samples_of(data, found, frequent, best_loss=markov.entropy_rate)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -155,12 +55,12 @@ class Chain:
 
 
 def network(
-    source: Callable[..., Samples], **defaults: Any
+    source: Callable[..., DataSet], **defaults: Any
 ) -> Callable[[Callable[..., Chain]], Callable[..., StagedProblem]]:
     """A decorator that makes a problem ``(n, ...)`` of a network ``(samples, ...)``.
 
     Args:
-        source: gives the samples: ``labelled``, ``language``, or a function of your own with keyword arguments alone.
+        source: gives the samples: ``labelled``, ``markov``, or a function of your own with keyword arguments alone.
         defaults: other defaults of any argument.
     """
 
@@ -201,7 +101,7 @@ def network(
 def on_workers(
     n: int,
     name: str,
-    samples: Samples,
+    samples: DataSet,
     chain: Chain,
     *,
     pipeline: bool = False,
@@ -217,10 +117,12 @@ def on_workers(
     """Every worker has a network of its own, or one of its stages: see ``from_stages``."""
     count = models_of(n, len(chain.order), pipeline)
     check_choice("problem.initial", initial, ("common", "per_worker"))
+    in_batches = sampling == "shuffle" and batch_size is not None  # whose workers need a whole one
+    at_least = check_integer("problem.batch_size", batch_size) if in_batches else 1
     return from_stages(
         {kind: chain.kinds[kind] for kind in dict.fromkeys(chain.order)},
         chain.order,
-        dealt(samples, count, partition, alpha, seed, batch_size, sampling),
+        samples.dealt(count, partition, seed, alpha, at_least),
         n=n,
         pipeline=pipeline,
         batch_size=batch_size,
@@ -230,24 +132,11 @@ def on_workers(
         derived=chain.derived,
         weights=weights,
         sampling=sampling,
-        best_loss=samples.best_loss,
+        best_loss=samples.language.entropy_rate if samples.language else None,
         initial_per_worker=initial == "per_worker",
         dtype=dtype,
         name=name,
     )
-
-
-def dealt(
-    samples: Samples, n: int, partition: str, alpha: float, seed: int, batch_size: int | None, sampling: str
-) -> list[tuple[np.ndarray, np.ndarray]]:
-    """Features and labels of each of n, or once of all where they are shared."""
-    if check_choice("problem.partition", partition, (*PARTITIONS, "shared")) == "shared":
-        check_alpha(partition, alpha)
-        return [samples.rows(np.arange(len(samples.kinds)))]
-    in_batches = sampling == "shuffle" and batch_size is not None  # whose workers need a whole one
-    at_least = check_integer("problem.batch_size", batch_size) if in_batches else 1
-    parts = deal(samples.kinds, n, partition, random_generator(seed, "partition"), alpha, at_least)
-    return [samples.rows(part) for part in parts]
 
 
 # -- parts of networks -------------------------------------------------------------------------------------------------
@@ -384,7 +273,7 @@ def fully_connected(
 
 
 def language_model(
-    samples: Samples,
+    samples: DataSet,
     width: int,
     heads: int,
     blocks: int,
@@ -479,7 +368,7 @@ def language_model(
 
 @network(labelled)
 def mlp(
-    samples: Samples,
+    samples: DataSet,
     *,
     hidden: tuple[int, ...] = (32,),
     activation: str = "relu",
@@ -538,7 +427,7 @@ def mlp(
 
 
 @network(labelled)
-def cnn(samples: Samples, *, channels: tuple[int, ...] = (16, 32), initialisation: str = "pytorch") -> Chain:
+def cnn(samples: DataSet, *, channels: tuple[int, ...] = (16, 32), initialisation: str = "pytorch") -> Chain:
     """A small convolutional network with softmax cross-entropy, a stage for each layer.
 
     Convolution 3 x 3 (zero padding), ReLU and max-pooling by 2, as often as there are channels; then one dense layer.
@@ -575,7 +464,7 @@ def cnn(samples: Samples, *, channels: tuple[int, ...] = (16, 32), initialisatio
 
 @network(labelled, batch_size=32)
 def revnet(
-    samples: Samples,
+    samples: DataSet,
     *,
     widths: tuple[int, ...] = (8, 16),
     blocks: tuple[int, ...] = (2, 2),
@@ -679,9 +568,9 @@ def _branch(p: PyTree, x: jax.Array, stride: int = 1) -> jax.Array:
     return jax.nn.relu(batch_norm(p["norm_2"], convolution(p["conv_2"], x)))
 
 
-@network(language)
+@network(markov)
 def transformer(
-    samples: Samples,
+    samples: DataSet,
     *,
     width: int = 32,
     heads: int = 2,
@@ -726,9 +615,9 @@ def transformer(
     return language_model(samples, width, heads, blocks, own, (init, apply), reversible=reversible)
 
 
-@network(language)
+@network(markov)
 def moe(
-    samples: Samples,
+    samples: DataSet,
     *,
     width: int = 32,
     heads: int = 2,

@@ -14,33 +14,32 @@ import networkx as nx
 import numpy as np
 
 from decentral.errors import check_choice, check_integer
-from decentral.problem import data as sets
 from decentral.problem.base import PyTree
 from decentral.problem.checks import random_generator
+from decentral.problem.data import DataSet, Pair
 from decentral.problem.layers import dense, one_hot
-from decentral.problem.networks import Chain, Samples, fully_connected, linear, network, samples_of
+from decentral.problem.networks import Chain, fully_connected, linear, network
 from decentral.problem.stages import Stage
 
 GRAPHS = ("karate", "blocks")
 
 
-def nodes(*, graph: str = "karate", test_fraction: float = 0.5, seed: int = 0) -> Samples:
+def nodes(*, graph: str = "karate", test_fraction: float = 0.5, seed: int = 0) -> DataSet:
     """The nodes of a graph: a sample is all of it, and says the classes of some."""
     classes = _graph(graph)[1]
-    train, test = sets.split(len(classes), test_fraction, seed)
 
-    def known(which: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def known(which: np.ndarray, own: np.ndarray) -> Pair:
         labels = np.full((1, len(classes)), -1, np.int32)
-        labels[0, which] = classes[which]
+        labels[0, which] = own
         return np.eye(len(classes))[None], labels
 
-    held_out = known(test) if len(test) else None
-    return Samples(graph, classes[train], lambda own: known(train[own]), held_out, int(classes.max()) + 1)
+    found = DataSet.of(np.arange(len(classes)), classes, int(classes.max()) + 1, test_fraction, seed)
+    return dataclasses.replace(found, name=graph, joined=known)
 
 
 @network(nodes, batch_size=1)
 def gcn(
-    samples: Samples,
+    samples: DataSet,
     *,
     graph: str = "karate",
     hidden: tuple[int, ...] = (16,),
@@ -74,13 +73,13 @@ def gcn(
     return fully_connected(len(edges), hidden, samples.classes, own, encode=lambda x: x)
 
 
-def picture(*, side: int = 32) -> Samples:
+def picture(*, side: int = 32) -> DataSet:
     """Places in a picture and its brightness there; a place's class is the one of eight vertical stripes it is in."""
     grid = (np.arange(check_integer("problem.side", side, 2)) + 0.5) / side * 2 - 1
     between = (grid[1:] + grid[:-1]) / 2
     seen, asked = (np.stack(np.meshgrid(g, g, indexing="ij"), -1).reshape(-1, 2) for g in (grid, between))
     stripes = np.minimum((seen[:, 0] + 1) * 4, 7).astype(np.int32)
-    return samples_of("", sets.DataSet(seen, brightness(seen), asked, brightness(asked), 1), stripes)
+    return DataSet(seen, brightness(seen), asked, brightness(asked), 1, kinds=stripes)
 
 
 def brightness(places: np.ndarray) -> np.ndarray:
@@ -94,7 +93,7 @@ def brightness(places: np.ndarray) -> np.ndarray:
 
 @network(picture, batch_size=64)
 def coordinates(
-    samples: Samples,
+    samples: DataSet,
     *,
     frequencies: int = 4,
     hidden: tuple[int, ...] = (64, 64),
@@ -133,7 +132,7 @@ def clicks(
     samples: int = 8000,
     test_fraction: float = 0.2,
     seed: int = 0,
-) -> Samples:
+) -> DataSet:
     """Pairs of a user and an item, and whether the one likes the other.
 
     Tastes are of low rank: user u likes item i where u . v + N(0, 0.3^2) > 0, with u, v from N(0, I / rank^1/2), so that the
@@ -146,14 +145,12 @@ def clicks(
         [rng.integers(size, size=check_integer("problem.samples", samples, 2)) for size in sizes], 1
     ).astype(np.int32)
     product = (tastes[0][pairs[:, 0]] * tastes[1][pairs[:, 1]]).sum(1)
-    likes = (product + 0.3 * rng.normal(size=samples) > 0).astype(np.int32)
-    train, test = sets.split(samples, test_fraction, seed)
-    return samples_of("", sets.DataSet(pairs[train], likes[train], pairs[test], likes[test], 2))
+    return DataSet.of(pairs, product + 0.3 * rng.normal(size=samples) > 0, 2, test_fraction, seed)
 
 
 @network(clicks, batch_size=64)
 def recommender(
-    samples: Samples,
+    samples: DataSet,
     *,
     users: int = 120,
     items: int = 80,
