@@ -527,6 +527,7 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
         ("mlp", {"reversible": True}, "problem.blocks: got 0; allowed: at least 1"),
         ("transformer", {"width": 9}, "a multiple of the 2 heads"),
         ("moe", {"experts": 2, "top_k": 3}, "1 to the 2 experts"),
+        ("gcn", {"weights": "samples"}, "problem.weights: got 'samples'; allowed: 'workers' with gcn"),
         ("moe", {"balance": -1.0}, "problem.balance: got -1.0"),
     ],
 )

@@ -117,6 +117,9 @@ def on_workers(
     """Every worker has a network of its own, or one of its stages: see ``from_stages``."""
     count = models_of(n, len(chain.order), pipeline)
     check_choice("problem.initial", initial, ("common", "per_worker"))
+    if samples.joined and weights == "samples":
+        advice = "All that a worker knows is one sample here, so that all workers would count alike anyway."
+        raise InvalidInput("problem.weights", weights, f"'workers' with {name}", advice)
     in_batches = sampling == "shuffle" and batch_size is not None  # whose workers need a whole one
     at_least = check_integer("problem.batch_size", batch_size) if in_batches else 1
     return from_stages(

@@ -57,6 +57,7 @@ def gcn(
             four groups, an edge with probability 0.15 in a group and 0.02 between groups, the same graph for every seed.
         hidden: units of the hidden layers.
         partition, alpha: of the nodes with a known class, as of ``mlp``.
+        weights: "workers" alone, for each has one sample.
         test_fraction: share of nodes whose class nobody knows.
         seed: drives which nodes are known, and to whom.
         others: as of ``mlp``.
