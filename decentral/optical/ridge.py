@@ -20,7 +20,7 @@ from decentral.problem.base import PyTree
 from decentral.problem.checks import check_dtype, random_generator
 from decentral.problem.data import digits
 from decentral.problem.finite_sum import FiniteSum, from_loss
-from decentral.problem.linear import gram_eigenvalues, with_intercept
+from decentral.problem.linear import gram_eigenvalues, softmax_accuracy, with_intercept
 from decentral.problem.partitions import partition
 
 ALPHA = 0.1
@@ -132,7 +132,7 @@ def random_features(
         shards,
         batch_size=batch_size,
         held_out={"features": by_unit, "target": found.test_labels},
-        accuracy=_share_right,
+        accuracy=softmax_accuracy,
         name=f"random_features, {units}",
     )
 
@@ -154,10 +154,3 @@ def _squared_residual(params: PyTree, sample: PyTree, classes: int, l2: float) -
         scores.dtype
     )
     return jnp.mean(jnp.sum(jnp.square(scores - targets), axis=-1)) + l2 * jnp.vdot(params, params)
-
-
-def _share_right(params: PyTree, sample: PyTree) -> jax.Array:
-    """Share of the units with which the highest score is the target's."""
-    scores = sample["features"] @ params
-    best = jax.lax.argmax(scores, scores.ndim - 1, jnp.int32)
-    return jnp.mean((best == sample["target"]).astype(scores.dtype))

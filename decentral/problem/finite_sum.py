@@ -108,7 +108,7 @@ class FiniteSum(Problem):
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
         """Mean of the sample losses of this shard."""
         losses = self._each(self.sample_loss, params, shard["samples"])
-        return jnp.vdot(_weights(losses, shard["count"]), losses) / shard["count"].astype(losses.dtype)
+        return jnp.vdot(present(losses, shard["count"]), losses) / shard["count"].astype(losses.dtype)
 
     def gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -171,7 +171,7 @@ class FiniteSum(Problem):
 
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
         """The sum of each score (such as "accuracy") over this shard, and the number of its samples."""
-        number, weight = shard["count"].astype(self.dtype), partial(_weights, count=shard["count"])
+        number, weight = shard["count"].astype(self.dtype), partial(present, count=shard["count"])
         scores = {
             name: value.astype(self.dtype)
             for name, value in self._each(self._scores, params, shard["samples"]).items()
@@ -180,8 +180,7 @@ class FiniteSum(Problem):
 
     @cached_property
     def _constants(self) -> tuple[float | None, float | None]:
-        weights = self.worker_weights(self.shards)
-        weights = np.ones(1) if weights is None else np.asarray(weights, np.float64)
+        weights = self._row_weights(np.ones(self.n_workers))
         mu, smooth = self.constants()
         return None if mu is None else float(np.min(weights * mu)), (
             None if smooth is None else float(np.max(weights * smooth))
@@ -241,7 +240,7 @@ class FiniteSum(Problem):
         return weights if own is None else weights * np.asarray(own, np.float64)
 
 
-def _weights(values: jax.Array, count: jax.Array) -> jax.Array:
+def present(values: jax.Array, count: jax.Array) -> jax.Array:
     """1 for the first ``count`` samples, 0 for padding (which repeats a sample: its loss is as finite as the sample's).
 
     A product with weights is faster than a masked sum, and many models at once make it a matrix product.
@@ -326,21 +325,13 @@ def from_loss(
         check_number("mu", mu)
     if L is not None:
         check_number("L", L, low=mu or 0.0)
-    shards = make_shards(data, dtype)
-    if held_out is not None:
-        held_out = jax.tree.map(jnp.asarray, check_samples("held_out", held_out, dtype, n_axes=1))
     problem = FiniteSum(
+        **data_fields(data, held_out, dtype, batch_size, weights, sampling),
         name=name,
-        shards=shards,
-        dtype=dtype,
         sample_loss=loss,
         start=lambda key: jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), drawn(key)),
         initial_per_worker=initial_per_worker,
-        batch_size=check_batch_size(batch_size, shards, sampling),
-        weights=check_choice("problem.weights", weights, WEIGHTS),
-        sampling=sampling,
-        sharing=_check_sharing(sharing, shards),
-        held_out=held_out,
+        sharing=sharing,
         sample_scores=scores or named_accuracy(accuracy),
         is_deep=is_deep,
         roles=roles,
@@ -349,16 +340,29 @@ def from_loss(
         convex=mu is not None,
         dual=dual,
     )
-    sample = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[2:], leaf.dtype), shards["samples"])
+    rows = len(problem.shards["count"])
+    if sharing is not None and check_integer("sharing", sharing) and rows != 1:
+        raise InvalidInput("sharing", sharing, f"None for the data of {rows} workers", "Give those of one.")
+    shapes = jax.eval_shape(problem.start, jax.random.key(0)), shapes_of(problem.shards)
     for what, function in (("loss", loss), ("accuracy", accuracy)):
         if function is not None:
-            out = jax.eval_shape(function, jax.eval_shape(problem.start, jax.random.key(0)), sample)
-            scalar = getattr(out, "shape", None) == ()
-            if not scalar or (what == "loss" and not jnp.issubdtype(out.dtype, jnp.floating)):
-                raise InvalidInput(
-                    what, f"a function returning {out}", "one number per sample, floating for a loss"
-                )
+            check_scalar(what, jax.eval_shape(function, *shapes), "sample")
     return problem
+
+
+def shapes_of(shards: PyTree, *leading: int) -> PyTree:
+    """``jax.ShapeDtypeStruct`` of one sample, or of so many."""
+    samples = shards["samples"]
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leading + leaf.shape[2:], leaf.dtype), samples)
+
+
+def check_scalar(name: str, returned: Any, per: str) -> None:
+    """Refuses a user's function that returns anything but one number."""
+    scalar = getattr(returned, "shape", None) == ()
+    if not scalar or (name == "loss" and not jnp.issubdtype(returned.dtype, jnp.floating)):
+        raise InvalidInput(
+            name, f"a function returning {returned}", f"one number per {per}, floating for a loss"
+        )
 
 
 def _check_roles(roles: PyTree, params: PyTree) -> None:
@@ -373,28 +377,27 @@ def named_accuracy(accuracy: Callable | None) -> Callable | None:
     return None if accuracy is None else lambda params, sample: {"accuracy": accuracy(params, sample)}
 
 
-def _check_sharing(sharing: int | None, shards: PyTree) -> int | None:
-    rows = len(shards["count"])
-    if sharing is not None and check_integer("sharing", sharing) and rows != 1:
-        raise InvalidInput("sharing", sharing, f"None for the data of {rows} workers", "Give those of one.")
-    return sharing
-
-
-def check_batch_size(batch_size: int | None, shards: PyTree, sampling: str = "replacement") -> int | None:
-    """``batch_size`` if some worker has as many samples, or all of them to be shuffled; None stays None."""
-    check_choice("problem.sampling", sampling, SAMPLINGS)
-    if batch_size is None:
-        return None
-    which, pick = ("smallest", np.min) if sampling == "shuffle" else ("largest", np.max)
-    most = int(pick(shards["count"]))
-    if check_integer("problem.batch_size", batch_size) > most:
-        raise InvalidInput(
-            "problem.batch_size",
-            batch_size,
-            f"1 to {most}, the {which} number of samples of a worker",
-            "Take a smaller one.",
-        )
-    return batch_size
+def data_fields(
+    data: PyTree, held_out: PyTree, dtype: np.dtype, batch_size: int | None, weights: str, sampling: str
+) -> dict[str, Any]:
+    """The fields of a ``FiniteSum`` that are about its data, checked; arguments as of ``from_loss``."""
+    shards = make_shards(data, dtype)
+    if held_out is not None:
+        held_out = jax.tree.map(jnp.asarray, check_samples("held_out", held_out, dtype, n_axes=1))
+    if batch_size is not None:
+        which, pick = ("smallest", np.min) if sampling == "shuffle" else ("largest", np.max)
+        most = int(pick(shards["count"]))
+        if check_integer("problem.batch_size", batch_size) > most:
+            allowed = f"1 to {most}, the {which} number of samples of a worker"
+            raise InvalidInput("problem.batch_size", batch_size, allowed, "Take a smaller one.")
+    return {
+        "shards": shards,
+        "held_out": held_out,
+        "dtype": dtype,
+        "batch_size": batch_size,
+        "weights": check_choice("problem.weights", weights, WEIGHTS),
+        "sampling": check_choice("problem.sampling", sampling, SAMPLINGS),
+    }
 
 
 def make_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
@@ -410,7 +413,7 @@ def make_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
         counts = np.array([_n_samples(worker) for worker in data])
         check_workers(counts, "Give every worker data, or take fewer workers.")
         workers = [check_samples(f"data[{i}]", worker, dtype, n_axes=1) for i, worker in enumerate(data)]
-        if len({_signature(worker) for worker in workers}) > 1:
+        if len({signature(worker, first_axis=1) for worker in workers}) > 1:
             raise InvalidInput(
                 "data",
                 "a list whose entries have different structures, dtypes or sample shapes",
@@ -441,8 +444,10 @@ def _n_samples(tree: PyTree) -> int:
     return len(leaves[0]) if leaves and np.ndim(leaves[0]) else 0
 
 
-def _signature(tree: PyTree) -> tuple:
-    return jax.tree.structure(tree), tuple((leaf.dtype, leaf.shape[1:]) for leaf in jax.tree.leaves(tree))
+def signature(tree: PyTree, first_axis: int = 0) -> tuple:
+    """Equal for pytrees of the same structure, dtypes and shapes from an axis on."""
+    leaves, structure = jax.tree.flatten(tree)
+    return structure, tuple((leaf.shape[first_axis:], leaf.dtype) for leaf in leaves)
 
 
 def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTree:

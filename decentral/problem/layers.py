@@ -156,7 +156,7 @@ def cross_entropy(scores: jax.Array, labels: jax.Array) -> jax.Array:
 
 def accuracy(scores: jax.Array, labels: jax.Array) -> jax.Array:
     """Share of the labels that have the highest score; shapes as for ``cross_entropy``."""
-    right = jnp.argmax(scores, axis=-1).astype(labels.dtype) == labels
+    right = jax.lax.argmax(scores, scores.ndim - 1, jnp.int32).astype(labels.dtype) == labels
     return _mean_of_labelled(right.astype(scores.dtype), labels)
 
 

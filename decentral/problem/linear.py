@@ -11,16 +11,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.errors import InvalidInput, check_choice, check_number
-from decentral.problem.base import WEIGHTS, PyTree, starting_point
+from decentral.errors import InvalidInput, check_number
+from decentral.problem.base import PyTree, starting_point
 from decentral.problem.checks import check_dtype
-from decentral.problem.finite_sum import (
-    FiniteSum,
-    check_batch_size,
-    check_samples,
-    make_shards,
-    named_accuracy,
-)
+from decentral.problem.finite_sum import FiniteSum, data_fields, named_accuracy, present
+from decentral.problem.layers import accuracy as share_right
 
 Arrays = np.ndarray | list[np.ndarray]
 
@@ -48,8 +43,7 @@ def squared_residual(params: jax.Array, sample: PyTree) -> jax.Array:
 def least_squares_dual(dual: jax.Array, shard: PyTree) -> jax.Array:
     """The minimiser of (1/m) ||D x - b||^2 - <dual, x>: the solution of (2/m) D^T D x = dual + (2/m) D^T b."""
     features, target = shard["samples"]["features"], shard["samples"]["target"]
-    there = jnp.arange(target.size, dtype=jnp.int32) < shard["count"]  # the others are padding
-    weighted = features.T * (2.0 * there.astype(features.dtype) / shard["count"].astype(features.dtype))
+    weighted = features.T * (2.0 * present(target, shard["count"]) / shard["count"].astype(features.dtype))
     return jnp.linalg.solve(weighted @ features, dual + weighted @ target)
 
 
@@ -74,8 +68,8 @@ def softmax_loss(params: jax.Array, sample: PyTree, l2: float) -> jax.Array:
 
 
 def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
-    """Whether the highest score is the target's."""
-    return jax.lax.argmax(sample["features"] @ params, 0, sample["target"].dtype) == sample["target"]
+    """1 where the highest score is the target's, else 0; the mean where a sample has several rows of features."""
+    return jnp.mean(share_right(sample["features"] @ params, sample["target"]))
 
 
 def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any) -> FiniteSum:
@@ -89,7 +83,8 @@ def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any)
         targets: b, shape (n, m), or a list of n arrays (m_i,).
         **options: see ``logistic_from_arrays``, without l2.
     """
-    problem = _linear(features, targets, squared_residual, None, 2.0, 0.0, **_named("least_squares", options))
+    options.setdefault("name", "least_squares")
+    problem = _linear(features, targets, squared_residual, None, 2.0, 0.0, **options)
     return dataclasses.replace(problem, dual=least_squares_dual)
 
 
@@ -113,7 +108,8 @@ def logistic_from_arrays(features: Arrays, labels: Arrays, *, l2: float = 1.0, *
             raise InvalidInput("labels", np.unique(part)[:5].tolist(), "-1 and 1")
     l2 = check_number("problem.l2", l2)
     loss = partial(logistic_loss, l2=l2)
-    return _linear(features, labels, loss, logistic_accuracy, 0.25, l2, **_named("logistic", options))
+    options.setdefault("name", "logistic")
+    return _linear(features, labels, loss, logistic_accuracy, 0.25, l2, **options)
 
 
 def softmax_from_arrays(
@@ -136,12 +132,8 @@ def softmax_from_arrays(
             raise InvalidInput("labels", np.unique(part)[:20].tolist(), f"integers from 0 to {classes - 1}")
     l2 = check_number("problem.l2", l2)
     loss = partial(softmax_loss, l2=l2)
-    own = _named("softmax", options)
-    return _linear(features, labels, loss, softmax_accuracy, 0.5, l2, columns=classes, **own)
-
-
-def _named(name: str, options: dict[str, Any]) -> dict[str, Any]:
-    return {"name": name, **options}
+    options.setdefault("name", "softmax")
+    return _linear(features, labels, loss, softmax_accuracy, 0.5, l2, columns=classes, **options)
 
 
 def _linear(
@@ -173,14 +165,14 @@ def _linear(
     else:
         data = samples(features, targets)
         features = data["features"]
-    shards = make_shards(data, dtype)
+    held_out = None if held_out is None else samples(*held_out)
+    fields = data_fields(data, held_out, dtype, batch_size, weights, "replacement")
+    shards = fields["shards"]
     if shards["samples"]["features"].ndim != 3 or shards["samples"]["target"].ndim != 2:
         shapes = {k: leaf.shape for k, leaf in shards["samples"].items()}
         raise InvalidInput("features, targets", shapes, "shapes (n, m, d) and (n, m)")
     d = shards["samples"]["features"].shape[-1]
     start, per_worker = starting_point(initial, (d, columns) if classes else (d,), dtype)
-    if held_out is not None:
-        held_out = jax.tree.map(jnp.asarray, check_samples("held_out", samples(*held_out), dtype, n_axes=1))
 
     def constants() -> tuple[Any, Any]:
         # not of the shards: this must not keep them on a device
@@ -189,15 +181,11 @@ def _linear(
         return (curvature * smallest if accuracy is None else 0.0) + l2, curvature * largest + l2
 
     return FiniteSum(
+        **fields,
         name=name,
-        shards=shards,
-        dtype=dtype,
         sample_loss=loss,
         start=start,
         initial_per_worker=per_worker,
-        batch_size=check_batch_size(batch_size, shards),
-        weights=check_choice("problem.weights", weights, WEIGHTS),
-        held_out=held_out,
         sample_scores=named_accuracy(accuracy),
         constants=constants,
         convex=True,

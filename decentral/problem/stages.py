@@ -15,15 +15,9 @@ import numpy as np
 
 from decentral.engine.ops import StageShape
 from decentral.errors import InvalidInput, check_choice, check_flag, check_integer
-from decentral.problem.base import WEIGHTS, PyTree
+from decentral.problem.base import PyTree
 from decentral.problem.checks import check_dtype
-from decentral.problem.finite_sum import (
-    AT_ONCE,
-    FiniteSum,
-    check_batch_size,
-    check_samples,
-    make_shards,
-)
+from decentral.problem.finite_sum import AT_ONCE, FiniteSum, check_scalar, data_fields, shapes_of, signature
 from decentral.problem.layers import accuracy, cross_entropy, with_loss
 
 
@@ -171,7 +165,7 @@ class Stages:
             came, stage = passes[-1], self.kinds[kind]
             where = f"stages[{j}] ({kind!r})"
             first = self.order.index(kind)
-            if _signature(came) != _signature(passes[first]):
+            if signature(came) != signature(passes[first]):
                 raise InvalidInput(
                     where, _shown(came), f"{_shown(passes[first])}, as stages[{first}] of the same kind takes",
                     "Stages that take other shapes need a kind of their own.",
@@ -185,7 +179,7 @@ class Stages:
                 raise InvalidInput(
                     where, f"an output of {_shown(gives)}", "arrays with the leading axis of its input"
                 )
-            if stage.inverse is not None and _signature(gives) != _signature(came):
+            if stage.inverse is not None and signature(gives) != signature(came):
                 raise InvalidInput(
                     where, f"declared reversible but {_shown(came)} becomes {_shown(gives)}",
                     "an output of the shape of the input, or inverse = None",
@@ -198,12 +192,12 @@ class Stages:
         """The stages as a timeline sees them; shapes are named by the axes of one sample, such as "8x8x4+8x8x4"."""
         names: dict[tuple, str] = {}
         for passes in self.boundaries:
-            if _signature(passes) not in names:
+            if signature(passes) not in names:
                 name = "+".join("x".join(map(str, leaf.shape[1:])) or "1" for leaf in jax.tree.leaves(passes))
                 while name in names.values():  # the same axes of another dtype, or in another tree
                     name += "'"
-                names[_signature(passes)] = name
-        named = ["", *(names[_signature(passes)] for passes in self.boundaries), ""]
+                names[signature(passes)] = name
+        named = ["", *(names[signature(passes)] for passes in self.boundaries), ""]
         shapes = tuple(map(StageShape, self.order, named, named[1:]))
         for j, shape in enumerate(shapes):
             first = shapes[self.order.index(shape.kind)]
@@ -218,13 +212,11 @@ class Stages:
         stage, j = self.kinds[kind], self.order.index(kind)
         if stage.inverse is None or stage.is_proven:
             return
-        leaves, structure = jax.tree.flatten(self._passes[j])
-        shapes = tuple((leaf.shape, leaf.dtype) for leaf in leaves)
         where, limit = f"stages[{j}] ({kind!r})", np.finfo(self.dtype).eps ** 0.5
         with _said(
             where, "declared reversible but its inverse fails", "inverse(params, outputs) -> inputs, or None"
         ):
-            error = _inversion_error(stage, structure, shapes, self.dtype)
+            error = _inversion_error(stage, *signature(self._passes[j]), self.dtype)
         if not error <= limit:  # NaN too
             raise InvalidInput(
                 where,
@@ -336,7 +328,7 @@ def _inversion_error(stage: Stage, structure: Any, shapes: tuple, dtype: np.dtyp
     def misses(params: PyTree, x: PyTree) -> jax.Array:
         # Declared, so there is one.
         back = stage.inverse(params, stage.apply(params, x))  # type: ignore[misc]
-        if _signature(back) != _signature(x):
+        if signature(back) != signature(x):
             return jnp.array(jnp.inf)
         pairs = zip(jax.tree.leaves(back), jax.tree.leaves(x), strict=True)
         return jnp.stack([jnp.max(jnp.abs(u - v)) / jnp.max(jnp.abs(v)) for u, v in pairs]).max()
@@ -359,10 +351,6 @@ def _said(name: str, value: Any, allowed: str, advice: str = "It says: ") -> Ite
 
 def _params(stage: Stage, dtype: np.dtype, key: jax.Array) -> PyTree:
     return jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), stage.init(key))
-
-
-def _signature(tree: PyTree) -> tuple:
-    return jax.tree.structure(tree), tuple((leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(tree))
 
 
 def _shown(tree: PyTree) -> str:
@@ -506,35 +494,27 @@ def from_stages(
     """
     models = models_of(n, len(order), pipeline)
     dtype = check_dtype(dtype)
-    shards = make_shards([*map(_named, data)] if isinstance(data, list) else _named(data), dtype)
+    data = [*map(_named, data)] if isinstance(data, list) else _named(data)
+    held_out = None if held_out is None else _named(held_out)
+    fields = data_fields(data, held_out, dtype, batch_size, weights, sampling)
+    shards = fields["shards"]
     if len(shards["count"]) not in (1, models):
         raise InvalidInput(
             "data", f"{len(shards['count'])} shards", f"{models}, one for each model, or one that all have"
         )
     if pipeline:
         check_integer("problem.batch_size", batch_size)
-        if check_choice("problem.weights", weights, WEIGHTS) == "samples":
+        if weights == "samples":
             advice = "The stages of a pipeline step by themselves."
             raise InvalidInput("problem.weights", weights, "'workers' with pipelines", advice)
-    check_batch_size(batch_size, shards, sampling)
-    if held_out is not None:
-        held_out = check_samples("held_out", _named(held_out), dtype, n_axes=1)
-    batch = jax.tree.map(
-        lambda leaf: jax.ShapeDtypeStruct((batch_size or leaf.shape[1], *leaf.shape[2:]), leaf.dtype),
-        shards["samples"],
-    )
+    batch = shapes_of(shards, batch_size or jax.tree.leaves(shards["samples"])[0].shape[1])
     stages = Stages(kinds, tuple(order), batch["features"], loss, dtype)
     roles = [stages.kinds[kind].roles for kind in stages.order]
     problem = StagedProblem(
+        **fields,
         name=name,
-        shards=shards,
-        dtype=dtype,
         start=stages.initial_of_kinds if pipeline else stages.initial,
         initial_per_worker=initial_per_worker,
-        batch_size=batch_size,
-        held_out=jax.tree.map(jnp.asarray, held_out),
-        weights=check_choice("problem.weights", weights, WEIGHTS),
-        sampling=sampling,
         sharing=models if len(shards["count"]) < models else None,
         best_loss=best_loss,
         derived=derived,
@@ -544,11 +524,9 @@ def from_stages(
         workers_per_model=n // models,
         recorded=recorded,
     )
-    scores = jax.eval_shape(stages.apply, jax.eval_shape(problem.start, jax.random.key(0)), batch["features"])
     with _said("loss", "a function that fails", "loss(scores, labels) -> one number per batch"):
-        found = jax.eval_shape(loss, scores, batch["target"])
-    if getattr(found, "shape", None) != () or not jnp.issubdtype(found.dtype, jnp.floating):
-        raise InvalidInput("loss", f"a function returning {found}", "one number per batch, floating")
+        found = jax.eval_shape(loss, stages._passes[-1], batch["target"])
+    check_scalar("loss", found, "batch")
     return problem
 
 
