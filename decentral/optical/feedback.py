@@ -202,8 +202,7 @@ class Feedback:
         """
         if not self.is_random or self.matrix != "optical":
             return None
-        check_feedback(self, self, "the algorithm", problem)
-        assert isinstance(problem, StagedProblem)
+        problem = _teachable(self, problem)
         scores = problem.stages.scores.shape
         batch = round(problem.samples_per_gradient * math.prod(scores[1:-1]))
         inputs, outputs = scores[-1] if len(scores) > 1 else 1, sum(_widths(problem.stages))
@@ -219,12 +218,9 @@ class Feedback:
         Raises:
             InvalidInput: the problem has no layers, or its errors no such ternary form.
         """
-        check_feedback(self, self, "the algorithm", problem)
-        assert isinstance(problem, StagedProblem)
+        problem = _teachable(self, problem)
 
         def slopes(params, shards, worker, key, count, unit=None):
-            if self.kind == "backprop":
-                return problem.gradient(params, shards, worker, key, count)
             x, labels = problem.batch(shards, worker, key, count)
             noise = self.noise_key(key, count)
             unit = jax.random.key(0) if unit is None else unit
@@ -257,8 +253,7 @@ class Feedback:
         def taught(params: PyTree) -> jax.Array:
             """Of each layer the inner product of its output and what it is taught by, as if nothing came before it."""
             outputs, own_losses = [x], jnp.zeros(())
-            for j, kind in enumerate(stages.order):
-                stage, own = stages.kinds[kind], stages.of_stage(params, j)
+            for stage, own in stages.each(params):
                 came = jax.lax.stop_gradient(outputs[-1])
                 if stage.apply_with_loss and self.kind != "shallow":
                     given, losses = stage.apply_with_loss(own, came)
@@ -323,13 +318,7 @@ def as_feedback(value: Any) -> Feedback | None:
 
 
 def check_feedback(feedback: Feedback, oracle: Any, algorithm: str, problem: Problem) -> None:
-    """Refuse a feedback that an algorithm cannot use on a problem.
-
-    Args:
-        feedback: the algorithm's.
-        oracle: the algorithm's.
-        algorithm: its name.
-        problem: the problem.
+    """Refuse a feedback that the algorithm of this name and oracle cannot use on a problem.
 
     Raises:
         InvalidInput: the algorithm's oracle is another, the problem has no layers, or its errors no such ternary form.
@@ -339,6 +328,10 @@ def check_feedback(feedback: Feedback, oracle: Any, algorithm: str, problem: Pro
             "feedback", feedback.kind, f"none for {algorithm}, whose oracle is {oracle!r}",
             "A feedback stands for the gradient, and there is none.",
         )  # fmt: skip
+    _teachable(feedback, problem)
+
+
+def _teachable(feedback: Feedback, problem: Problem) -> StagedProblem:
     if not isinstance(problem, StagedProblem) or len(problem.stages) < 2:
         raise InvalidInput(
             "problem", problem.name, "a model made of layers where there is a feedback",
@@ -348,13 +341,7 @@ def check_feedback(feedback: Feedback, oracle: Any, algorithm: str, problem: Pro
     check_integer("problem.batch_size", problem.batch_size)
     stages = problem.stages
     classes = stages.scores.shape[-1]
-    labels = problem.measured(problem.shards)["samples"]["target"]
-    if (
-        feedback.threshold is not None
-        and isinstance(labels, jax.Array)
-        and jnp.issubdtype(labels.dtype, jnp.integer)
-        and feedback.threshold <= 1 / classes
-    ):
+    if feedback.threshold is not None and problem.has_classes and feedback.threshold <= 1 / classes:
         raise InvalidInput(
             "feedback.threshold", feedback.threshold, f"above 1/C = {1 / classes:g} for {classes} classes",
             "At first all scores are alike, and the error of every wrong class is 1/C: below it they all are sent, and push "
@@ -375,6 +362,7 @@ def check_feedback(feedback: Feedback, oracle: Any, algorithm: str, problem: Pro
                     f"stages[{j}] ({stages.order[j]!r})", f"an output {leaf.dtype}{list(leaf.shape)}",
                     f"floats with the leading axes {list(lead)} of the scores, where there is a feedback",
                 )  # fmt: skip
+    return problem
 
 
 def _widths(stages: Stages) -> list[int]:

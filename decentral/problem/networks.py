@@ -210,6 +210,12 @@ def streams(reversible: bool) -> tuple[int, Callable, Callable]:
     return 2, lambda x: tuple(jnp.split(x, 2, axis=-1)), lambda pair: jnp.concatenate(pair, axis=-1)
 
 
+def _sizes(name: str, numbers: Any) -> tuple[int, ...]:
+    if not isinstance(numbers, tuple | list):
+        raise InvalidInput(name, numbers, "a list of whole numbers")
+    return tuple(check_integer(name, number) for number in numbers)
+
+
 def fully_connected(
     inputs: int,
     hidden: Sequence[int],
@@ -233,9 +239,7 @@ def fully_connected(
         blocks: how many; x + activation(x W + b), as wide as the last hidden layer.
         reversible: blocks have two streams. The only hidden layer gives them and has no activation.
     """
-    if not isinstance(hidden, tuple | list):
-        raise InvalidInput("problem.hidden", hidden, "a list of whole numbers")
-    hidden = tuple(check_integer("problem.hidden", width) for width in hidden)
+    hidden = _sizes("problem.hidden", hidden)
     count, split, joined = streams(reversible)
     if check_integer("problem.blocks", blocks, 0) and not hidden:
         raise InvalidInput("problem.hidden", [], "at least one width where there are blocks")
@@ -442,9 +446,7 @@ def cnn(samples: DataSet, *, channels: tuple[int, ...] = (16, 32), initialisatio
         others: as of ``mlp``.
     """
     *space, depth = samples.shape
-    if not isinstance(channels, tuple | list):
-        raise InvalidInput("problem.channels", channels, "a list of whole numbers")
-    channels = tuple(check_integer("problem.channels", c) for c in channels)
+    channels = _sizes("problem.channels", channels)
     if len(space) != 2 or min(space) < 2 ** len(channels):
         raise InvalidInput(
             "problem.data", f"samples of shape {tuple(samples.shape)}",
@@ -485,10 +487,7 @@ def revnet(
         blocks: of each group, the down-sampling one included: J = 2 + their sum.
         others: as of ``mlp``.
     """
-    for name, numbers in (("widths", widths), ("blocks", blocks)):
-        if not isinstance(numbers, tuple | list):
-            raise InvalidInput(f"problem.{name}", numbers, "a list of whole numbers, one for each group")
-    widths = tuple(check_integer("problem.widths", width) for width in widths)
+    widths, blocks = _sizes("problem.widths", widths), _sizes("problem.blocks", blocks)
     if not widths or len(blocks) != len(widths):
         raise InvalidInput("problem.blocks", blocks, f"a number for each of the {len(widths)} widths")
     if len(samples.shape) != 3:
@@ -504,7 +503,7 @@ def revnet(
     }
     order = ["stem"]
     for group, (width, number) in enumerate(zip(widths, blocks, strict=True)):
-        own = [f"block_{group}"] * check_integer("problem.blocks", number)
+        own = [f"block_{group}"] * number
         kinds[own[0]] = residual_block(width, initialisation=initialisation)
         if group:
             own[0] = f"down_{group}"
@@ -518,13 +517,9 @@ def revnet(
 
 
 def residual_block(width: int, *, initialisation: str = "pytorch") -> Stage:
-    """RevNet's BasicBlock on streams (batch, height, width, channels), batch norm with the statistics of the batch.
+    """RevNet's BasicBlock on streams (batch, rows, columns, ``width``), batch norm with the statistics of the batch.
 
     F = relu(norm(conv(relu(norm(conv(x)))))), convolutions 3 x 3 with bias: {"conv_1", "norm_1", "conv_2", "norm_2"}.
-
-    Args:
-        width: channels of a stream.
-        initialisation: one of ``decentral.problem.layers.INITIALISATIONS``.
     """
     layer = layers(initialisation)
     return residual(lambda key: _branch_init(layer, key, width, width), _branch, reversible=True)
@@ -534,11 +529,7 @@ def down_sampling_block(inputs: int, outputs: int, *, initialisation: str = "pyt
     """(x, xt) -> (S(xt) + F(x), S(x)), not reversible: F is that of ``residual_block`` with stride 2 in its first convolution.
 
     S = norm(conv(x)), 1 x 1 with stride 2, is the same for both streams (as in the stages PETRA's engine was recorded on).
-
-    Args:
-        inputs: channels of a stream.
-        outputs: channels of a stream.
-        initialisation: one of ``decentral.problem.layers.INITIALISATIONS``.
+    ``inputs`` and ``outputs`` count the channels of a stream.
     """
     layer = layers(initialisation)
 

@@ -260,6 +260,10 @@ class Stages:
         kind, row = self.place(j)
         return jax.tree.map(lambda leaf: leaf[row], params[kind])
 
+    def each(self, params: PyTree) -> Iterator[tuple[Stage, PyTree]]:
+        """Every stage with its parameters, first to last."""
+        return ((self.kinds[kind], self.of_stage(params, j)) for j, kind in enumerate(self.order))
+
     def apply(self, params: PyTree, x: PyTree) -> jax.Array:
         """The scores of a mini-batch; in a pipeline, equal stages that follow each other are compiled once."""
         if isinstance(params, list):
@@ -282,8 +286,7 @@ class Stages:
         total = jnp.zeros((), self.dtype)
         if not self.has_losses:
             return self.apply(params, x), total
-        for j, kind in enumerate(self.order):
-            stage, own = self.kinds[kind], self.of_stage(params, j)
+        for stage, own in self.each(params):
             if stage.apply_with_loss:
                 x, losses = stage.apply_with_loss(own, x)
                 total = total + losses
@@ -304,8 +307,7 @@ class Stages:
     def inside(self, params: PyTree, x: PyTree) -> dict[str, jax.Array]:
         """What there is to see inside, numbered ``"name 1"``, ``"name 2"``, ... where several stages show the same."""
         seen: dict[str, list[jax.Array]] = {}
-        for j, kind in enumerate(self.order):
-            stage, own = self.kinds[kind], self.of_stage(params, j)
+        for stage, own in self.each(params):
             for name, value in (stage.inside(own, x) if stage.inside else {}).items():
                 seen.setdefault(name, []).append(value)
             x = stage.apply(own, x)
@@ -384,8 +386,7 @@ class StagedProblem(FiniteSum):
 
     def __post_init__(self) -> None:
         # Of all samples of a batch at once, so that ``_each`` is all that differs from a sum over single samples.
-        stages, labels = self.stages, self.shards["samples"]["target"]
-        is_class = isinstance(labels, jax.Array) and jnp.issubdtype(labels.dtype, jnp.integer)
+        stages, is_class = self.stages, self.has_classes
 
         def each(function: Callable, outputs: jax.Array, samples: PyTree) -> jax.Array:
             return jax.vmap(lambda s, y: function(s[None], y[None]))(outputs, samples["target"])
@@ -420,6 +421,12 @@ class StagedProblem(FiniteSum):
     def n_workers(self) -> int:
         """Number of workers: ``workers_per_model`` for each shard."""
         return self.workers_per_model * super().n_workers
+
+    @property
+    def has_classes(self) -> bool:
+        """Whether labels are numbers of classes."""
+        labels = self.measured(self.shards)["samples"]["target"]
+        return isinstance(labels, jax.Array) and jnp.issubdtype(labels.dtype, jnp.integer)
 
     def batch(
         self, shards: PyTree, shard: jax.Array, key: jax.Array, count: jax.Array

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import jaxprs_in_params
 
 from decentral.errors import InvalidInput
 from decentral.problem.base import Problem
@@ -45,9 +45,7 @@ def measure(problem: Problem) -> Counted:
     Raises:
         InvalidInput: the compiler of this backend counts nothing.
     """
-    params = jax.eval_shape(problem.initial, jax.random.key(0))
-    arguments = (params, problem.shards, jnp.int32(0), jax.random.key(0), jnp.uint32(0))
-    analysis: Any = jax.jit(problem.gradient).lower(*arguments).compile().cost_analysis()
+    analysis: Any = _traced(problem).lower().compile().cost_analysis()
     counts = analysis[0] if isinstance(analysis, list | tuple) else analysis
     if not counts or not counts.get("flops"):
         raise InvalidInput(
@@ -67,10 +65,14 @@ def product_flops(problem: Problem) -> float:
     So it is the same on every backend, and takes no time to compile. Loops over equal layers count as often as they run, those
     of unknown length once, branches as the largest. Without any product it is 6 for each parameter and sample.
     """
+    found = _products(_traced(problem).jaxpr)
+    return found or 6.0 * parameters_of(problem) * computed_samples(problem)
+
+
+def _traced(problem: Problem) -> Any:
     params = jax.eval_shape(problem.initial, jax.random.key(0))
     arguments = (params, problem.shards, jnp.int32(0), jax.random.key(0), jnp.uint32(0))
-    found = _products(jax.make_jaxpr(problem.gradient)(*arguments).jaxpr)
-    return found or 6.0 * parameters_of(problem) * computed_samples(problem)
+    return jax.jit(problem.gradient).trace(*arguments)
 
 
 def _products(jaxpr: Any) -> float:
@@ -84,15 +86,6 @@ def _products(jaxpr: Any) -> float:
             kernel, channels = equation.invars[1].aval, options["dimension_numbers"].rhs_spec[0]
             total += 2.0 * equation.outvars[0].aval.size * kernel.size / kernel.shape[channels]
         else:
-            inner = [_products(one) for one in _jaxprs(options)]
+            inner = [_products(one) for one in jaxprs_in_params(options)]
             total += max(inner, default=0.0) if kind == "cond" else sum(inner) * options.get("length", 1)
     return total
-
-
-def _jaxprs(options: dict[str, Any]) -> Iterator[Any]:
-    """The functions among an operation's options."""
-    for value in options.values():
-        for one in value if isinstance(value, list | tuple) else (value,):
-            one = getattr(one, "jaxpr", one)
-            if hasattr(one, "eqns"):
-                yield one
