@@ -34,21 +34,13 @@ class Problem(abc.ABC):
 
     Attributes:
         name: a word for tables and file names.
-        n_workers: n.
         dtype: NumPy dtype of the parameters.
         shards: a dict of arrays; the leading axis of every leaf counts the workers, or is 1 where all have the same data.
         held_out: test samples, a pytree whose leading axis counts samples, or None.
         initial_per_worker: True when each worker draws its own starting point, False when all start from the same.
-        is_stochastic: whether ``gradient`` differs from ``full_gradient``.
-        samples_of_workers: samples that a gradient of each worker looks at, NumPy ``(n,)``.
-        gradient_bytes: bytes of its shard one gradient reads (for the width of the engine's rows).
-        mu: min_i w_i mu_i, the strong convexity shared by all w_i f_i (0: convex only), or None if not known.
-        L: max_i w_i L_i, the smoothness shared by all w_i f_i, or None if not known.
         workers_per_model: workers that hold one model between them: 1, or as many as it has stages, in a pipeline.
         roles: a pytree of ``decentral.problem.parametrization.Role``, one for each tensor, where the model is in µP; or None.
         stages: the model as a chain of stages (``decentral.problem.stages.Stages``), or None.
-        optimum: the only minimiser of f, NumPy float64 whatever the run's dtype (for the data as the run sees it),
-            or None where there is none, more than one, or it is not known; computed at first use.
     """
 
     name: str
@@ -63,7 +55,7 @@ class Problem(abc.ABC):
     @property
     @abc.abstractmethod
     def n_workers(self) -> int:
-        """Number of workers."""
+        """n, the number of workers."""
 
     @property
     @abc.abstractmethod
@@ -72,7 +64,7 @@ class Problem(abc.ABC):
 
     @property
     def samples_of_workers(self) -> np.ndarray:
-        """Samples that a gradient of each worker looks at: 1, where nothing else is said."""
+        """Samples that a gradient of each worker looks at, NumPy ``(n,)``: 1, where nothing else is said."""
         return np.ones(self.n_workers)
 
     @property
@@ -87,23 +79,26 @@ class Problem(abc.ABC):
 
     @property
     def gradient_bytes(self) -> float:
-        """Bytes of its shard one gradient reads: all of it, unless the problem knows better."""
+        """Bytes of its shard one gradient reads, for the width of the engine's rows: all of it, unless the problem knows better."""
         return sum(leaf.nbytes for leaf in jax.tree.leaves(self.shards)) / self.n_workers
 
     @property
     @abc.abstractmethod
     def mu(self) -> float | None:
-        """min_i w_i mu_i, or None."""
+        """min_i w_i mu_i, the strong convexity shared by all w_i f_i (0: convex only), or None if not known."""
 
     @property
     @abc.abstractmethod
     def L(self) -> float | None:
-        """max_i w_i L_i, or None."""
+        """max_i w_i L_i, the smoothness shared by all w_i f_i, or None if not known."""
 
     @property
     @abc.abstractmethod
     def optimum(self) -> PyTree | None:
-        """The only minimiser of f in float64, or None."""
+        """The only minimiser of f, NumPy float64 whatever the run's dtype (for the data as the run sees it).
+
+        None where there is none, more than one, or it is not known; computed at first use.
+        """
 
     @abc.abstractmethod
     def initial(self, key: jax.Array) -> PyTree:
@@ -162,19 +157,13 @@ class Problem(abc.ABC):
             dual, take(*self._now(shards, worker, count))
         )
 
-    @abc.abstractmethod
     def evaluate(self, params: PyTree, samples: PyTree) -> dict[str, jax.Array]:
-        """Means over ``samples`` (such as ``held_out``): "loss" and, for classifiers, "accuracy".
+        """Means over ``samples`` (such as ``held_out``): "loss" and, for classifiers, "accuracy"; {} without samples."""
+        return {}
 
-        {} where it makes no sense.
-        """
-
-    @abc.abstractmethod
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        """Name -> (sum over this shard's samples, number of its samples), both of the parameters' dtype.
-
-        {} where it makes no sense.
-        """
+        """Name -> (sum over this shard's samples, number of its samples), both of the parameters' dtype; {} without samples."""
+        return {}
 
     def measured(self, shards: PyTree) -> PyTree:
         """The shards that losses and scores are of: all there is, unless the problem drifts."""

@@ -35,37 +35,29 @@ class Drifting(FiniteSum):
 
     @property
     def n_workers(self) -> int:
-        """The inner problem's."""
         return self.inner.n_workers
 
     @property
     def samples_of_workers(self) -> np.ndarray:
-        """The inner problem's."""
         return self.inner.samples_of_workers
 
     @property
     def gradient_bytes(self) -> float:
-        """The inner problem's."""
         return self.inner.gradient_bytes
 
     def weighted_optimum(self, rates: np.ndarray) -> PyTree | None:
-        """Before the drift."""
         return self.inner.weighted_optimum(rates)
 
     def measured(self, shards: PyTree) -> PyTree:
-        """Before the drift."""
         return jax.tree.map(lambda leaf: leaf[:, 0], shards["data"])
 
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
-        """f_i before the drift."""
         return super().loss(params, _before(shard))
 
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        """On the samples before the drift."""
         return super().train_metrics(params, _before(shard))
 
     def dual_gradient(self, dual: PyTree, shard: PyTree) -> PyTree:
-        """Before the drift."""
         return super().dual_gradient(dual, _before(shard))
 
     def _now(self, shards: PyTree, worker: jax.Array, count: jax.Array) -> tuple[PyTree, jax.Array]:

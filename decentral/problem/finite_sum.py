@@ -30,24 +30,16 @@ class FiniteSum(Problem):
     count repeat its last sample and have weight zero. Where all workers have the same data there is one row for all.
 
     A mini-batch is ``batch_size`` samples of the worker, see ``decentral.problem.sampling``. The draws are the same in
-    float32 and float64, and only the rows drawn are read.
+    float32 and float64, and only the rows drawn are read. Attributes that are not named here are arguments of ``from_loss``.
 
     Attributes:
         sample_loss: (params, sample) -> scalar, any l2 term inside.
         start: key -> params.
-        batch_size: samples per gradient, or None: all of the worker's samples.
-        weights: "workers" or "samples": what counts alike in f, see ``Problem``.
-        sampling: "replacement" or "shuffle".
-        sharing: n, where the only row of ``shards`` is the data of all n workers; else None.
         sample_scores: (params, sample) -> {name: score}, what is measured beside the loss, such as "accuracy"; or None.
         best_loss: mean loss of the best possible predictor on new samples, or None where it is not known.
         derived: {name: mean over held-out samples} -> more of them, such as a mean loss in decibels.
-        is_deep: a sample's activations take more room than the sample: many are looked at some at a time.
-        roles: of the tensors, where the model is in µP, see ``decentral.problem.parametrization``; or None.
-        activations: (params, sample) -> {layer: its outputs before any nonlinearity}, or None; a coordinate check asks for it.
         constants: () -> (mu, L), each a float, an array of one for each worker, or None; called once, when first needed.
         convex: the loss is convex, so that Newton finds the optimum.
-        dual: (dual, shard) -> params, the gradient of the conjugate; or None.
     """
 
     name: str
@@ -73,7 +65,6 @@ class FiniteSum(Problem):
 
     @property
     def n_workers(self) -> int:
-        """Number of workers."""
         return self.sharing or self.shards["count"].shape[0]
 
     @property
@@ -102,7 +93,6 @@ class FiniteSum(Problem):
         return per_sample * (self.batch_size or samples[0].shape[1])
 
     def initial(self, key: jax.Array) -> PyTree:
-        """The starting point."""
         return self.start(key)
 
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
@@ -139,15 +129,12 @@ class FiniteSum(Problem):
 
     @property
     def has_dual(self) -> bool:
-        """Whether a ``dual`` was given."""
         return self.dual is not None
 
     def dual_gradient(self, dual: PyTree, shard: PyTree) -> PyTree:
-        """The minimiser of f_i(x) - <dual, x>."""
         return super().dual_gradient(dual, shard) if self.dual is None else self.dual(dual, shard)
 
     def evaluate(self, params: PyTree, samples: PyTree | None) -> dict[str, jax.Array]:
-        """Mean "loss" and scores (such as "accuracy") over ``samples``."""
         if samples is None:
             return {}
 
@@ -170,7 +157,6 @@ class FiniteSum(Problem):
         return jax.vmap(function, (None, 0))(params, samples)
 
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        """The sum of each score (such as "accuracy") over this shard, and the number of its samples."""
         number, weight = shard["count"].astype(self.dtype), partial(present, count=shard["count"])
         scores = {
             name: value.astype(self.dtype)
@@ -188,12 +174,10 @@ class FiniteSum(Problem):
 
     @property
     def mu(self) -> float | None:
-        """min_i w_i mu_i, or None."""
         return self._constants[0]
 
     @property
     def L(self) -> float | None:
-        """max_i w_i L_i, or None."""
         return self._constants[1]
 
     @cached_property
@@ -225,7 +209,6 @@ class FiniteSum(Problem):
 
     @cached_property
     def optimal_value(self) -> float | None:
-        """As of every problem."""
         return None if self._at_equal_rates is None else self._at_equal_rates[1]
 
     @cached_property
@@ -286,8 +269,8 @@ def from_loss(
         held_out: test samples, like ``data`` without the worker axis.
         accuracy: (params, sample) -> whether the prediction is right (or any score to be averaged).
         scores: (params, sample) -> {name: score}, to measure several things, or others.
-        is_deep: a sample's activations take more room than the sample: the models of single workers are then recorded one
-            after the other, and on the held-out samples only where there are some.
+        is_deep: a sample's activations take more room than the sample: many are then looked at some at a time, the models of
+            single workers recorded one after the other, and on the held-out samples only where there are some.
         roles: where your model is in µP: a pytree like ``params`` with a ``decentral.problem.parametrization.Role`` for each
             array, so that optimizers with parametrization "mup" know what to multiply updates with.
         activations: (params, sample) -> {layer: its outputs before any nonlinearity}, for coordinate checks.

@@ -106,12 +106,10 @@ class Quadratic(Problem):
 
     @property
     def n_workers(self) -> int:
-        """Number of workers."""
         return self.shards["centre"].shape[0]
 
     @property
     def is_stochastic(self) -> bool:
-        """Whether gradients carry noise."""
         return "noise_scale" in self.shards or "noise_table" in self.shards
 
     @property
@@ -120,15 +118,12 @@ class Quadratic(Problem):
         return (self.shards["matrix"].nbytes + self.shards["centre"].nbytes) / self.n_workers
 
     def initial(self, key: jax.Array) -> jax.Array:
-        """The starting point."""
         return self.start(key)
 
     def loss(self, params: jax.Array, shard: PyTree) -> jax.Array:
-        """1/2 (x - c_i)^T A_i (x - c_i)."""
         return 0.5 * jnp.vdot(params - shard["centre"], self.full_gradient(params, shard))
 
     def full_gradient(self, params: jax.Array, shard: PyTree) -> jax.Array:
-        """A_i (x - c_i)."""
         matrix, away = shard["matrix"], params - shard["centre"]
         return matrix @ away if matrix.ndim == 2 else matrix * away
 
@@ -157,14 +152,6 @@ class Quadratic(Problem):
             return exact + take(shards["noise_scale"], worker) * noise
         return exact
 
-    def evaluate(self, params: jax.Array, samples: None) -> dict[str, jax.Array]:
-        """Nothing: there are no samples."""
-        return {}
-
-    def train_metrics(self, params: jax.Array, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        """Nothing: there are no samples."""
-        return {}
-
     @cached_property
     def _eigenvalues(self) -> np.ndarray:
         matrices = np.asarray(self.shards["matrix"], np.float64)
@@ -172,17 +159,14 @@ class Quadratic(Problem):
 
     @cached_property
     def mu(self) -> float:
-        """min_i lambda_min(A_i)."""
         return float(self._eigenvalues.min())
 
     @cached_property
     def L(self) -> float:
-        """max_i lambda_max(A_i)."""
         return float(self._eigenvalues.max())
 
     @cached_property
     def optimum(self) -> np.ndarray | None:
-        """The solution of (sum_i A_i) x = sum_i A_i c_i, or None."""
         return self.weighted_optimum(np.ones(self.n_workers))
 
     def weighted_optimum(self, rates: np.ndarray) -> np.ndarray | None:

@@ -64,13 +64,8 @@ def logistic(
 
     Args:
         n: workers.
-        samples_per_worker: m.
-        d: features.
         l2: at least 0; the paper's code sets it to 1.
-        batch_size: samples per gradient, with replacement; None: full gradients.
-        seed: drives every draw.
-        dtype: "float32" or "float64" (needs x64).
-        initial: "per_worker", an N(0, I) draw for each as in DADAO's code; "common"; "zeros"; or an array (d,).
+        samples_per_worker, d, batch_size, seed, dtype, initial: as of ``least_squares``.
     """
     features, labels = _arrays(n, samples_per_worker, d, dtype)
     small = {"n_informative": 1, "n_clusters_per_class": 1} if d == 1 else {}
