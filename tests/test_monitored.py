@@ -289,7 +289,7 @@ fault = "noise"
 [algorithm.inner]
 kind = "monitored"
 stream = "consensus"
-detector = { kind = "moving_averages", window = 10 }
+detector = { kind = "newma", window = 10 }
 features = { kind = "optical", rows = 16 }
 code = { size = 8, levels = 2 }
 inner = { kind = "adpsgd", optimizer = { learning_rate = 0.1 } }
@@ -332,7 +332,7 @@ def test_such_a_spec_runs_and_its_folder_has_one_like_it(tmp_path):
         ("samples_per_worker", "samples", "problem.inner.samples: unknown key"),
         ("window = 10", "window = 1", "at least 2"),
         ("levels = 2", "levels = 0", "at least 1 with optical features"),
-        ("moving_averages", "moving_average", "Did you mean 'moving_averages'"),
+        ("newma", "newmo", "Did you mean 'newma'"),
         ("inner = { kind = \"logistic\", d = 5, samples_per_worker = 20, batch_size = 4, dtype = \"float32\" }", "",
          "problem.inner: missing"),
     ],

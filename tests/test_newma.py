@@ -11,7 +11,6 @@ import pytest
 from decentral.errors import InvalidInput
 from decentral.optical.newma import (
     Factors,
-    MovingAverages,
     Newma,
     as_detector,
     detection,
@@ -70,27 +69,17 @@ def test_step_by_step_and_many_streams_are_what_one_run_is():
         np.testing.assert_allclose(np.transpose(readings), [column[k] for column in together], atol=1e-14)
 
 
-def test_moving_averages_are_means_of_two_windows():
-    detector, stream = MovingAverages(window=7), np.random.default_rng(1).standard_normal((60, 3))
-    # the first stands for what was before
-    before = np.concatenate([np.repeat(stream[:1], 13, axis=0), stream])
-    expected = [np.linalg.norm(before[t + 7 : t + 14].mean(0) - before[t : t + 7].mean(0)) for t in range(60)]
-    np.testing.assert_allclose(detector.run(stream).statistic, expected, atol=1e-14)
-
-
-@pytest.mark.parametrize("detector", [Newma(100), MovingAverages(100)])
-def test_an_adaptive_threshold_is_passed_about_as_often_as_its_quantile_says(detector):
+def test_an_adaptive_threshold_is_passed_about_as_often_as_its_quantile_says():
     # Nothing changes. S^2 is not normal and its samples depend on each other: 5 % is a rough promise (2 to 9 %).
-    flags = detector.run(np.random.default_rng(2).standard_normal((4, 20_000, 50))).flag[:, 2000:]
+    flags = Newma(100).run(np.random.default_rng(2).standard_normal((4, 20_000, 50))).flag[:, 2000:]
     assert 0.02 < flags.mean() < 0.09
 
 
-@pytest.mark.parametrize("kind", [Newma, MovingAverages])
-def test_a_jump_of_the_mean_is_found_within_a_window(kind):
+def test_a_jump_of_the_mean_is_found_within_a_window():
     """A warm-up keeps flags down, and changes nothing else."""
     stream = 0.1 * np.random.default_rng(3).standard_normal((800, 10))
     stream[600:] += 1.0
-    plain, warm = kind(50).run(stream), kind(50, warmup=300).run(stream)
+    plain, warm = Newma(50).run(stream), Newma(50, warmup=300).run(stream)
     assert detection(warm.flag, [600]).delay < 50
     np.testing.assert_array_equal(plain.statistic, warm.statistic)
     assert plain.flag[:300].any()

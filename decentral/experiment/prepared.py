@@ -34,7 +34,7 @@ from decentral.experiment.tune import deciding
 from decentral.experiment.unused import warn_of_unused
 from decentral.optical.feedback import Feedback
 from decentral.optical.maps import Direction, Features
-from decentral.optical.newma import DETECTORS, Detector
+from decentral.optical.newma import DETECTORS, Newma
 from decentral.problem import Problem
 from decentral.protocol import Network
 from decentral.topology import DirectedTopology, Topology, named
@@ -196,7 +196,7 @@ def resolved_arguments(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
     def plain(value: Any) -> Any:
         if isinstance(value, Algorithm):
             value = {"kind": kinds[type(value)], **resolved_arguments([value])}
-        elif isinstance(value, Detector):
+        elif isinstance(value, Newma):
             value = {"kind": kinds[type(value)], **dataclasses.asdict(value)}
         elif isinstance(value, Features | Direction):
             value = dataclasses.asdict(value)

@@ -1,8 +1,8 @@
-"""Change detection without a memory of the past: NEWMA, and moving averages that keep one.
+"""Change detection without a memory of the past: NEWMA.
 
 A stream of samples x_t is seen through a feature map psi; the detector compares a recent mean of psi(x_t) with an older one. With
 random features of a kernel the distance of the two means estimates the kernel's maximum mean discrepancy, so that changes show
-which no mean of x has. Every detector here is a few pure functions: ``init``, ``step``, and ``run`` for a whole stream.
+which no mean of x has. The detector is a few pure functions: ``init``, ``step``, and ``run`` for a whole stream.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class DetectorState(NamedTuple):
     """What a detector keeps.
 
     Attributes:
-        memory: of the features: ``(2, m)`` running means or, with windows, ``(2 B, m)``.
+        memory: of the features: ``(2, m)`` running means.
         moments: running means of S^2 and S^4.
         count: samples so far, int32.
     """
@@ -99,13 +99,15 @@ class DetectorState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Detector:
-    r"""What NEWMA and moving averages share: the window, and the threshold that their statistic S is held against.
+class Newma:
+    r"""NEWMA: two running means that forget at different speeds, and their distance; nothing else is kept.
+
+    .. math:: z \leftarrow z + \Lambda (\psi(x_t) - z), \quad z' \leftarrow z' + \lambda (\psi(x_t) - z'), \quad S = \|z - z'\|
 
     S^2 is held against :math:`\mu + q \sigma` of its own running mean and deviation, the sample itself included.
 
     Args:
-        window: B, samples.
+        window: B, samples, from which :func:`newma_parameters` has the factors.
         quantile: of a normal distribution, gives q; 0.95 raises a flag on about 5 % of the samples of a stream without changes.
         warmup: samples before the first flag; the running means begin at the first sample, which is one of many.
     """
@@ -124,20 +126,10 @@ class Detector:
         """Of the window; the running moments of S^2 forget with the slow one."""
         return newma_parameters(self.window)
 
-    def _rows(self) -> int:
-        """Of the memory."""
-        raise NotImplementedError
-
-    def _remember(self, memory: jax.Array, features: jax.Array, count: jax.Array) -> tuple[Any, Any]:
-        """The memory with one sample more, and the difference of its two means."""
-        raise NotImplementedError
-
     def init(self, features: int, dtype: Any = jnp.float32) -> DetectorState:
         """The state before the first sample, for a number of ``features``; the memory then begins at the first sample's."""
         features = check_integer("features", features, 1)
-        return DetectorState(
-            jnp.zeros((self._rows(), features), dtype), jnp.zeros(2, dtype), jnp.zeros((), jnp.int32)
-        )
+        return DetectorState(jnp.zeros((2, features), dtype), jnp.zeros(2, dtype), jnp.zeros((), jnp.int32))
 
     def step(self, state: DetectorState, features: jax.Array) -> tuple[DetectorState, Reading]:
         """One sample: its features ``(m,)``.
@@ -147,7 +139,11 @@ class Detector:
         """
         if features.shape != state.memory.shape[1:]:
             raise InvalidInput("features", features.shape, f"the shape {state.memory.shape[1:]} of the state")
-        memory, difference = self._remember(state.memory, features.astype(state.memory.dtype), state.count)
+        features = features.astype(state.memory.dtype)
+        factors = jnp.asarray(self.factors[:2], features.dtype)[:, None]
+        begun = jnp.where(state.count == 0, features, state.memory)
+        memory = begun + factors * (features - begun)
+        difference = memory[0] - memory[1]
         square = jnp.vdot(difference, difference)
         # What is left of rounding where nothing differs, as at the first sample, is no distance.
         rounding = (16 * jnp.finfo(memory.dtype).eps) ** 2 * jnp.max(jnp.sum(memory**2, -1))
@@ -184,7 +180,7 @@ class Detector:
 
 
 @jax.jit(static_argnums=0)
-def _run(detector: Detector, features: jax.Array) -> Reading:
+def _run(detector: Newma, features: jax.Array) -> Reading:
     def of_stream(stream):
         start = detector.init(stream.shape[-1], stream.dtype)
         return jax.lax.scan(detector.step, start, stream)[1]
@@ -192,58 +188,13 @@ def _run(detector: Detector, features: jax.Array) -> Reading:
     return of_stream(features) if features.ndim == 2 else jax.vmap(of_stream)(features)
 
 
-@dataclass(frozen=True)
-class Newma(Detector):
-    r"""NEWMA: two running means that forget at different speeds, and their distance; nothing else is kept.
-
-    .. math:: z \leftarrow z + \Lambda (\psi(x_t) - z), \quad z' \leftarrow z' + \lambda (\psi(x_t) - z'), \quad S = \|z - z'\|
-
-    Args:
-        window: B, from which :func:`newma_parameters` has the factors.
-        quantile, warmup: see :class:`Detector`.
-    """
-
-    def _rows(self) -> int:
-        return 2
-
-    def _remember(self, memory, features, count):
-        factors = jnp.asarray(self.factors[:2], memory.dtype)[:, None]
-        begun = jnp.where(count == 0, features, memory)
-        memory = begun + factors * (features - begun)
-        return memory, memory[0] - memory[1]
-
-
-@dataclass(frozen=True)
-class MovingAverages(Detector):
-    """Two windows: the mean of the last B samples' features against that of the B before them, all 2 B of them kept.
-
-    The first sample stands for those that were before it. The buffer is 2 B m numbers, where NEWMA has 2 m.
-
-    Args:
-        window: B, samples.
-        quantile, warmup: see :class:`Detector`.
-    """
-
-    def _rows(self) -> int:
-        return 2 * self.window
-
-    def _remember(self, memory, features, count):
-        begun = jnp.where(count == 0, features, memory)
-        # A ring: sample t lies in row t mod 2 B. The sums are taken anew: running ones drift by rounding.
-        row = count % self._rows()
-        memory = begun.at[row].set(features)
-        age = (row - jnp.arange(self._rows())) % self._rows()
-        sign = jnp.where(age < self.window, 1, -1).astype(memory.dtype) / self.window
-        return memory, sign @ memory
-
-
-DETECTORS: dict[str, type[Detector]] = {"newma": Newma, "moving_averages": MovingAverages}
+DETECTORS: dict[str, type[Newma]] = {"newma": Newma}
 """By the names a spec uses."""
 
 
-def as_detector(recipe: Any) -> Detector:
+def as_detector(recipe: Any) -> Newma:
     """A detector, or the table of one: ``{"kind": "newma", "window": 100}``."""
-    return made("detector", recipe, DETECTORS, Detector)
+    return made("detector", recipe, DETECTORS, Newma)
 
 
 # -- judging detectors -------------------------------------------------------------------------------------------------
