@@ -123,14 +123,9 @@ def _patterns(size: int) -> int:
 
 def _s_matrix(order: int) -> np.ndarray:
     """Zeros and ones: the Hadamard matrix of order + 1 without its first row and column, -1 as 1."""
-    if order == 1:
-        return np.ones((1, 1))
     return (1 - hadamard(order + 1)[1:, 1:]) / 2
 
 
 def _left_inverse(pattern: np.ndarray, size: int) -> np.ndarray:
     """``(size, probes)`` float32: undoes the first ``size`` columns of an S-matrix: 2 (2 S - 1)^T / (order + 1)."""
-    order = len(pattern)
-    if order == 1:
-        return np.ones((1, 1), np.float32)
-    return (2 * (2 * pattern[:, :size] - 1).T / (order + 1)).astype(np.float32)
+    return (2 * (2 * pattern[:, :size] - 1).T / (len(pattern) + 1)).astype(np.float32)

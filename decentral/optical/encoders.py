@@ -52,7 +52,7 @@ class Thermometer:
             advice = "Thresholds were fitted to other features."
             raise InvalidInput("x", f"shape {x.shape}", f"(..., {thresholds.shape[1]}) features", advice)
         rows = thresholds.astype(x.dtype if jnp.issubdtype(x.dtype, jnp.floating) else np.float32)
-        return jnp.concatenate([x > row for row in rows], axis=-1)
+        return jax.lax.collapse(x[..., None, :] > rows.reshape(len(rows), -1), x.ndim - 1)
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.errors import SEEDS, InvalidInput, check_choice, check_integer, check_number, made
+from decentral.optical.encoders import Thermometer
 from decentral.optical.projection import Dense, Fastfood, Projection
 from decentral.optical.unit import OpticalUnit
 
@@ -74,8 +75,7 @@ class Direction:
         if not self.levels:
             return numbers
         thresholds = [NormalDist().inv_cdf((k + 1) / (self.levels + 1)) for k in range(self.levels)]
-        above = numbers > jnp.asarray(thresholds, vector.dtype)[:, None]
-        return above.reshape(-1).astype(vector.dtype)
+        return Thermometer(thresholds).encode(numbers).astype(vector.dtype)
 
 
 @lru_cache(maxsize=16)

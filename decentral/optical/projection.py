@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
 from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from scipy.linalg import hadamard
 
 from decentral.errors import SEEDS, InvalidInput, check_choice, check_integer
 from decentral.problem.pytrees import pytree, static
@@ -84,23 +84,6 @@ def counters(count: int, first: Any = 0) -> jax.Array:
     return jnp.asarray(first).astype(jnp.uint32) + jnp.arange(count, dtype=jnp.uint32)
 
 
-def by_rows(product: Callable[[Any, int], Any], outputs: int, width: int) -> Any:
-    """``product(first row, count)``, arrays ``(..., count)``, put together for all outputs; a tile of the matrix at a time.
-
-    Args:
-        product: with some rows of a matrix, which it draws.
-        outputs: rows there are.
-        width: entries of a row.
-    """
-    tile = min(outputs, max(1, TILE // width))
-    if tile == outputs:
-        return product(0, outputs)
-    # A checkpoint: the transpose draws the rows again, where it would else keep them all.
-    of_tile = jax.checkpoint(lambda first: product(first, tile), prevent_cse=False)
-    parts = jax.lax.map(of_tile, jnp.arange(0, outputs, tile, dtype=jnp.uint32))
-    return jax.tree.map(lambda y: jnp.moveaxis(y, 0, -2).reshape(*y.shape[1:-1], -1)[..., :outputs], parts)
-
-
 # -- the transform -----------------------------------------------------------------------------------------------------
 
 
@@ -119,9 +102,7 @@ def walsh_hadamard(x: jax.Array) -> jax.Array:
     left = size
     while left > 1:
         points = min(RADIX, left)
-        places = np.arange(points)
-        matrix = 1 - 2 * (np.bitwise_count(places[:, None] & places) % 2).astype(np.int8)
-        x = product(x.reshape(*lead, size // points, points), jnp.asarray(matrix, x.dtype))
+        x = product(x.reshape(*lead, size // points, points), jnp.asarray(hadamard(points), x.dtype))
         x, left = x.swapaxes(-1, -2).reshape(*lead, size), left // points
     return x
 
@@ -206,8 +187,43 @@ class Projection:
         raise NotImplementedError
 
 
+class Tiled(Projection):
+    """Rows of an endless matrix of independent entries, from row ``first`` on, which are drawn a tile at a time."""
+
+    first: Any
+
+    @property
+    def contraction(self) -> float:
+        """``k / (k + d + 1)`` of normal entries, k the outputs and d the inputs."""
+        return self.outputs / (self.outputs + self.inputs + 1)
+
+    def _rows(self, numbers: jax.Array) -> Any:
+        """``(count, inputs)`` entries of the rows of these numbers; of a complex matrix a pair, and products are pairs too."""
+        raise NotImplementedError
+
+    def _tile(self, first: Any, count: int) -> Any:
+        return self._rows(counters(count, self.first) + jnp.asarray(first).astype(jnp.uint32))
+
+    def _draw(self) -> Any:
+        return self._tile(0, self.outputs)
+
+    def _project(self, x: jax.Array) -> Any:
+        def times(rows: Any) -> Any:
+            return jax.tree.map(lambda part: product(x, part), rows)
+
+        outputs, tile = self.outputs, max(1, TILE // self.inputs)
+        if self.drawn is not None or tile >= outputs:
+            return times(self._parts())
+        # A checkpoint: the transpose draws the rows again, where it would else keep them all.
+        of_tile = jax.checkpoint(lambda first: times(self._tile(first, tile)), prevent_cse=False)
+        parts = jax.lax.map(of_tile, jnp.arange(0, outputs, tile, dtype=jnp.uint32))
+        return jax.tree.map(
+            lambda y: jnp.moveaxis(y, 0, -2).reshape(*y.shape[1:-1], -1)[..., :outputs], parts
+        )
+
+
 @pytree
-class Dense(Projection):
+class Dense(Tiled):
     """Independent entries of variance 1 / outputs. Times sqrt(outputs), the first rows are the same however many there are.
 
     Args:
@@ -222,24 +238,10 @@ class Dense(Projection):
         super().__post_init__()
         check_choice("projection.entries", self.entries, ("normal", "uniform"))
 
-    @property
-    def contraction(self) -> float:
-        """``k / (k + d + 1)`` of normal entries, k the outputs and d the inputs."""
-        return self.outputs / (self.outputs + self.inputs + 1)
-
-    def _draw(self) -> jax.Array:
-        return self._rows(0, self.outputs)
-
-    def _rows(self, first: Any, count: int) -> jax.Array:
+    def _rows(self, numbers: jax.Array) -> jax.Array:
         draw, scale = (normals, math.sqrt(2)) if self.entries == "normal" else (uniforms, math.sqrt(3))
-        rows = counters(count, self.first) + jnp.asarray(first).astype(jnp.uint32)
-        both = draw(self.key, rows[:, None], counters(-(-self.inputs // 2)))
+        both = draw(self.key, numbers[:, None], counters(-(-self.inputs // 2)))
         return scale * jnp.concatenate(both, axis=-1)[:, : self.inputs]
-
-    def _project(self, x: jax.Array) -> jax.Array:
-        if self.drawn is not None:
-            return product(x, self.drawn)
-        return by_rows(lambda first, count: product(x, self._rows(first, count)), self.outputs, self.inputs)
 
 
 @pytree

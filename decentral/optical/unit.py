@@ -22,7 +22,7 @@ from decentral.errors import InvalidInput, check_integer, check_number
 from decentral.hardware import device, optical_unit
 from decentral.optical.camera import Camera
 from decentral.optical.encoders import BitPlanes
-from decentral.optical.projection import Projection, by_rows, counters, fold, normals, product, vectors
+from decentral.optical.projection import Tiled, counters, fold, normals, product, vectors
 from decentral.problem.pytrees import pytree, static
 
 WEAK = 0.02
@@ -35,7 +35,7 @@ class NotCalibrated(InvalidInput):
 
 
 @pytree
-class OpticalUnit(Projection):
+class OpticalUnit(Tiled):
     """A simulated optical unit with n mirrors and m pixels in use.
 
     :meth:`intensity` is what it does. As a projection of numbers (:meth:`apply`) it sends their bits one after the other, and
@@ -89,12 +89,8 @@ class OpticalUnit(Projection):
 
     # -- light ---------------------------------------------------------------------------------------------------------
 
-    def _draw(self) -> tuple[jax.Array, jax.Array]:
-        return self._rows(0, self.outputs)
-
-    def _rows(self, first: Any, count: int) -> tuple[jax.Array, jax.Array]:
-        rows = counters(count, self.first) + jnp.asarray(first).astype(jnp.uint32)
-        return normals(fold(self.key, self.device_id), rows[:, None], counters(self.inputs))
+    def _rows(self, numbers: jax.Array) -> tuple[jax.Array, jax.Array]:
+        return normals(fold(self.key, self.device_id), numbers[:, None], counters(self.inputs))
 
     def rows(self) -> jax.Array:
         """H, ``(m, n)`` complex64. The simulator knows it; who has a real unit has to calibrate."""
@@ -171,15 +167,11 @@ class OpticalUnit(Projection):
 
     # -- as a projection -----------------------------------------------------------------------------------------------
 
-    @property
-    def contraction(self) -> float:
-        """That of normal entries: of the one direction along the anchor, which counts twice, it says nothing (derived)."""
-        return self.outputs / (self.outputs + self.inputs + 1)
-
     def apply(self, x: Any, key: jax.Array | None = None) -> jax.Array:
         """As of every projection, each vector rounded to ``precision`` bits of its largest number: 4 ``precision`` frames.
 
-        Squared norms are unbiased but for the share along the anchor (all ones), which counts twice.
+        Squared norms are unbiased but for the share along the anchor (all ones), which counts twice; of that direction
+        ``contraction`` says nothing (derived).
         """
         x = vectors("x", x, self.inputs)
         largest = jnp.abs(x).max(-1, keepdims=True)
@@ -220,13 +212,7 @@ class OpticalUnit(Projection):
 @jax.jit
 def _field(unit: OpticalUnit, x: jax.Array) -> Any:
     """Real and imaginary part of H x."""
-
-    def seen(first: Any, count: int) -> tuple[jax.Array, ...]:
-        return tuple(product(x, part) for part in unit._rows(first, count))
-
-    if unit.drawn is not None:
-        return tuple(product(x, part) for part in unit.drawn)
-    return by_rows(seen, unit.outputs, unit.inputs)
+    return unit._project(x)
 
 
 @jax.jit
