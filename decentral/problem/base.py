@@ -79,7 +79,7 @@ class Problem(abc.ABC):
 
     @property
     def gradient_bytes(self) -> float:
-        """Bytes of its shard one gradient reads, for the width of the engine's rows: all of it, unless the problem knows better."""
+        """Bytes of its shard one gradient reads, for the width of the engine's rows: all of it, unless more is known."""
         return sum(leaf.nbytes for leaf in jax.tree.leaves(self.shards)) / self.n_workers
 
     @property
