@@ -237,6 +237,17 @@ def test_a_model_in_a_pipeline_drifts_with_its_data():
         assert (labels != other).all() == (labels != other).any() == ((shard, count) == (1, 2))
 
 
+def test_gradients_of_a_whole_network_drift():
+    network = mlp(2, hidden=(4,), batch_size=4)
+    changed, params = drifting(network, worker=1, after=2), network.initial(KEY)
+    for count in (1, 2):
+        one, other = (
+            jax.jit(p.gradient)(params, p.shards, jnp.int32(1), KEY, jnp.uint32(count))[-1]["bias"]
+            for p in (network, changed)
+        )
+        assert np.allclose(one, other) == (count < 2)
+
+
 def test_a_drifting_problem_has_what_its_problem_has():
     network = mlp(2, hidden=(4,), batch_size=4, parametrization="mup")
     assert drifting(network).roles is network.roles
@@ -278,7 +289,7 @@ fault = "noise"
 [algorithm.inner]
 kind = "monitored"
 stream = "consensus"
-detector = { kind = "moving_averages", window = 10 }
+detector = { kind = "newma", window = 10 }
 features = { kind = "optical", rows = 16 }
 code = { size = 8, levels = 2 }
 inner = { kind = "adpsgd", optimizer = { learning_rate = 0.1 } }
@@ -321,7 +332,7 @@ def test_such_a_spec_runs_and_its_folder_has_one_like_it(tmp_path):
         ("samples_per_worker", "samples", "problem.inner.samples: unknown key"),
         ("window = 10", "window = 1", "at least 2"),
         ("levels = 2", "levels = 0", "at least 1 with optical features"),
-        ("moving_averages", "moving_average", "Did you mean 'moving_averages'"),
+        ("newma", "newmo", "Did you mean 'newma'"),
         ("inner = { kind = \"logistic\", d = 5, samples_per_worker = 20, batch_size = 4, dtype = \"float32\" }", "",
          "problem.inner: missing"),
     ],

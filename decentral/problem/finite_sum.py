@@ -30,24 +30,16 @@ class FiniteSum(Problem):
     count repeat its last sample and have weight zero. Where all workers have the same data there is one row for all.
 
     A mini-batch is ``batch_size`` samples of the worker, see ``decentral.problem.sampling``. The draws are the same in
-    float32 and float64, and only the rows drawn are read.
+    float32 and float64, and only the rows drawn are read. Attributes that are not named here are arguments of ``from_loss``.
 
     Attributes:
         sample_loss: (params, sample) -> scalar, any l2 term inside.
         start: key -> params.
-        batch_size: samples per gradient, or None: all of the worker's samples.
-        weights: "workers" or "samples": what counts alike in f, see ``Problem``.
-        sampling: "replacement" or "shuffle".
-        sharing: n, where the only row of ``shards`` is the data of all n workers; else None.
         sample_scores: (params, sample) -> {name: score}, what is measured beside the loss, such as "accuracy"; or None.
         best_loss: mean loss of the best possible predictor on new samples, or None where it is not known.
         derived: {name: mean over held-out samples} -> more of them, such as a mean loss in decibels.
-        is_deep: a sample's activations take more room than the sample: many are looked at some at a time.
-        roles: of the tensors, where the model is in µP, see ``decentral.problem.parametrization``; or None.
-        activations: (params, sample) -> {layer: its outputs before any nonlinearity}, or None; a coordinate check asks for it.
         constants: () -> (mu, L), each a float, an array of one for each worker, or None; called once, when first needed.
         convex: the loss is convex, so that Newton finds the optimum.
-        dual: (dual, shard) -> params, the gradient of the conjugate; or None.
     """
 
     name: str
@@ -73,7 +65,6 @@ class FiniteSum(Problem):
 
     @property
     def n_workers(self) -> int:
-        """Number of workers."""
         return self.sharing or self.shards["count"].shape[0]
 
     @property
@@ -102,13 +93,12 @@ class FiniteSum(Problem):
         return per_sample * (self.batch_size or samples[0].shape[1])
 
     def initial(self, key: jax.Array) -> PyTree:
-        """The starting point."""
         return self.start(key)
 
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
         """Mean of the sample losses of this shard."""
         losses = self._each(self.sample_loss, params, shard["samples"])
-        return jnp.vdot(_weights(losses, shard["count"]), losses) / shard["count"].astype(losses.dtype)
+        return jnp.vdot(present(losses, shard["count"]), losses) / shard["count"].astype(losses.dtype)
 
     def gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -125,23 +115,26 @@ class FiniteSum(Problem):
     def _sampled(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
         """The loss, a function of the parameters, that a worker's gradient number ``count`` is of."""
         if self.batch_size is None:
-            shard = take(shards, worker)
+            shard = take(*self._now(shards, worker, count))
             return lambda x: self.loss(x, shard)
-        rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], worker))
-        batch = jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"])
+        batch = self._drawn(shards, worker, key, count)
         return lambda x: jnp.mean(jax.vmap(self.sample_loss, (None, 0))(x, batch))
+
+    def _drawn(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> PyTree:
+        """The samples of its mini-batch."""
+        assert self.batch_size is not None
+        shards, row = self._now(shards, worker, count)
+        rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], row))
+        return jax.tree.map(lambda leaf: leaf.at[row, rows].get(mode="clip"), shards["samples"])
 
     @property
     def has_dual(self) -> bool:
-        """Whether a ``dual`` was given."""
         return self.dual is not None
 
     def dual_gradient(self, dual: PyTree, shard: PyTree) -> PyTree:
-        """The minimiser of f_i(x) - <dual, x>."""
         return super().dual_gradient(dual, shard) if self.dual is None else self.dual(dual, shard)
 
     def evaluate(self, params: PyTree, samples: PyTree | None) -> dict[str, jax.Array]:
-        """Mean "loss" and scores (such as "accuracy") over ``samples``."""
         if samples is None:
             return {}
 
@@ -164,8 +157,7 @@ class FiniteSum(Problem):
         return jax.vmap(function, (None, 0))(params, samples)
 
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        """The sum of each score (such as "accuracy") over this shard, and the number of its samples."""
-        number, weight = shard["count"].astype(self.dtype), partial(_weights, count=shard["count"])
+        number, weight = shard["count"].astype(self.dtype), partial(present, count=shard["count"])
         scores = {
             name: value.astype(self.dtype)
             for name, value in self._each(self._scores, params, shard["samples"]).items()
@@ -174,8 +166,7 @@ class FiniteSum(Problem):
 
     @cached_property
     def _constants(self) -> tuple[float | None, float | None]:
-        weights = self.worker_weights(self.shards)
-        weights = np.ones(1) if weights is None else np.asarray(weights, np.float64)
+        weights = self._row_weights(np.ones(self.n_workers))
         mu, smooth = self.constants()
         return None if mu is None else float(np.min(weights * mu)), (
             None if smooth is None else float(np.max(weights * smooth))
@@ -183,12 +174,10 @@ class FiniteSum(Problem):
 
     @property
     def mu(self) -> float | None:
-        """min_i w_i mu_i, or None."""
         return self._constants[0]
 
     @property
     def L(self) -> float | None:
-        """max_i w_i L_i, or None."""
         return self._constants[1]
 
     @cached_property
@@ -220,7 +209,6 @@ class FiniteSum(Problem):
 
     @cached_property
     def optimal_value(self) -> float | None:
-        """As of every problem."""
         return None if self._at_equal_rates is None else self._at_equal_rates[1]
 
     @cached_property
@@ -235,7 +223,7 @@ class FiniteSum(Problem):
         return weights if own is None else weights * np.asarray(own, np.float64)
 
 
-def _weights(values: jax.Array, count: jax.Array) -> jax.Array:
+def present(values: jax.Array, count: jax.Array) -> jax.Array:
     """1 for the first ``count`` samples, 0 for padding (which repeats a sample: its loss is as finite as the sample's).
 
     A product with weights is faster than a masked sum, and many models at once make it a matrix product.
@@ -281,8 +269,8 @@ def from_loss(
         held_out: test samples, like ``data`` without the worker axis.
         accuracy: (params, sample) -> whether the prediction is right (or any score to be averaged).
         scores: (params, sample) -> {name: score}, to measure several things, or others.
-        is_deep: a sample's activations take more room than the sample: the models of single workers are then recorded one
-            after the other, and on the held-out samples only where there are some.
+        is_deep: a sample's activations take more room than the sample: many are then looked at some at a time, the models of
+            single workers recorded one after the other, and on the held-out samples only where there are some.
         roles: where your model is in µP: a pytree like ``params`` with a ``decentral.problem.parametrization.Role`` for each
             array, so that optimizers with parametrization "mup" know what to multiply updates with.
         activations: (params, sample) -> {layer: its outputs before any nonlinearity}, for coordinate checks.
@@ -320,21 +308,13 @@ def from_loss(
         check_number("mu", mu)
     if L is not None:
         check_number("L", L, low=mu or 0.0)
-    shards = make_shards(data, dtype)
-    if held_out is not None:
-        held_out = jax.tree.map(jnp.asarray, check_samples("held_out", held_out, dtype, n_axes=1))
     problem = FiniteSum(
+        **data_fields(data, held_out, dtype, batch_size, weights, sampling),
         name=name,
-        shards=shards,
-        dtype=dtype,
         sample_loss=loss,
         start=lambda key: jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), drawn(key)),
         initial_per_worker=initial_per_worker,
-        batch_size=check_batch_size(batch_size, shards, sampling),
-        weights=check_choice("problem.weights", weights, WEIGHTS),
-        sampling=sampling,
-        sharing=_check_sharing(sharing, shards),
-        held_out=held_out,
+        sharing=sharing,
         sample_scores=scores or named_accuracy(accuracy),
         is_deep=is_deep,
         roles=roles,
@@ -343,16 +323,29 @@ def from_loss(
         convex=mu is not None,
         dual=dual,
     )
-    sample = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[2:], leaf.dtype), shards["samples"])
+    rows = len(problem.shards["count"])
+    if sharing is not None and check_integer("sharing", sharing) and rows != 1:
+        raise InvalidInput("sharing", sharing, f"None for the data of {rows} workers", "Give those of one.")
+    shapes = jax.eval_shape(problem.start, jax.random.key(0)), shapes_of(problem.shards)
     for what, function in (("loss", loss), ("accuracy", accuracy)):
         if function is not None:
-            out = jax.eval_shape(function, jax.eval_shape(problem.start, jax.random.key(0)), sample)
-            scalar = getattr(out, "shape", None) == ()
-            if not scalar or (what == "loss" and not jnp.issubdtype(out.dtype, jnp.floating)):
-                raise InvalidInput(
-                    what, f"a function returning {out}", "one number per sample, floating for a loss"
-                )
+            check_scalar(what, jax.eval_shape(function, *shapes), "sample")
     return problem
+
+
+def shapes_of(shards: PyTree, *leading: int) -> PyTree:
+    """``jax.ShapeDtypeStruct`` of one sample, or of so many."""
+    samples = shards["samples"]
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leading + leaf.shape[2:], leaf.dtype), samples)
+
+
+def check_scalar(name: str, returned: Any, per: str) -> None:
+    """Refuses a user's function that returns anything but one number."""
+    scalar = getattr(returned, "shape", None) == ()
+    if not scalar or (name == "loss" and not jnp.issubdtype(returned.dtype, jnp.floating)):
+        raise InvalidInput(
+            name, f"a function returning {returned}", f"one number per {per}, floating for a loss"
+        )
 
 
 def _check_roles(roles: PyTree, params: PyTree) -> None:
@@ -367,28 +360,27 @@ def named_accuracy(accuracy: Callable | None) -> Callable | None:
     return None if accuracy is None else lambda params, sample: {"accuracy": accuracy(params, sample)}
 
 
-def _check_sharing(sharing: int | None, shards: PyTree) -> int | None:
-    rows = len(shards["count"])
-    if sharing is not None and check_integer("sharing", sharing) and rows != 1:
-        raise InvalidInput("sharing", sharing, f"None for the data of {rows} workers", "Give those of one.")
-    return sharing
-
-
-def check_batch_size(batch_size: int | None, shards: PyTree, sampling: str = "replacement") -> int | None:
-    """``batch_size`` if some worker has as many samples, or all of them to be shuffled; None stays None."""
-    check_choice("problem.sampling", sampling, SAMPLINGS)
-    if batch_size is None:
-        return None
-    which, pick = ("smallest", np.min) if sampling == "shuffle" else ("largest", np.max)
-    most = int(pick(shards["count"]))
-    if check_integer("problem.batch_size", batch_size) > most:
-        raise InvalidInput(
-            "problem.batch_size",
-            batch_size,
-            f"1 to {most}, the {which} number of samples of a worker",
-            "Take a smaller one.",
-        )
-    return batch_size
+def data_fields(
+    data: PyTree, held_out: PyTree, dtype: np.dtype, batch_size: int | None, weights: str, sampling: str
+) -> dict[str, Any]:
+    """The fields of a ``FiniteSum`` that are about its data, checked; arguments as of ``from_loss``."""
+    shards = make_shards(data, dtype)
+    if held_out is not None:
+        held_out = jax.tree.map(jnp.asarray, check_samples("held_out", held_out, dtype, n_axes=1))
+    if batch_size is not None:
+        which, pick = ("smallest", np.min) if sampling == "shuffle" else ("largest", np.max)
+        most = int(pick(shards["count"]))
+        if check_integer("problem.batch_size", batch_size) > most:
+            allowed = f"1 to {most}, the {which} number of samples of a worker"
+            raise InvalidInput("problem.batch_size", batch_size, allowed, "Take a smaller one.")
+    return {
+        "shards": shards,
+        "held_out": held_out,
+        "dtype": dtype,
+        "batch_size": batch_size,
+        "weights": check_choice("problem.weights", weights, WEIGHTS),
+        "sampling": check_choice("problem.sampling", sampling, SAMPLINGS),
+    }
 
 
 def make_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
@@ -404,7 +396,7 @@ def make_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
         counts = np.array([_n_samples(worker) for worker in data])
         check_workers(counts, "Give every worker data, or take fewer workers.")
         workers = [check_samples(f"data[{i}]", worker, dtype, n_axes=1) for i, worker in enumerate(data)]
-        if len({_signature(worker) for worker in workers}) > 1:
+        if len({signature(worker, first_axis=1) for worker in workers}) > 1:
             raise InvalidInput(
                 "data",
                 "a list whose entries have different structures, dtypes or sample shapes",
@@ -435,8 +427,10 @@ def _n_samples(tree: PyTree) -> int:
     return len(leaves[0]) if leaves and np.ndim(leaves[0]) else 0
 
 
-def _signature(tree: PyTree) -> tuple:
-    return jax.tree.structure(tree), tuple((leaf.dtype, leaf.shape[1:]) for leaf in jax.tree.leaves(tree))
+def signature(tree: PyTree, first_axis: int = 0) -> tuple:
+    """Equal for pytrees of the same structure, dtypes and shapes from an axis on."""
+    leaves, structure = jax.tree.flatten(tree)
+    return structure, tuple((leaf.shape[first_axis:], leaf.dtype) for leaf in leaves)
 
 
 def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTree:
