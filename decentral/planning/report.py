@@ -223,7 +223,8 @@ class Plan:
         return _paragraphs(
             "How far to trust this. Your model was not trained: two tiny networks stood in for it, on your cluster's clock.",
             f"- The small one ranks them {small}; the larger one {large}. A winner must lead on both, by more than chance.",
-            "- A range covers chance on both, not their distance from your model, nor the 10 % by which step times may be off.",
+            "- A range covers chance on both, not their distance from your model, nor the 10 % by which step times, or "
+            "the stand-ins' target, may be off.",
             f"- Matched: workers and their speeds, and the share of the time that messages take (of number 1 each lasts as long "
             f"as {number(ratio)} gradients). Nothing fails, unless you set faults.",
             f"- {'Matched' if 2 / 3 < own / real < 3 / 2 else 'Not matched'}: noise against signal. The usual batch is "

@@ -204,9 +204,8 @@ def _cifar_records(file: Path) -> tuple[np.ndarray, np.ndarray]:
     raw = raw.reshape(-1, 3073)
     if raw[:, 0].max() > 9:
         raise InvalidInput("problem.path", str(file), "labels from 0 to 9 in the first byte of every record")
-    return raw[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1).astype(np.float32), raw[:, 0].astype(
-        np.int32
-    )
+    images = raw[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)
+    return images.astype(np.float32), raw[:, 0].astype(np.int32)
 
 
 DENSE = 1000

@@ -72,14 +72,6 @@ class Proxy(Problem):
         noise = take(shards["noise"], worker) * (2 * bits - 1)
         return jax.grad(lambda x: jnp.mean((self._errors(x) + noise) ** 2))(params)
 
-    def evaluate(self, params: PyTree, samples: None) -> dict[str, jax.Array]:
-        """Nothing: there are no other samples."""
-        return {}
-
-    def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        """Nothing beside the loss."""
-        return {}
-
 
 def proxy(n: int, *, width: int = 16, noise: float = 1.0, dtype: str = "float32") -> Proxy:
     """A tanh network of two hidden layers that learns a wider one from noisy labels: what ``decentral plan`` trains.
