@@ -55,7 +55,7 @@ def draw(runs):
         curve(rate, kappas, np.transpose(rates), "bars", **look | {"linestyle": ""})
         rate.axhline(1.0, label="the theorem", **GUIDE)
         rate.set(title="Rate of the tail", ylabel="rate / theorem's rate", ylim=(0.9, None))
-        rate.legend(loc="upper right")
+        rate.legend(loc="center right")
         for axes in (count, rate):
             axes.set(xlabel=r"condition number $\kappa$", xscale="log")
             ticks(axes, kappas)

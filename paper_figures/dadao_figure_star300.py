@@ -5,7 +5,7 @@ import numpy as np
 from decentral.analysis.claims import Claims, over_seeds
 from decentral.analysis.plots import styles
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import Experiment, canvas, curve
+from decentral.experiment.figures import Experiment, canvas, curve, legend_above
 
 STAR = Experiment("dadao/star300")
 EXPERIMENTS = (STAR,)
@@ -33,14 +33,14 @@ def draw(runs):
         "Least squares, 100 samples and 2 features a worker, targets scaled at random; each x_i as stored at its worker's last "
         "event, as in the notebook. Geometric mean and range of the seeds; a communication is one use of an edge."
     )
-    with canvas("A star of 300 workers", columns=2, panel=(4.2, 3.4), note=note) as (figure, (row,)):
+    with canvas("", columns=2, panel=(4.2, 3.4), note=note) as (figure, (row,)):
         for axes, axis in zip(row, ("gradients", "communications"), strict=True):
             for name, label in LABELS.items():
                 curve(axes, *curves(run, name, axis), geometric=True, label=label, **looks[name])
             axes.set(title=f"Against {axis}", xlabel=f"{axis} of all workers", yscale="log")
             axes.set(xlim=(0, 1.02 * COUNT), ylim=(1e-7, 3e5))  # as in the notebook
         row[0].set_ylabel(r"mean of $\|x_i - x^{*}\|^2$")
-        row[0].legend(loc="upper right")
+        legend_above(row[0], "A star of 300 workers", 5)
     return figure
 
 

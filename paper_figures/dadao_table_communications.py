@@ -48,7 +48,7 @@ def draw(runs):
             for method, (look, _) in METHODS.items():
                 values = [communications(kind, n)[method] for n in SIZES]
                 axes.plot(SIZES, values, marker="o", markersize=4, label=method, **look)
-                text = {"va": "center", "fontsize": 8, "color": look["color"]}
+                text = {"va": "top" if method == "DADAO" else "center", "fontsize": 8, "color": look["color"]}
                 axes.text(275, values[-1], f"{slope(method, kind):.2f}", **text)
             axes.set(title=kind, xlabel="workers n", ylabel="communications")
             axes.set(xscale="log", xlim=(55, 380), yscale="log", ylim=(30, 3e8))

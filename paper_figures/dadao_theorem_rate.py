@@ -8,7 +8,7 @@ from decentral import DADAO, Network, Poisson
 from decentral.algorithm.moments import second_moment_decay
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, PURPLE, RED, YELLOW
-from decentral.experiment.figures import GUIDE, canvas
+from decentral.experiment.figures import GUIDE, canvas, legend_above
 from decentral.topology import named
 
 EXPERIMENTS = ()
@@ -40,7 +40,7 @@ def ratio(kind: str, kappa: float, spread: str) -> float:
 def draw(runs):
     note = "Exact second moments of the algorithm's own maps (float64); n = 6, d = 1, mu = 1, L = kappa."
     title = "DADAO converges at least as fast as its theorem says"
-    with canvas(title, columns=3, panel=(3.1, 3.0), note=note) as (figure, (row,)):
+    with canvas("", columns=3, panel=(3.1, 3.0), note=note) as (figure, (row,)):
         for axes, spread in zip(row, SPREADS, strict=True):
             for place, (kind, (marker, colour)) in enumerate(GRAPHS.items()):
                 ratios = [ratio(kind, kappa, spread) for kappa in KAPPAS]
@@ -49,7 +49,7 @@ def draw(runs):
             axes.set(title=f"Curvatures {spread}", xlabel=r"condition number $\kappa$", ylim=(0.9, 2.1))
             axes.set(xlim=(-0.5, 2.5), xticks=range(3), xticklabels=[f"{kappa:g}" for kappa in KAPPAS])
         row[0].set_ylabel("exact rate / theorem's rate")
-        row[0].legend(loc="center right", ncols=2)
+        legend_above(row[0], title, 5)
     return figure
 
 

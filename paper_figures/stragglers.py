@@ -53,7 +53,7 @@ def compare(runs, name: str):
         partition: runs[e] for partition, e in CASES[name].items() if not runs.smoke or partition == "label"
     }
     note = (
-        f"Averaged model; mean of {len(cases['label'].manifest['seeds'])} seeds with 95 % intervals of the mean (Student's t). "
+        f"Averaged model; mean of {len(cases['label'].manifest['seeds'])} seeds; bands: all of them; bars: 95 % intervals. "
         "One learning rate per method, the same in both rows. All run on one cluster with the same compute times, gradient by "
         "gradient."
     )
@@ -62,10 +62,9 @@ def compare(runs, name: str):
             looks = styles(run.algorithms)
             for method in run.algorithms:
                 time_s, values = run.metric(method, "time_s"), run.metric(method, "suboptimality")
-                curve(curves, time_s, values, "interval", label=method, **looks[method])
-            lowest = min(line.get_ydata().min() for line in curves.lines)
+                curve(curves, time_s, values, label=method, **looks[method])
             curves.axhline(target(run), **GUIDE)
-            curves.set(title=f"Digits {PARTITIONS[partition]}", yscale="log", ylim=(lowest / 2, None))
+            curves.set(title=f"Digits {PARTITIONS[partition]}", yscale="log")
             curves.set(xlabel="simulated time (s)", ylabel=r"$f(\bar{x}) - f(x^{*})$")
             times_to_target(times, run, looks)
         legend_above(grid[0, 0], TITLES[name], 8)
