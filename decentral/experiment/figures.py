@@ -41,6 +41,9 @@ if TYPE_CHECKING:
 GUIDE = {"color": INK, "linewidth": 0.9, "linestyle": (0, (4, 3))}
 """Look of lines that are not measured: targets, theory, slopes."""
 
+LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
+"""PETRA's pipeline as its paper counts delays: every pass takes one tick."""
+
 RUNS = Path("runs") / "figures"
 SCRIPTS = "paper_figures"
 TABLE = "docs/claims.md"
@@ -170,8 +173,13 @@ def canvas(
         if title:
             figure.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
         if note:
-            words = textwrap.fill(note, int(18 * figure.get_figwidth()))
+            words = textwrap.fill(note, int(17.5 * figure.get_figwidth()))
             figure.supxlabel(words, x=0.01, ha="left", fontsize=7.5, color="#6b6b6b", linespacing=1.4)
+
+
+def series(words: str, colour: str, line: str = "-", marker: str = "", **more: Any) -> dict[str, Any]:
+    """The name and look of a line, as :func:`curve` and matplotlib's ``plot`` take them: a row of a script's table."""
+    return {"label": words, "color": colour, "linestyle": line, "marker": marker, **more}
 
 
 def curve(
@@ -259,6 +267,16 @@ def legend_above(axes: Axes, title: str, columns: int = 4) -> None:
         *axes.get_legend_handles_labels(), loc="outside upper left", ncols=columns, alignment="left", title=title,
         title_fontproperties={"size": 11, "weight": "bold"},
     )  # fmt: skip
+
+
+def near(value: float, by: float = 0, *, share: float = 0) -> tuple[float, float]:
+    """The accepted range around a value: so far to each side, or so large a share of a positive one."""
+    return (1 - share) * value - by, (1 + share) * value + by
+
+
+def final(run: RunFolder, algorithm: str, metric: str) -> np.ndarray:
+    """A metric at the last record, ``(seeds,)``."""
+    return run.metric(algorithm, metric)[:, -1]
 
 
 def relative(run: RunFolder, algorithm: str, metric: str = "distance_to_optimum") -> np.ndarray:
