@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, RED
-from decentral.experiment.figures import Experiment, canvas, curve, dots, legend_above, ticks
+from decentral.experiment.figures import Experiment, canvas, curve, dots, final, legend_above, series, ticks
 
 # Where all late gradients go wrong together a run may end at infinity; those stand last.
 TEN = Experiment("petra/accuracy", may_diverge=True)
@@ -22,12 +22,12 @@ PANELS = {  # variants; k and learning rate
     TEN: (tuple(VARIANTS), ((1, 0.0025), (1, 0.005), (1, 0.01), (1, 0.02), (4, 0.02))),
     DEEP: (("backprop", "petra"), ((1, 0.01), (1, 0.02), (8, 0.01), (8, 0.02))),
 }
-METHODS = {  # of petra/time: words, colour, line
-    "backprop": ("backprop, one batch at a time, rate 0.01", INK, "-"),
-    "1f1b-4": ("1F1B, k = 4, rate 0.02", GREY, "--"),
-    "petra": ("PETRA, k = 1, rate 0.005", RED, "-"),
-    "petra-4": ("PETRA, k = 4, 0.02", RED, "--"),
-    "petra-4-one-stream": ("PETRA, k = 4, 0.02, one stream", ORANGE, "--"),
+METHODS = {  # of petra/time
+    "backprop": series("backprop, one batch at a time, rate 0.01", INK),
+    "1f1b-4": series("1F1B, k = 4, rate 0.02", GREY, "--"),
+    "petra": series("PETRA, k = 1, rate 0.005", RED),
+    "petra-4": series("PETRA, k = 4, 0.02", RED, "--"),
+    "petra-4-one-stream": series("PETRA, k = 4, 0.02, one stream", ORANGE, "--"),
 }
 
 
@@ -36,7 +36,7 @@ def accuracy(run, variant: str, k: int, learning_rate: float) -> np.ndarray:
     name = f"{variant}-{k}-{learning_rate}"
     if name not in run.algorithms:
         return np.full(len(run.manifest["seeds"]), np.nan)
-    return np.nan_to_num(run.metric(name, "test_accuracy")[:, -1], nan=0.1)
+    return np.nan_to_num(final(run, name, "test_accuracy"), nan=0.1)
 
 
 def draw(runs):
@@ -82,14 +82,13 @@ def times(runs):
     panels = {"time_s": "simulated time (s)", "samples": "samples", "updates": "updates of each stage"}
     with canvas("", columns=3, panel=(3.9, 3.5), note=note) as (figure, (row,)):
         for axes, (x, label) in zip(row, panels.items(), strict=True):
-            for name, (words, colour, line) in METHODS.items():
+            for name, look in METHODS.items():
                 error = 100 * (1 - run.metric(name, "test_accuracy"))
-                look = {"color": colour, "linestyle": line, "linewidth": 1.5}
-                curve(axes, run.metric(name, x), error, label=words, **look)
+                curve(axes, run.metric(name, x), error, linewidth=1.5, **look)
             axes.set(xlabel=label, yscale="log")
             ticks(axes, y=(1, 2, 5, 10, 20, 50, 100))
         row[0].set_ylabel("test error (%)")
-        legend_above(row[0], "Time, samples and updates are three comparisons", 5)
+        legend_above(row[0], "Time, samples and updates are three comparisons", 3)
     return figure
 
 

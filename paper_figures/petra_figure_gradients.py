@@ -10,9 +10,8 @@ import decentral
 from decentral.algorithm import PETRA
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, PURPLE, RED, YELLOW
-from decentral.experiment.figures import GUIDE, canvas, curve
+from decentral.experiment.figures import GUIDE, LOCKSTEP, canvas, curve
 from decentral.problem import StagedProblem, mlp
-from decentral.protocol import Pipeline
 from decentral.topology import named
 
 EXPERIMENTS = ()
@@ -75,7 +74,7 @@ def cosines(k: int, learning_rate: float, seed: int, smoke: bool) -> np.ndarray:
         problem(seed),
         named("pipelines", n=J, stages=J),
         PETRA(optimizer=optimizer, accumulate=k, variant="petra"),
-        Pipeline(backward=1.0, reconstruct=0.0, turn=1.0),
+        LOCKSTEP,
         stop=float(ticks[-1] + 1),
         record=decentral.Record(times_s=tuple(ticks + 0.5), evaluate=False, states=True),
         seeds=[seed],
@@ -129,7 +128,7 @@ def draw(runs):
                 curve(axes, range(J), values, color=colour, marker="o", markersize=3.5, label=label)
             row[0].plot(found[:, 2].mean(0), **GUIDE | {"color": colour})
         row[0].set(title="With the gradient at the weights of now", ylabel="cosine", ylim=(None, 1.01))
-        row[1].set(title="With the gradient at forward-time weights", ylim=(0.9, 1.01))
+        row[1].set(title="With the gradient at forward-time weights", ylabel="cosine")
         for axes in row:
             axes.set(xlabel="stage", xticks=range(J), xticklabels=["stem", *range(2, J), "head"])
         row[1].legend(loc="lower right")

@@ -6,16 +6,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.analysis.claims import Claims, over_seeds
+from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, PURPLE, RED
-from decentral.experiment.figures import GUIDE, canvas, curve, ticks
+from decentral.experiment.figures import GUIDE, canvas, curve, near, series, ticks
 from decentral.problem import residual
 from decentral.problem.layers import dense, layers
 
 EXPERIMENTS = ()
 WIDTH, BATCH, DRAWS = 32, 32, 5
 DEPTHS = (1, 2, 4, 8, 16, 32, 64, 128)
-GAINS = {0.5: BLUE, 1.0: RED, 2.0: PURPLE}
+COLOURS = {(0.5, "float32"): BLUE, (1.0, "float32"): RED, (2.0, "float32"): PURPLE, (1.0, "float64"): GREY}
 LISTED = {(8, 1.0): 3e-7, (32, 1.0): 2e-6, (128, 1.0): 1e-4, (128, 2.0): 7e-3}
 """Depth and gain -> error that was measured before."""
 
@@ -65,13 +65,12 @@ def draw(runs):
         "32 blocks, gain at most 1."
     )
     with canvas("Reversible blocks in float32", panel=(5.4, 3.5), note=note) as (figure, ((axes,),)):
-        lines = [("float32", gain, "o-", colour) for gain, colour in GAINS.items()]
-        for precision, gain, line, colour in (*lines, ("float64", 1.0, " --", GREY)):
+        for (gain, precision), colour in COLOURS.items():
             found = np.transpose([errors(depth, gain, precision) for depth in DEPTHS])
-            look = {"color": colour, "marker": line[0], "markersize": 4, "linestyle": line[1:]}
-            curve(axes, DEPTHS, found, geometric=True, label=f"{precision}, gain {gain:g}", **look)
+            look = series(f"{precision}, gain {gain:g}", colour, marker="o", markersize=4)
+            curve(axes, DEPTHS, found, geometric=True, **look)
         for (depth, gain), listed in LISTED.items():
-            axes.plot(depth, listed, "x", color=GAINS[gain], markersize=8, markeredgewidth=1.8, zorder=5)
+            axes.plot(depth, listed, "x", color=COLOURS[gain, "float32"], markersize=8, markeredgewidth=1.8)
         axes.plot([1, 32], [1e-5, 1e-5], **GUIDE)
         axes.set(xscale="log", yscale="log", xlabel="blocks", ylabel="error of the inputs (relative)")
         ticks(axes, DEPTHS)
@@ -82,19 +81,18 @@ def draw(runs):
 def claims(runs):
     checked = Claims("PETRA", source="targets", tag="derived", tier="exact")
     mild = [(depth, gain) for depth in DEPTHS if depth <= 32 for gain in (0.5, 1.0)]
-    checked.check(
-        "P8",
-        "float32, up to 32 blocks, gain at most 1: largest error over the largest input",
-        (0, 1e-5),
-        max(errors(*case).max() for case in mild),
-        note=f"the largest error itself, of normal inputs, is {max(largest(*case)[0].max() for case in mild):.2g}",
+    statement = "float32, up to 32 blocks, gain at most 1: largest error over the largest input"
+    note = (
+        f"the largest error itself, of normal inputs, is {max(largest(*case)[0].max() for case in mild):.2g}"
     )
+    checked.check("P8", statement, (0, 1e-5), max(errors(*case).max() for case in mild), note=note)
     source = "targets (measured with other draws): within a factor of five"
     for (depth, gain), listed in LISTED.items():
-        found, log = over_seeds(np.log10(errors(depth, gain))), np.log10(listed)
-        words, note = f"inversion error ({listed:.0e} measured before), log10", f"{10 ** found[0]:.1e}"
-        statement, accepted = f"float32, {depth} blocks, gain {gain:g}: {words}", (log - 0.7, log + 0.7)
-        checked.check("P8", statement, accepted, found, source=source, note=note)
+        found, accepted = np.log10(errors(depth, gain)), near(np.log10(listed), 0.7)
+        statement = (
+            f"float32, {depth} blocks, gain {gain:g}: inversion error ({listed:.0e} measured before), log10"
+        )
+        checked.check("P8", statement, accepted, found, source=source, note=f"{10 ** found.mean():.1e}")
     growth = np.log10(errors(128, 1.0).mean() / errors(8, 1.0).mean())
     statement = "float32, gain 1: the error grows with depth: log10 of that of 128 blocks over that of 8"
     checked.check("P8", statement, (1, None), growth)

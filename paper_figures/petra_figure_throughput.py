@@ -6,7 +6,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
-from decentral.experiment.figures import GUIDE, canvas, pipeline_trace, ticks
+from decentral.experiment.figures import GUIDE, canvas, near, pipeline_trace, ticks
 from decentral.protocol import Gradients, Pipeline
 from decentral.timing import Cluster, Links
 
@@ -46,7 +46,7 @@ def speed_up(protocol: Pipeline, stages: int, over: Pipeline = BACKPROP) -> floa
 
 
 def petra_over_pipeline(micro_batches: float, stages: int) -> float:
-    """The same in closed form: (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec). Without a bubble (m infinite) it is 3/4."""
+    """PETRA over 1F1B in closed form: (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec); without a bubble (m infinite) 3/4."""
     return (1 + (stages - 1) / micro_batches) * 3 / 4
 
 
@@ -67,7 +67,7 @@ def draw(runs):
         for label, (protocol, over, colour, line) in SCHEDULES.items():
             values = [speed_up(protocol(stages), stages, over) for stages in DEPTHS]
             ratios.plot(DEPTHS, values, marker="o", markersize=4, color=colour, linestyle=line, label=label)
-        ratios.plot(DEPTHS, DEPTHS, label="J", **GUIDE)
+        ratios.plot((1.6, 40), (1.6, 40), label="J", **GUIDE)
         ratios.set(title=PARALLEL, xlabel="stages J", ylabel="speed-up", xscale="log", yscale="log")
         ticks(ratios, DEPTHS, DEPTHS)
 
@@ -88,7 +88,7 @@ def draw(runs):
             latency.plot(fine, np.minimum(1 / 3, window / (31 + 14 * fine)), color=colour, label=label)
             found = [rate(Pipeline(window=window), 8, late) for late in range(9)]
             latency.plot(range(9), found, "o", color=colour, markersize=3.5)
-        latency.set(title="Slow links, J = 8", xlabel="latency of a message")
+        latency.set(title="Slow links, J = 8", xlabel="latency of a message (forward passes)")
         factors = (1.0, 1.5, 2.0, 3.0, 4.0)
         for j, label, marker, size in ((0, "first", "o", 8), (3, "fourth", "s", 6), (7, "last", "^", 4)):
             found = [rate(Pipeline(), 8, slow=j, factor=factor) for factor in factors]
@@ -101,7 +101,7 @@ def draw(runs):
             axes.set(ylabel="batches per unit of time", ylim=(0, 0.4))
             axes.margins(x=0.04)
         for axes in grid.flat:
-            axes.legend()
+            axes.legend(fontsize=8)
     return figure
 
 
@@ -122,32 +122,28 @@ def claims(runs):
     note = "the last stage reconstructs too; where it does not, (4 J - 1) / 3"
     ratios = (speed_up(Pipeline(), stages, REVERSIBLE) / stages * 3 / 4 for stages in DEPTHS)
     same(statement, ratios, note=note, **table)
-    for words, accepted in {
-        "one shared stream": (0.745, 0.765),
-        "two streams, window J": (0.745, 0.865),
-    }.items():
+    for words, most in (("one shared stream", 0.765), ("two streams, window J", 0.865)):
         found = [speed_up(SCHEDULES[words][0](stages), stages) / stages for stages in DEPTHS]
         for name, value in (("smallest", min(found)), ("largest", max(found))):
-            checked.check("P4", f"{PARALLEL} over J, {words}: {name}, J = 2 to 32", accepted, value)
+            checked.check("P4", f"{PARALLEL} over J, {words}: {name}, J = 2 to 32", (0.745, most), value)
     statement = "Without a window the rate is the same: largest relative error, J = 2, 4, 8"
     same(statement, (3 * rate(Pipeline(window="unlimited"), stages) for stages in (2, 4, 8)))
     for late, window, listed in ((1.0, 15, 1 / 3), (3.0, 15, 0.207), (6.0, 15, 0.132), (6.0, 40, 0.333)):
         statement = f"Rate with a latency of {late:g}, J = 8, window {window}"
-        accepted = (listed - 0.002, listed + 0.002)
-        checked.check("P4", statement, accepted, rate(Pipeline(window=window), 8, late))
+        checked.check("P4", statement, near(listed, 0.002), rate(Pipeline(window=window), 8, late))
     statement = "One stage two times slower: rate 1/6: largest relative error"
     same(statement, (6 * rate(Pipeline(), 8, slow=j, factor=2.0) for j in (0, 3, 7)))
     own = {"source": "closed form (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec)"}
     equal = "PETRA vs 1F1B, equal memory and batch"
     ratios = (over_1f1b(m, J) / petra_over_pipeline(m, J) for m in MICRO_BATCHES for J in PIPES)
     same(f"{equal}, measured vs closed form: largest relative error", ratios, **own)
-    for statement, accepted, found, known in (
-        (f"{equal}: PETRA is slower with 64 micro-batches, J = 8: ratio of rates", (None, 1), over_1f1b(64, 8), own),
-        (f"{equal}: PETRA is faster with 8 micro-batches, J = 8: ratio of rates", (1, None), over_1f1b(8, 8), own),
-        ("PETRA vs zero-bubble, equal memory and batch: ratio of rates", (0.75, 0.75),
-         petra_over_pipeline(np.inf, 8), {"note": "closed form, no timeline", **own}),
-        (f"{PARALLEL} over J, code's two forward passes again, J = 8", (0.75, 0.75),
-         round(speed_up(Pipeline(reconstruct=2.0), 8) / 8, 9), {"source": "3 / max(3, 4)"}),
-    ):  # fmt: skip
-        checked.check("P4", statement, accepted, found, **known)
+    for words, m, accepted in (("slower", 64, (None, 1)), ("faster", 8, (1, None))):
+        statement = f"{equal}: PETRA is {words} with {m} micro-batches, J = 8: ratio of rates"
+        checked.check("P4", statement, accepted, over_1f1b(m, 8), **own)
+    statement = "PETRA vs zero-bubble, equal memory and batch: ratio of rates"
+    note = "closed form, no timeline"
+    checked.check("P4", statement, (0.75, 0.75), petra_over_pipeline(np.inf, 8), note=note, **own)
+    statement = f"{PARALLEL} over J, code's two forward passes again, J = 8"
+    twice = round(speed_up(Pipeline(reconstruct=2.0), 8) / 8, 9)
+    checked.check("P4", statement, (0.75, 0.75), twice, source="3 / max(3, 4)")
     return checked

@@ -6,8 +6,8 @@ import numpy as np
 
 from decentral.analysis import pipeline
 from decentral.analysis.claims import Claims
-from decentral.analysis.plots import BLUE, GREY, PURPLE, RED, YELLOW
-from decentral.experiment.figures import canvas, pipeline_trace
+from decentral.analysis.plots import BLUE, GREY, PURPLE, RED, SILVER, YELLOW
+from decentral.experiment.figures import LOCKSTEP, canvas, pipeline_trace, ticks
 from decentral.protocol import Gradients, Pipeline, Time
 
 EXPERIMENTS = ()
@@ -15,8 +15,6 @@ DEPTHS = {  # J -> colour, mean delay of the first stage from batch 20 J to 40 J
     2: (GREY, 41), 4: (YELLOW, 84), 8: (BLUE, 169), 16: (PURPLE, 340), 32: (RED, 681),
 }  # fmt: skip
 ACCUMULATED = {1: RED, 2: PURPLE, 4: BLUE}
-LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
-"""Every pass takes one tick."""
 ENDLESS = Pipeline(window="unlimited")
 
 
@@ -52,7 +50,7 @@ def draw(runs):
         "Read off timelines. First, second and last: lock-step, a pass takes one tick, window 2J - 1; lines are the formulas. "
         "Third: forward 1, backward with reconstruction 3, instant links; over J all depths are one line. Without a window the "
         "first stage begins batches as fast as it can, three times as fast as they come back. Delayed gradients store all "
-        "batches in flight, PETRA only where a stage is not reversible: here the stem (dark)."
+        "batches in flight, PETRA only where a stage is not reversible: here the stem (red)."
     )
     with canvas("How late PETRA's gradients are", columns=4, panel=(3.2, 3.1), note=note) as (figure, (row,)):
         depth, accumulation, growth, flight = row
@@ -67,17 +65,15 @@ def draw(runs):
                 batch, updates = of_first_stage(protocol, stages)
                 look = {"color": colour, "linestyle": line, "linewidth": 1.2}
                 growth.plot(batch / stages, updates / stages, label=label if stages == 32 else "", **look)
-        bars = flight.bar(range(1, 7), in_flight(6), color=[RED, *["#f0b9ae"] * 5])
-        flight.bar_label(bars, padding=2)
-        for axes, title, x, y in (
-            (depth, "Delay, k = 1: 2 (J - j)", "stage j", "updates"),
-            (accumulation, "Delay, J = 16: 2 (J - j) / k", "stage j", "updates"),
-            (growth, "No window: no end", "batch / J", "delay of the first stage / J (updates)"),
-            (flight, "In flight, J = 6: 2 (J - j) + 1", "stage j", "batches"),
-        ):
-            axes.set(title=title, xlabel=x, ylabel=y)
-        growth.set(xlim=(0, 60), ylim=(0, 45))
-        flight.set_ylim(0, 12.5)
+        flight.bar_label(flight.bar(range(1, 7), in_flight(6), color=[RED, *[SILVER] * 5]), padding=2)
+        depth.set(title="Delay, k = 1: 2 (J - j)", xlabel="stage j", ylabel="updates")
+        accumulation.set(title="Delay, J = 16: 2 (J - j) / k", xlabel="stage j", ylabel="updates")
+        growth.set(title="No window: no end", xlabel="batch / J", xlim=(0, 60))
+        growth.set(ylabel="delay of the first stage / J (updates)", ylim=(0, 45))
+        flight.set(
+            title="In flight, J = 6: 2 (J - j) + 1", xlabel="stage j", ylabel="batches", ylim=(0, 12.5)
+        )
+        ticks(accumulation, (1, 4, 8, 12, 16))
         for axes in (depth, accumulation, growth):
             axes.legend()
     return figure

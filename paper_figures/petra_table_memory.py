@@ -1,7 +1,5 @@
 """PETRA, tables 1 and 3: what methods cost in theory, and the bytes of a RevNet's stages."""
 
-import math
-from collections.abc import Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -9,9 +7,9 @@ import numpy as np
 
 from decentral.analysis import pipeline
 from decentral.analysis.claims import Claims
-from decentral.analysis.plots import BLUE, GREY, INK, RED, YELLOW
-from decentral.experiment.figures import bars, canvas, pipeline_trace
-from decentral.protocol import Pipeline, Time
+from decentral.analysis.plots import BLUE, GREY, INK, RED, SILVER, YELLOW
+from decentral.experiment.figures import LOCKSTEP, bars, canvas, near, pipeline_trace
+from decentral.protocol import Time
 
 EXPERIMENTS = ()
 BATCH = 64
@@ -25,34 +23,27 @@ TABLE = {  # activations, parameters, sent, FLOPs, time
     "backprop": ("FG", "1", "1", "3 J", "3 J"),
     "reversible backprop": ("0", "1", "4", "4 J", "4 J"),
     "delayed gradients": ("2(J-j) FG", "2(J-j)/k", "1", "3 J", "2"),
-    "delayed gradients, checkpoints": ("2(J-j)", "1", "1", "4 J", "3"),
+    "the same, checkpoints": ("2(J-j)", "1", "1", "4 J", "3"),
     "PETRA": ("0", "1", "4", "4 J; code: 5 J", "3"),
 }
 
 
 class StageSize(NamedTuple):
-    """One stage of a network, in numbers.
-
-    Attributes:
-        parameters: of the stage.
-        statistics: running means and variances of its batch norms.
-        inputs: of one sample: one stream of a reversible stage, both of one that changes the shape.
-        reversible: False where the inputs have to be remembered (the stem's are the samples, which are not).
-    """
+    """One stage of a network, in numbers."""
 
     parameters: int
-    statistics: int
-    inputs: int
-    reversible: bool
+    statistics: int  # running means and variances of its batch norms
+    inputs: int  # of one sample: one stream of a reversible stage, both of one that changes the shape
+    reversible: bool  # False where inputs have to be remembered (the stem's are the samples, which are not)
 
 
 def revnet_sizes(depth: int) -> list[StageSize]:
-    """The stages of RevNet18, 34 and 50 on ImageNet as in the authors' code (read): stem, residual blocks, head.
+    """The stages of RevNet18 and 50 on ImageNet as in the authors' code (read): stem, residual blocks, head.
 
     Two streams of a ResNet's channels, one residual function for each block. Where it changes the shape, a block of two
-    convolutions (18, 34) projects one stream, and a bottleneck (50) both. RevNet18: 12.2 M parameters, 34: 22.3, 50: 30.4.
+    convolutions (18) projects one stream, and a bottleneck (50) both. RevNet18: 12.2 M parameters, 50: 30.4.
     """
-    blocks = {18: (2, 2, 2, 2), 34: (3, 4, 6, 3), 50: (3, 4, 6, 3)}
+    blocks = {18: (2, 2, 2, 2), 50: (3, 4, 6, 3)}
     norm = 2  # of a channel: scale and shift, or mean and variance
     sizes = [StageSize(3 * 128 * 49 + 128 * norm, 128 * norm, 3 * 224 * 224, True)]
     channels, side = 64, 56
@@ -75,34 +66,18 @@ def revnet_sizes(depth: int) -> list[StageSize]:
     return sizes
 
 
-def buffered_bytes(
-    sizes: Sequence[StageSize],
-    batch: int = 64,
-    k: int = 1,
-    keep_inputs: bool = False,
-    keep_parameters: bool = False,
-) -> float:
-    """Bytes of all stages by the formula of the authors' code (read), 4 to a number: table 3 of the PETRA paper.
-
-    Each stage: parameters, statistics and a batch of inputs; 2 (J - j) batches of inputs more where they are kept or the
-    stage is not reversible; and ceil(2 (J - j) / k) copies of the parameters where these are kept. RevNet50, batch 64,
-    k = 1: 44.45 GB with both, 43.58 inputs alone, 21.20 parameters alone, 20.33 none (PETRA); RevNet18: 4.94 and 2.17.
-
-    It is no measurement. It counts one of a reversible stage's two streams, further batches of images only where inputs are
-    kept, no optimizer, and nothing that is remembered inside a stage.
-    """
-    numbers = 0
-    for j, size in enumerate(sizes):
-        late, inputs = 2 * (len(sizes) - 1 - j), batch * size.inputs
-        numbers += size.parameters + size.statistics + inputs
-        numbers += late * inputs * (keep_inputs or not size.reversible)
-        numbers += math.ceil(late / k) * size.parameters * keep_parameters
-    return 4.0 * numbers
-
-
 def gigabytes(depth: int, kept: tuple[bool, bool]) -> float:
-    inputs, parameters = kept
-    return buffered_bytes(revnet_sizes(depth), BATCH, keep_inputs=inputs, keep_parameters=parameters) / 1e9
+    """Of all stages by the formula of the authors' code (read), with k = 1 and 4 bytes to a number: table 3.
+
+    It counts no optimizer, and nothing that is remembered inside a stage; the figure's note says what it does count.
+    """
+    keep_inputs, keep_parameters = kept
+    numbers = 0
+    for behind, size in enumerate(reversed(revnet_sizes(depth))):  # J - j
+        numbers += size.parameters + size.statistics + BATCH * size.inputs
+        numbers += 2 * behind * BATCH * size.inputs * (keep_inputs or not size.reversible)
+        numbers += 2 * behind * size.parameters * keep_parameters
+    return 4.0 * numbers / 1e9
 
 
 def saved(depth: int, kept: tuple[bool, bool]) -> float:
@@ -114,8 +89,7 @@ def saved(depth: int, kept: tuple[bool, bool]) -> float:
 def of_stages() -> dict[str, np.ndarray]:
     """GB at each stage of RevNet50 with batches in flight as a lock-step timeline has them: label -> ``(stages,)``."""
     sizes = revnet_sizes(50)
-    lockstep = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
-    flying = pipeline.in_flight(pipeline_trace(lockstep, len(sizes), Time(6.0 * len(sizes))))
+    flying = pipeline.in_flight(pipeline_trace(LOCKSTEP, len(sizes), Time(6.0 * len(sizes))))
     model = 4.0 * np.array([size.parameters + size.statistics for size in sizes])
     inputs = 4.0 * BATCH * np.array([size.inputs for size in sizes])
     kept = np.array([not size.reversible for size in sizes])
@@ -125,7 +99,7 @@ def of_stages() -> dict[str, np.ndarray]:
 
 def draw(runs):
     note = (
-        "Batch 64, float32, k = 1. Table 3 is the analytic function of the authors' code, no measurement: parameters, a batch of "
+        "Batch 64, float32, k = 1. Table 3 (strokes) is a formula of the authors' code, no measurement: parameters, a batch of "
         "inputs, 2(J - j) batches more where inputs are kept, 2(J - j) copies of the parameters where these are. It counts one "
         "of a reversible stage's two streams. By stage: the same sizes with the batches in flight of a lock-step timeline. "
         "Table 1, of stage j of J: a backward pass is two forward passes, in units of which FLOPs and mean time for a batch are; "
@@ -138,8 +112,7 @@ def draw(runs):
             notes = [f"{gigabytes(depth, kept):.2f} GB ({saved(depth, kept):.1f} % less)" for kept in KEPT]
             bars(axes, names, [gigabytes(depth, kept) for kept in KEPT], colours, notes)
             axes.set(title=f"RevNet{depth}, by what is kept", xlabel="GB in all stages")
-        fifty.plot(listed, names, "|", color=INK, markersize=16, label="table 3")
-        fifty.legend(loc="lower right")
+        fifty.plot(listed, names, "|", color=INK, markersize=16)
         j = np.arange(1, 19)
         for label, colour, x in (("all inputs kept", BLUE, j - 0.2), ("PETRA", RED, j + 0.2)):
             stages.bar(x, of_stages()[label], width=0.4, color=colour, label=label)
@@ -157,30 +130,27 @@ def draw(runs):
         drawn.auto_set_font_size(False)
         drawn.set_fontsize(7.5)
         for cell in drawn.get_celld().values():
-            cell.set_edgecolor("#cccccc")
+            cell.set(edgecolor=SILVER, linewidth=0.5)
             cell.PAD = 0.02
     return figure
 
 
 def claims(runs):
-    checked = Claims("PETRA", tag="read", tier="exact")
-    table, code = {"source": "table 3"}, {"source": "output of the authors' analytic function", "tag": "code"}
-
-    def about(statement, listed, within, measured, **source):
-        checked.check("P5", statement, (listed - within, listed + within), measured, **source)
-
+    checked = Claims("PETRA", source="table 3", tag="read", tier="exact")
+    code = {"source": "output of the authors' analytic function", "tag": "code"}
     for kept, (words, _, listed, exact) in KEPT.items():
         statement = f"RevNet50, batch 64, kept: {words} (GB)"
-        about(statement, listed, 0.051, gigabytes(50, kept), **table)
-        about(statement, exact, 0.005, gigabytes(50, kept), **code)
+        checked.check("P5", statement, near(listed, 0.051), gigabytes(50, kept))
+        checked.check("P5", statement, near(exact, 0.005), gigabytes(50, kept), **code)
     for kept, words, listed in (
         ((True, False), "inputs alone are kept", 2.0),
         ((False, True), "parameters alone are kept", 52.3),
         ((False, False), "neither is kept (PETRA)", 54.3),
     ):
-        about(f"RevNet50: saved where {words} (%)", listed, 0.051, saved(50, kept), **table)
+        checked.check("P5", f"RevNet50: saved where {words} (%)", near(listed, 0.051), saved(50, kept))
     for kept, exact in ((True, True), 4.94), ((False, False), 2.17):
-        about(f"RevNet18, batch 64, kept: {KEPT[kept][0]} (GB)", exact, 0.005, gigabytes(18, kept), **code)
+        statement = f"RevNet18, batch 64, kept: {KEPT[kept][0]} (GB)"
+        checked.check("P5", statement, near(exact, 0.005), gigabytes(18, kept), **code)
     sizes = revnet_sizes(50)
     waits = (2 * (len(sizes) - 1 - j) * size.inputs for j, size in enumerate(sizes) if not size.reversible)
     statement = "RevNet50 with PETRA: queues of the stages that are not reversible (GB)"
