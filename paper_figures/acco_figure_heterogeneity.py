@@ -7,7 +7,18 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, ORANGE
-from decentral.experiment.figures import Experiment, bars, canvas, curve, edge_of_tuning, legend_above, ticks
+from decentral.experiment.figures import (
+    Experiment,
+    bars,
+    canvas,
+    curve,
+    edge_of_tuning,
+    final,
+    legend_above,
+    near,
+    series,
+    ticks,
+)
 from decentral.protocol import AllReduce, Demand, Gradients, Overlapped
 from decentral.timing import Cluster
 from decentral.topology import named
@@ -18,19 +29,16 @@ LISTED = {1: (999, 1.25), 2: (1142, 1.97), 4: (1230, 3.46), 8: (1279, 6.45)}
 """How much slower one worker is -> ACCO's seconds, DDP's over them."""
 COLLECTIVE_S, GRADIENTS = 0.5, 4000
 BACKWARD = 2 / 3  # of a micro-batch
-
-
-METHODS = {  # words, colour, line, and how DDP reduces, given ACCO's batch
-    "ddp": ("DDP", GREY, "-", lambda batch: {"accumulate": 2}),
-    "overlap": ("DDP, overlapping", GREY, "--", lambda batch: {"accumulate": 2, "overlap": BACKWARD}),
-    "large": ("DDP, ACCO's batch", GREY, ":", lambda batch: {"accumulate": round(batch / 4)}),
-    "balanced": ("balanced", BLUE, "-", lambda batch: {"batches": "speed", "per_round": 8}),
-    "balanced-large": ("balanced, ACCO's batch", BLUE, ":", lambda batch: {"batches": "speed", "per_round": batch}),
-    "balanced-overlap": ("the same, overlapping", BLUE, "--",
-                         lambda batch: {"batches": "speed", "per_round": batch, "overlap": BACKWARD}),
-    "acco": ("ACCO", ORANGE, "-", None),
-}  # fmt: skip
-TRAINED = {"ddp": "ddp", "balanced": "balanced-large", "acco": "acco"}  # name in the run -> method
+METHODS = {  # look, and how DDP reduces: by speed? ACCO's batch, or 8? under what share of a micro-batch?
+    "ddp": (series("DDP", GREY), False, False, 0),
+    "overlap": (series("DDP, overlapping", GREY, "--"), False, False, BACKWARD),
+    "large": (series("DDP, ACCO's batch", GREY, ":"), False, True, 0),
+    "balanced": (series("balanced", BLUE), True, False, 0),
+    "balanced-large": (series("balanced, ACCO's batch", BLUE, ":"), True, True, 0),
+    "balanced-overlap": (series("the same, overlapping", BLUE, "--", zorder=3), True, True, BACKWARD),
+}
+LOOKS = {name: look for name, (look, *_) in METHODS.items()} | {"acco": series("ACCO", ORANGE)}
+TRAINED = {"ddp": LOOKS["ddp"], "balanced": LOOKS["balanced-large"], "acco": LOOKS["acco"]}  # in the run
 
 
 class Taken(NamedTuple):
@@ -47,8 +55,11 @@ def taken(name: str, slower: int) -> Taken:
     if name == "acco":
         protocol, meeting, collectives = Overlapped(collective_s=COLLECTIVE_S), "batches", 2
     else:
-        how = METHODS[name][-1](round(taken("acco", slower).per_update))
-        protocol, meeting, collectives = AllReduce(collective_s=COLLECTIVE_S, **how), "gradient", 1
+        _, by_speed, large, overlap = METHODS[name]
+        batch = round(taken("acco", slower).per_update) if large else 8
+        how = {"batches": "speed", "per_round": batch} if by_speed else {"accumulate": round(batch / 4)}
+        protocol = AllReduce(collective_s=COLLECTIVE_S, overlap=overlap, **how)
+        meeting, collectives = "gradient", 1
     cluster = Cluster(speeds=(1.0, 1.0, 1.0, 1 / slower))
     network = protocol.network(named("complete", n=4), Demand(meetings=(meeting,)), cluster)
     trace = protocol.timeline(network, Gradients(GRADIENTS), 1)
@@ -61,14 +72,9 @@ def ratio(method: str, slower: int) -> float:
     return taken(method, slower).seconds / taken("acco", slower).seconds
 
 
-def final(run, name: str) -> np.ndarray:
-    """Test loss at the end: at equal samples; ``(seeds,)``."""
-    return run.metric(name, "test_loss")[:, -1]
-
-
 def when_acco_ends(run, name: str) -> np.ndarray:
     """Test loss of another method at the time at which ACCO has all its samples; ``(seeds,)``."""
-    ends = run.metric("acco", "time_s")[:, -1]
+    ends = final(run, "acco", "time_s")
     curves = zip(ends, run.metric(name, "time_s"), run.metric(name, "test_loss"), strict=True)
     return np.array([np.interp(end, time_s, loss) for end, time_s, loss in curves])
 
@@ -80,42 +86,29 @@ def draw(runs):
         "each worker; balanced: shared out by speed, so that all are done as early as can be; overlapping: hidden under the "
         "backward pass. Above: timelines alone; dots: measured before. Below: one worker 4 times slower, 2-layer transformer "
         "on a Markov language, AdamW at a constant rate, tuned for each method on a seed of its own, to the same "
-        f"{run.metric('acco', 'samples')[0, -1]:,.0f} samples; mean of {len(run.manifest['seeds'])} seeds with 95 % intervals "
+        f"{final(run, 'acco', 'samples')[0]:,.0f} samples; mean of {len(run.manifest['seeds'])} seeds with 95 % intervals "
         "(Student's t)."
     )
-    with canvas("", rows=2, columns=2, panel=(4.9, 3.3), note=note) as (
-        figure, ((slow, ratios), (over_time, over_samples)),
-    ):  # fmt: skip
-        words, colours, lines, _ = zip(*METHODS.values(), strict=True)
-        found = [taken(name, 4) for name in METHODS]
-        notes = [
-            f"{each.seconds:,.0f} s, {each.updates:.0f} updates of {each.per_update:.3g}" for each in found
-        ]
-        bars(slow, words, [each.seconds for each in found], colours, notes)
+    with canvas("", rows=2, columns=2, panel=(4.9, 3.3), note=note) as (figure, grid):
+        (slow, ratios), (over_time, over_samples) = grid
+        words, colours = ([look[key] for look in LOOKS.values()] for key in ("label", "color"))
+        found = [taken(name, 4) for name in LOOKS]
+        notes = ["{:,.0f} s, {:.0f} updates of {:.3g}".format(*each) for each in found]
+        bars(slow, words, [each.seconds for each in found], colours, notes, room=0.9)
         slow.set(xlabel="seconds to 4,000 micro-batches", title="One worker 4 times slower")
-        for name, label, colour, line in zip(METHODS, words, colours, lines, strict=True):
-            values = [ratio(name, slower) for slower in LISTED]
-            ratios.plot(LISTED.keys(), values, color=colour, linestyle=line, label=label)
+        for name, look in LOOKS.items():
+            ratios.plot(LISTED.keys(), [ratio(name, slower) for slower in LISTED], **look)
         ratios.plot(LISTED.keys(), [listed for _, listed in LISTED.values()], "o", color=GREY, markersize=4)
-        ratios.set(
-            xscale="log", yscale="log", xlabel="times that one worker is slower", ylabel="time / ACCO's"
-        )
-        ratios.set_title("Time to 4,000 micro-batches")
+        ratios.set(title="Time to 4,000 micro-batches", xscale="log", yscale="log")
+        ratios.set(xlabel="times that one worker is slower", ylabel="time / ACCO's")
         ticks(ratios, [*LISTED], (1, 2, 4, 6))
         legend_above(ratios, "A slow worker: sharing out by speed gains what ACCO does")
-        for axes, x, title, unit in (
-            (over_time, "time_s", "At equal time", "simulated time (s)"),
-            (over_samples, "samples", "At equal samples", "samples"),
-        ):
-            for name, key in TRAINED.items():
-                label, colour, line, _ = METHODS[key]
-                look = {
-                    "color": colour,
-                    "linestyle": line,
-                    "label": f"{label}: {run.metric(name, 'updates')[0, -1]:.0f} updates",
-                }
-                curve(axes, run.metric(name, x), run.metric(name, "test_loss"), "interval", **look)
-            axes.set(xlabel=unit, ylabel="test loss", title=title)
+        for name, look in TRAINED.items():
+            counted = look | {"label": f"{look['label']}: {final(run, name, 'updates')[0]:.0f} updates"}
+            for axes, x in ((over_time, "time_s"), (over_samples, "samples")):
+                curve(axes, run.metric(name, x), run.metric(name, "test_loss"), "interval", **counted)
+        over_time.set(title="At equal time", xlabel="simulated time (s)", ylabel="test loss (nats)")
+        over_samples.set(title="At equal samples", xlabel="samples", ylabel="test loss (nats)")
         over_time.legend(fontsize=8)
     return figure
 
@@ -136,11 +129,11 @@ def claims(runs):
     checked = Claims("ACCO", CAUSES, source=before, tag="derived", tier="exact")
     for slower, (seconds, listed) in LISTED.items():
         words = f"4 workers, one {slower}x slower, 4,000 gradients: "
-        accepted = (0.99 * seconds, 1.01 * seconds)
+        accepted = near(seconds, share=0.01)
         checked.check("A6", f"{words}seconds of ACCO are {seconds}", accepted, taken("acco", slower).seconds)
         note = f"balanced DDP {ratio('balanced', slower):.3g}, at ACCO's batch {ratio('balanced-large', slower):.3g}"
         note += f", overlapping {ratio('balanced-overlap', slower):.3g}"
-        words, accepted = f"{words}time of DDP over ACCO's is {listed}", (0.99 * listed, 1.01 * listed)
+        words, accepted = f"{words}time of DDP over ACCO's is {listed}", near(listed, share=0.01)
         checked.check("A6", words, accepted, ratio("ddp", slower), note=note)
     shares = [GRADIENTS / taken("acco", slower).seconds / (3 + 1 / slower) for slower in LISTED]
     words = "ACCO's gradients per second over the sum of the workers' speeds, smallest"
@@ -151,10 +144,12 @@ def claims(runs):
     checked.check("A6", words, (None, 1.1), away, source="the timing rule")
 
     tuned = run.tuning["algorithms"]
-    undecided = edge_of_tuning(run, *tuned)
+    source = "expected before it was run (figure 9 is a curve only)"
+    toy = {"source": source, "tier": "toy network", "undecided": edge_of_tuning(run, *tuned)}
+    loss = {name: final(run, name, "test_loss") for name in TRAINED}
     ends = ", ".join(
-        f"{METHODS[TRAINED[name]][0]}: {final(run, name).mean():.3f} after {run.metric(name, 'samples')[0, -1]:,.0f} samples, "
-        f"{run.metric(name, 'updates')[0, -1]:.0f} updates and {run.metric(name, 'time_s')[0, -1]:,.0f} s at learning rate "
+        f"{TRAINED[name]['label']}: {loss[name].mean():.3f} after {final(run, name, 'samples')[0]:,.0f} samples, "
+        f"{final(run, name, 'updates')[0]:.0f} updates and {final(run, name, 'time_s')[0]:,.0f} s at learning rate "
         f"{tuned[name]['chosen']['optimizer.learning_rate']:g}"
         for name in run.algorithms
     )
@@ -162,11 +157,8 @@ def claims(runs):
     for words, accepted, losses, note in (
         (f"{time} DDP", (0.0, None), when_acco_ends(run, "ddp"), ""),
         (f"{time} {balanced}", (-0.05, 0.05), when_acco_ends(run, "balanced"), ""),
-        ("at equal samples: test loss of DDP", (-0.05, 0.05), final(run, "ddp"), ends),
+        ("at equal samples: test loss of DDP", (-0.05, 0.05), loss["ddp"], ends),
     ):
-        checked.check(
-            "A6", f"One worker 4x slower, {words} minus ACCO's", accepted, losses - final(run, "acco"),
-            undecided=undecided, note=note, tier="toy network",
-            source="expected before it was run (figure 9 is a curve only)",
-        )  # fmt: skip
+        statement = f"One worker 4x slower, {words} minus ACCO's"
+        checked.check("A6", statement, accepted, losses - loss["acco"], note=note, **toy)
     return checked

@@ -5,18 +5,11 @@ import numpy as np
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, SKY
 from decentral.analysis.statistics import mean_interval
-from decentral.experiment.figures import Experiment, bars, canvas, ticks
+from decentral.experiment.figures import Experiment, bars, canvas, final, legend_above, ticks
 
 RATES = (0.003, 0.01, 0.03)
-SEEDS = {0.03: ("seeds=3",)}  # where they are fewer
-RUNS = {
-    rate: Experiment(
-        "acco/parity",
-        (f"algorithm.optimizer.learning_rate={rate}", *SEEDS.get(rate, ())),
-        f"acco-parity-{rate}",
-    )
-    for rate in RATES
-}
+RATE, SEEDS = "algorithm.optimizer.learning_rate", {0.03: ("seeds=3",)}  # where they are fewer
+RUNS = {r: Experiment("acco/parity", (f"{RATE}={r}", *SEEDS.get(r, ())), f"acco-parity-{r}") for r in RATES}
 EXPERIMENTS = tuple(RUNS.values())
 METHODS = {  # name in the run -> words, colour; best first, as expected
     "ddp": ("DDP", GREY),
@@ -29,7 +22,7 @@ METHODS = {  # name in the run -> words, colour; best first, as expected
 
 def loss(runs, rate: float, name: str) -> np.ndarray:
     """Test loss at the end, ``(seeds,)``."""
-    return runs[RUNS[rate]].metric(name, "test_loss")[:, -1]
+    return final(runs[RUNS[rate]], name, "test_loss")
 
 
 def above(runs, rate: float, name: str, other: str = "ddp") -> np.ndarray:
@@ -39,7 +32,7 @@ def above(runs, rate: float, name: str, other: str = "ddp") -> np.ndarray:
 
 def at_end(runs, metric: str) -> list[float]:
     """Of each method's first seed: all seeds have the same timeline."""
-    return [float(runs[RUNS[RATES[0]]].metric(name, metric)[0, -1]) for name in METHODS]
+    return [float(final(runs[EXPERIMENTS[0]], name, metric)[0]) for name in METHODS]
 
 
 def draw(runs):
@@ -52,9 +45,7 @@ def draw(runs):
         "one more update, whose learning rate is 0.) Grey band: within 0.03 of DDP. Equal time is another comparison: see "
         "the seconds."
     )
-    with canvas("ACCO trains like DDP; gradients one update old do not", columns=3, panel=(4.2, 3.5), note=note) as (
-        figure, ((losses, apart, costs),),
-    ):  # fmt: skip
+    with canvas("", columns=3, panel=(4.2, 3.5), note=note) as (figure, ((losses, apart, costs),)):
         for place, (name, (words, colour)) in enumerate(METHODS.items()):
             x = np.array(RATES) * 1.06 ** (place - 2)  # side by side
             for axes, values in ((losses, loss), (apart, above)):
@@ -64,15 +55,12 @@ def draw(runs):
         apart.axhline(0, color=INK, linewidth=0.8)
         apart.set_yscale("symlog", linthresh=0.1)
         losses.set(xscale="log", xlabel="learning rate", ylabel="test loss (nats)", title="Test loss")
-        apart.set(xscale="log", xlabel="learning rate", ylabel="test loss minus DDP's", title="Over DDP's")
+        apart.set(xscale="log", xlabel="learning rate", ylabel="difference (nats)", title="Over DDP's")
         ticks(losses, RATES)
         ticks(apart, RATES, (-0.1, -0.03, 0, 0.03, 0.1, 0.3, 1))
-        losses.legend(fontsize=8)
+        legend_above(losses, "ACCO trains like DDP; gradients one update old do not", 5)
         seconds, updates, samples = (at_end(runs, metric) for metric in ("time_s", "updates", "samples"))
-        notes = [
-            f"{s:,.0f} s, {n:.0f} updates,\n{m:,.0f} samples"
-            for s, n, m in zip(seconds, updates, samples, strict=True)
-        ]
+        notes = [*map("{:,.0f} s, {:.0f} updates,\n{:,.0f} samples".format, seconds, updates, samples)]
         words, colours = zip(*METHODS.values(), strict=True)
         bars(costs, words, seconds, colours, notes)
         costs.set(xlabel="simulated time (s)", title="What it took")
@@ -91,9 +79,7 @@ def claims(runs):
     checked = Claims("ACCO", CAUSES, source=source, tag="derived", tier="toy network")
 
     def note(rate):
-        return ", ".join(
-            f"{words} {loss(runs, rate, name).mean():.3f}" for name, (words, _) in METHODS.items()
-        )
+        return ", ".join(f"{METHODS[name][0]} {loss(runs, rate, name).mean():.3f}" for name in METHODS)
 
     for rate in (0.003, 0.01):
         words = f"Learning rate {rate:g}: test loss of ACCO is DDP's, within 0.03: difference"

@@ -10,7 +10,7 @@ import numpy as np
 from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, simulate
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE
-from decentral.experiment.figures import canvas
+from decentral.experiment.figures import canvas, near
 from decentral.problem import Quadratic
 from decentral.topology import named
 
@@ -72,26 +72,23 @@ def path(name: str) -> np.ndarray:
     return np.abs([state.x[0] for state in states(METHODS[name].algorithm, COARSE, np.arange(1.0, 121.0))])
 
 
-def growth(first: np.ndarray, last: np.ndarray, apart: int) -> np.ndarray:
-    """Factor per update between the largest values of two windows so many updates apart."""
+def growth(sizes: np.ndarray, apart: int) -> np.ndarray:
+    """Factor per update between the largest values of the first and the last window, so many updates apart."""
     with np.errstate(invalid="ignore"):  # gradient descent of step 1 is at the optimum at once
-        return np.nan_to_num(last.max(0) / first.max(0)) ** (1 / apart)
+        return np.nan_to_num(sizes[-EDGE:].max(0) / sizes[:EDGE].max(0)) ** (1 / apart)
 
 
 def measured(name: str) -> np.ndarray:
-    """Factors per update on the coarse grid."""
-    sizes = path(name)[20:]
-    return growth(sizes[:EDGE], sizes[-EDGE:], len(sizes) - EDGE)
+    """Factors per update on the coarse grid, over the last 100 updates."""
+    return growth(path(name)[-100:], 100 - EDGE)
 
 
 def limit(method: Method, updates: int) -> float:
     """The smallest of a fine grid of learning rates x curvature that does not converge."""
-    window = np.arange(1.0, EDGE + 1)
-    after = np.concatenate([updates / 2 - EDGE + window, updates - EDGE + window])
-    curvatures = method.limit * FINE
-    sizes = np.abs([state.x[0] for state in states(method.algorithm, curvatures, after)])
-    grows = growth(sizes[:EDGE], sizes[EDGE:], updates // 2) > 1
-    return float(curvatures[grows.argmax()]) if grows.any() else np.inf
+    curvatures, window = method.limit * FINE, np.arange(1.0 - EDGE, 1)
+    found = states(method.algorithm, curvatures, np.append(updates / 2 + window, updates + window))
+    grows = growth(np.abs([state.x[0] for state in found]), updates // 2) > 1
+    return curvatures[grows].min(initial=np.inf)
 
 
 @cache
@@ -150,13 +147,13 @@ def claims(runs):
     checked = Claims("ACCO", source="recursion of SGD on a quadratic", tag="derived", tier="convex")
     for name, method in METHODS.items():
         words = f"{name}: largest stable learning rate x curvature, by simulation, is {method.limit:g}"
-        accepted = (0.99 * method.limit, 1.01 * method.limit)
+        accepted = near(method.limit, share=0.01)
         checked.check("A2", words, accepted, limit(method, 200 if runs.smoke else 1600))
     apart = []
     for name, method in METHODS.items():
         for a, (value, half) in zip((0.5, 0.9), method.radii, strict=True):
             words = f"{name}: spectral radius at learning rate x curvature {a} is {value:g}"
-            checked.check("A2", words, (value - half, value + half), method.radius(a), tier="exact")
+            checked.check("A2", words, near(value, half), method.radius(a), tier="exact")
             apart.append(abs(measured(name)[a == COARSE][0] / method.radius(a) - 1))
     words = "Growth per update in simulated runs over these eight spectral radii: largest deviation from 1"
     checked.check("A2", words, (None, 0.01), max(apart))

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.analysis.claims import Claims
-from decentral.analysis.plots import BLUE, BROWN, GREY, INK, ORANGE
-from decentral.experiment.figures import GUIDE, canvas, legend_above, ticks
+from decentral.analysis.plots import BLUE, BROWN, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, RED
+from decentral.experiment.figures import GUIDE, canvas, legend_above, near, series, ticks
 from decentral.hardware import HARDWARE, device
 from decentral.protocol import AllReduce, Demand, Gradients, Overlapped, Time
 from decentral.timing import Cluster, NodeLinks
@@ -23,11 +23,11 @@ LISTED = {  # T / micro-batch -> gradients per worker and micro-batch time of DD
 }  # fmt: skip
 STEPS = np.arange(1.0, 16.0)  # where ACCO takes a micro-batch more
 TIMES = np.unique(np.round([*np.geomspace(0.125, 16, 99), *STEPS, *(STEPS + 1e-6)], 9))
-METHODS = {  # words, colour, line, and how DDP reduces
-    "acco": ("ACCO", ORANGE, "-", None),
-    "ddp": ("DDP, no_sync", GREY, "-", {}),
-    "overlap": ("DDP, overlapping the last backward", BLUE, "--", {"overlap": 2 / 3}),
-    "released": ("DDP as released: all-reduce per micro-batch", BROWN, ":", {"no_sync": False}),
+METHODS = {  # look, and how DDP reduces
+    "acco": (series("ACCO", ORANGE), None),
+    "ddp": (series("DDP, no_sync", GREY), {}),
+    "overlap": (series("DDP, overlapping the last backward", BLUE, "--"), {"overlap": 2 / 3}),
+    "released": (series("DDP as released: all-reduce per micro-batch", BROWN, ":"), {"no_sync": False}),
 }
 MODEL_PARAMETERS, BYTES, FLOPS = 7e9, 2, 6  # bf16; FLOPs for each parameter and token, forward and backward
 A100, EFFICIENCY = device("A100-SXM4-80GB"), load_network("jean_zay_a100").hardware["efficiency"]
@@ -45,7 +45,7 @@ class Rates(NamedTuple):
 
 def timeline(name: str, cluster: Cluster, n: int, stop, collective_s=None, accumulate=2, model_bytes=0.0):
     """The trace of a method; its all-reduce takes ``collective_s``, or what the links need for ``model_bytes``."""
-    *_, how = METHODS[name]
+    _, how = METHODS[name]
     acco = how is None
     kind, how = (Overlapped, {}) if acco else (AllReduce, {"accumulate": accumulate, **how})
     protocol = kind(collective_s=collective_s, **how)
@@ -70,31 +70,29 @@ def at(name: str, collective_s: float, sigma: float = 0.0) -> Rates:
     return rates(name, Cluster(LogNormal(1.0, sigma) if sigma else Constant(1.0)), 8, collective_s)
 
 
-def a100(tokens: int, inter_bytes_per_s: float = INTER_BYTES_PER_S) -> Cluster:
-    """Nodes of eight; a micro-batch of so many tokens."""
-    seconds = FLOPS * MODEL_PARAMETERS * tokens / (A100.peak_flops("bf16") * EFFICIENCY)
-    links = NodeLinks(
-        node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, inter_bytes_per_s=inter_bytes_per_s
-    )
-    return Cluster(Constant(seconds), links)
+def micro_batch_s(tokens: int = TOKENS) -> float:
+    """Seconds of forward and backward on an A100."""
+    return FLOPS * MODEL_PARAMETERS * tokens / (A100.peak_flops("bf16") * EFFICIENCY)
 
 
 @cache
-def all_reduce_s(gpus: int, inter_bytes_per_s: float = INTER_BYTES_PER_S) -> float:
-    """Seconds of an all-reduce of the model's gradient."""
-    cluster, model_bytes = a100(TOKENS, inter_bytes_per_s), BYTES * MODEL_PARAMETERS
+def all_reduce_s(gpus: int, between: float = INTER_BYTES_PER_S) -> float:
+    """Seconds of an all-reduce of the model's gradient among nodes of eight, with so many bytes/s between them."""
+    links = NodeLinks(node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, inter_bytes_per_s=between)
+    cluster, model_bytes = Cluster(Constant(micro_batch_s()), links), BYTES * MODEL_PARAMETERS
     trace = timeline("ddp", cluster, gpus, Gradients(gpus), accumulate=1, model_bytes=model_bytes)
     return float(trace.duration_s[-1])
 
 
 def wait(gpus: int, tokens: int = TOKENS) -> float:
     """Seconds of an all-reduce over those of forward and backward."""
-    return all_reduce_s(gpus) / a100(tokens).compute.mean_s
+    return all_reduce_s(gpus) / micro_batch_s(tokens)
 
 
-def over_ddp(quantity: str) -> np.ndarray:
-    """ACCO's rate over that of DDP with no_sync, at all ``TIMES``."""
-    return np.array([getattr(at("acco", T), quantity) / getattr(at("ddp", T), quantity) for T in TIMES])
+@cache
+def swept(name: str) -> Rates:
+    """Arrays over ``TIMES``."""
+    return Rates(*np.transpose([at(name, T) for T in TIMES]))
 
 
 def draw(runs):
@@ -111,25 +109,25 @@ def _against_collective():
     )
     with canvas("", rows=2, columns=2, panel=(4.5, 3.1), note=note) as (figure, panels):
         (samples, updates), (batch, gain) = panels
-        for name, (words, colour, line, _) in METHODS.items():
-            found = Rates(*np.transpose([at(name, T) for T in TIMES]))
-            look = {"color": colour, "linestyle": line}
-            samples.plot(TIMES, found.gradients / 8, label=words, **look)
+        for name, (look, _) in METHODS.items():
+            found = swept(name)
+            samples.plot(TIMES, found.gradients / 8, **look)
             updates.plot(TIMES, found.updates, **look)
             if name in ("acco", "ddp"):
-                batch.plot(TIMES, found.per_update, label=words, **look)
+                batch.plot(TIMES, found.per_update, **look)
         T, ddp, per_update = np.array([(T, *each) for T, each in LISTED.items() if T], float).T
         samples.plot(T, ddp, "o", color=GREY, markersize=4)
         batch.plot(T, per_update, "o", color=ORANGE, markersize=4)
-        gain.plot(TIMES, over_ddp("gradients"), color=ORANGE, label="samples per second")
-        gain.plot(TIMES, over_ddp("updates"), "--", color=ORANGE, label="updates per second")
+        over_ddp = Rates(*np.divide(swept("acco"), swept("ddp")))
+        gain.plot(TIMES, over_ddp.gradients, color=ORANGE, label="samples per second")
+        gain.plot(TIMES, over_ddp.updates, "--", color=ORANGE, label="updates per second")
         # What overlap can gain with two micro-batches in every update.
         gain.plot(TIMES, (2 + TIMES) / np.maximum(2, TIMES), **GUIDE, label="bound of overlap, fixed batch")
         gain.axhline(1, color=INK, linewidth=0.8)
         for axes, title, label in (
-            (samples, "Samples", "micro-batches per worker and second"),
+            (samples, "Samples", "micro-batches/s of a worker"),
             (updates, "Updates", "updates per second"),
-            (batch, "Batch", "micro-batches per update, of 8 workers"),
+            (batch, "Batch", "micro-batches per update"),
             (gain, "ACCO over DDP with no_sync", "ratio of rates"),
         ):
             axes.set(xscale="log", title=title, ylabel=label, xlabel="all-reduce T (micro-batches)")
@@ -156,30 +154,25 @@ def _against_bandwidth():
     )
     with canvas("", columns=3, panel=(4.0, 3.4), note=note) as (figure, ((ratio, samples, updates),)):
         gpus = (2, 4, 8, 16, 32, 64, 128)
-        for tokens, shade in {1024: "#0b3d6b", 2048: "#1f6fb5", 4096: BLUE, 8192: "#9cc8ef"}.items():
+        for tokens, colour in {1024: PURPLE, 2048: RED, 4096: GREEN, 8192: KHAKI}.items():
             values = [wait(n, tokens) for n in gpus]
-            ratio.plot(gpus, values, "o-", markersize=4, color=shade, label=f"{tokens} tokens")
+            ratio.plot(gpus, values, "o-", markersize=4, color=colour, label=f"{tokens} tokens")
         ratio.axhline(4, **GUIDE)
         ratio.set(xscale="log", yscale="log", xlabel="GPUs", ylabel="all-reduce / (forward + backward)")
         ratio.set_title("How long to wait")
         ratio.legend(fontsize=8, title="micro-batch", title_fontsize=8)
         ticks(ratio, gpus, (0.1, 1, 10))
-        gigabits = np.geomspace(10, 3200, 80)
-        for name, (words, colour, line, _) in METHODS.items():
-            found = [
-                rates(name, a100(TOKENS, speed), GPUS, all_reduce_s(GPUS, speed))
-                for speed in gigabits / 8 * 1e9
-            ]
-            look = {"color": colour, "linestyle": line}
-            tokens = [each.gradients * TOKENS / GPUS / 1e3 for each in found]
-            samples.plot(gigabits, tokens, label=words, **look)
+        gigabits, cluster = np.geomspace(10, 3200, 80), Cluster(Constant(micro_batch_s()))
+        for name, (look, _) in METHODS.items():
+            found = [rates(name, cluster, GPUS, all_reduce_s(GPUS, speed)) for speed in gigabits / 8 * 1e9]
+            samples.plot(gigabits, [each.gradients * TOKENS / GPUS / 1e3 for each in found], **look)
             updates.plot(gigabits, [each.updates for each in found], **look)
-        for axes, label in ((samples, "1000 tokens per second and GPU"), (updates, "updates per second")):
+        for axes in (samples, updates):
             axes.axvline(there, **GUIDE)
-            axes.set(xscale="log", ylim=(0, None), xlabel="bandwidth between nodes (Gb/s)", ylabel=label)
+            axes.set(xscale="log", ylim=(0, None), xlabel="bandwidth between nodes (Gb/s)")
             ticks(axes, (10, 100, 1000))
-        samples.set_title("Samples")
-        updates.set_title("Updates")
+        samples.set(title="Samples", ylabel="1000 tokens per second and GPU")
+        updates.set(title="Updates", ylabel="updates per second")
         title = f"7e9 parameters on A100 nodes, and {GPUS} GPUs against the bandwidth between nodes"
         legend_above(samples, title)
     return figure
@@ -197,7 +190,7 @@ def claims(runs):
     for T, (_, listed) in LISTED.items():
         if listed:
             words = f"ACCO's gradients per update of 8 workers at T = {T:g} are {listed}"
-            checked.check("A5", words, (0.99 * listed, 1.01 * listed), at("acco", T).per_update)
+            checked.check("A5", words, near(listed, share=0.01), at("acco", T).per_update)
     note = f"at exactly 1: {at('acco', 1.0).per_update:.4g}, an end of a collective before an end of a micro-batch"
     words = "ACCO's gradients per update at T = 1, compute times with 1 % of spread, are about 30"
     checked.check("A5", words, (27.0, 32.0), at("acco", 1.0, 0.01).per_update, note=note)
@@ -206,18 +199,18 @@ def claims(runs):
         ("ddp", "1 / (2 + T)", 1 / (2 + TIMES)),
         ("released", "1 / (2 (1 + T))", 1 / (2 + 2 * TIMES)),
     ):
-        away = max(abs(np.array([at(name, T).updates for T in TIMES]) / rate - 1))
-        words = f"{METHODS[name][0]}: updates per second are {formula}: largest relative error"
+        away = max(abs(swept(name).updates / rate - 1))
+        words = f"{METHODS[name][0]['label']}: updates per second are {formula}: largest relative error"
         checked.check("A5", words, (None, 0.01), away, source="the released code", tag="code")
 
     def seconds(name):
         return timeline(name, Cluster(), 8, Gradients(8000), 2.0, accumulate=4).horizon_s
 
     for name, listed in (("ddp", 1.5), ("released", 3.0)):
-        words = f"Time to 8000 gradients, T = 2, over ACCO's: {METHODS[name][0]}, 4 micro-batches per update"
-        checked.check("A5", words, (0.99 * listed, 1.01 * listed), seconds(name) / seconds("acco"))
-    samples, updates = over_ddp("gradients"), over_ddp("updates")
-    same = np.array([abs(at("acco", T).per_update / 16 - 1) < 0.01 for T in TIMES])
+        words = f"Time to 8000 gradients, T = 2, over ACCO's: {METHODS[name][0]['label']}, 4 micro-batches per update"
+        checked.check("A5", words, near(listed, share=0.01), seconds(name) / seconds("acco"))
+    samples, updates, _ = np.divide(swept("acco"), swept("ddp"))
+    same = abs(swept("acco").per_update / 16 - 1) < 0.01
     excess = (updates - (2 + TIMES) / np.maximum(2, 2 * TIMES))[same].max()
     for words, accepted, value in (
         ("equal batch (T <= 1): largest gain", (None, 2.0), updates[same].max()),
@@ -233,8 +226,6 @@ def claims(runs):
     note = f"4096 tokens: {min(wait(n, 4096) for n in beyond):.3g}"
     checked.check("A8", words, (4.0, None), min(map(wait, beyond)), note=note, **figure_4)
     idle = min(wait(n) / (1 + wait(n)) for n in beyond)
-    words = (
-        "The same: share of the time that a GPU is idle in DDP without overlap, one micro-batch per update"
-    )
-    checked.check("A8", words, (0.5, None), idle, **figure_4)
+    text = "The same: share of the time that a GPU is idle in DDP without overlap, one micro-batch per update"
+    checked.check("A8", text, (0.5, None), idle, **figure_4)
     return checked
