@@ -5,6 +5,7 @@ Closed forms of ``decentral.cost.optical``, counted without a run, and without a
 
 import math
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 
@@ -12,7 +13,7 @@ from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE
 from decentral.cost.cluster import of_device
 from decentral.cost.optical import RandomProjection, Rivals, crossover, dense, feedback, hadamard, optical
-from decentral.experiment.figures import canvas, legend_above
+from decentral.experiment.figures import canvas, legend_above, series
 from decentral.hardware import device, optical_unit
 
 EXPERIMENTS = ()
@@ -20,8 +21,8 @@ GPU = of_device(device("A100-SXM4-80GB"), 1, 1, 1e9)
 UNITS = {name: Rivals(optical_unit(f"LightOn OPU {name}"), GPU) for name in ("Gen-2", "Gen-3")}
 SHARDED = {name: replace(rivals, matrix="sharded") for name, rivals in UNITS.items()}
 SIZES = np.unique(np.geomspace(100, 1_039_680, 1500).astype(int))  # up to all mirrors
-MODES = {"anchor": (False, "-"), "intensity": (True, "--")}
-"""Whether the matrix of the rivals is complex (\\|H x\\|^2 is of two real products), and the line."""
+MODES = {"anchor": False, "intensity": True}  # whether the rivals' matrix is complex: |H x|² is two products
+BATCHES = {1: "one vector", 1000: "a batch of 1,000"}
 PROJECTIONS = {  # words: how, against or on what, colour
     "optical, Gen-2": (optical, UNITS["Gen-2"], ORANGE),
     "optical, Gen-3": (optical, UNITS["Gen-3"], PURPLE),
@@ -32,7 +33,7 @@ MEASURES = {"seconds": "time", "joules": "energy"}
 
 
 def square(batch: int, mode: str, sizes=SIZES) -> RandomProjection:
-    return RandomProjection(sizes, sizes, batch, mode, MODES[mode][0])
+    return RandomProjection(sizes, sizes, batch, mode, MODES[mode])
 
 
 def first(name: str, batch: int, against: str, measure: str = "seconds", units=UNITS):
@@ -40,19 +41,32 @@ def first(name: str, batch: int, against: str, measure: str = "seconds", units=U
     return crossover(square(batch, "anchor", 1), units[name], against, measure)
 
 
+def each(project, task: RandomProjection, rivals: Rivals, measure: str):
+    """Seconds or joules of a vector."""
+    return getattr(project(task, rivals), measure) / task.batch
+
+
 def least_ratio(measure: str) -> tuple[float, str]:
     """The least of optical over Hadamard, of both generations, modes and batches and all sizes drawn, and where."""
     ratios = []
-    for name, rivals in UNITS.items():
-        for mode in MODES:
-            for batch in (1, 1000):
-                task = square(batch, mode)
-                ratio = getattr(optical(task, rivals), measure) / getattr(hadamard(task, rivals), measure)
-                place = int(np.argmin(ratio))
-                ratios.append(
-                    (float(ratio[place]), f"{name}, {mode} mode, batch {batch:,}, n = {SIZES[place]:,}")
-                )
+    for name, mode, batch in product(UNITS, MODES, BATCHES):
+        case = square(batch, mode), UNITS[name]
+        ratio = getattr(optical(*case), measure) / getattr(hadamard(*case), measure)
+        ratios.append((ratio.min(), f"{name}, {mode} mode, batch {batch:,}, n = {SIZES[ratio.argmin()]:,}"))
     return min(ratios)
+
+
+def draw_costs(axes, measure: str, batch: int) -> None:
+    for label, (project, rivals, colour) in PROJECTIONS.items():
+        for mode, look in (("anchor", series(label, colour)), ("intensity", series("", colour, "--"))):
+            axes.plot(SIZES, each(project, square(batch, mode), rivals, measure), **look)
+    axes.plot(SIZES, each(dense, square(batch, "anchor"), SHARDED["Gen-2"], measure), ":", color=GREY)
+    for (name, rivals), height in zip(UNITS.items(), (0.13, 0.04), strict=True):
+        found, colour = first(name, batch, "dense", measure), PROJECTIONS[f"optical, {name}"][-1]
+        if found.first != found.without_rival:
+            there = each(optical, square(batch, "anchor", found.first), rivals, measure)
+            axes.plot(found.first, there, "o", color=colour)
+            axes.text(0.7, height, f"● n = {found.first:,}", transform=axes.transAxes, color=colour)
 
 
 def draw(runs):
@@ -68,40 +82,18 @@ def draw(runs):
     with canvas("", rows=2, columns=2, panel=(4.9, 3.3), note=note) as (figure, panels):
         for row, (measure, words) in zip(panels, MEASURES.items(), strict=True):
             row[1].sharey(row[0])
-            for axes, batch in zip(row, (1, 1000), strict=True):
-
-                def each(project, task, rivals, measure=measure):
-                    return getattr(project(task, rivals), measure) / task.batch
-
-                for label, (project, rivals, colour) in PROJECTIONS.items():
-                    for mode, (_, line) in MODES.items():
-                        values = each(project, square(batch, mode), rivals)
-                        axes.plot(
-                            SIZES, values, line, color=colour, label=label if mode == "anchor" else None
-                        )
-                sharded = each(dense, square(batch, "anchor"), SHARDED["Gen-2"])
-                axes.plot(SIZES, sharded, ":", color=GREY, linewidth=1.3)
-                for name, rivals in UNITS.items():
-                    found = first(name, batch, "dense", measure)
-                    if found.first != found.without_rival:
-                        value = float(each(optical, square(batch, "anchor", found.first), rivals))
-                        colour = PROJECTIONS[f"optical, {name}"][-1]
-                        axes.plot(found.first, value, "o", color=colour)
-                        axes.annotate(
-                            f"{found.first:,}", (found.first, value), (-6, 5), textcoords="offset points", ha="right",
-                            color=colour, fontweight="bold",
-                        )  # fmt: skip
-                of = "one vector" if batch == 1 else f"a batch of {batch:,}"
+            for axes, (batch, of) in zip(row, BATCHES.items(), strict=True):
+                draw_costs(axes, measure, batch)
                 axes.set(xscale="log", yscale="log", xlabel="n = m", title=f"{words.capitalize()}, {of}")
             row[0].set_ylabel(f"{measure} a vector")
-        title = "An optical unit beats a dense product where the matrix is large, and loses to the fast transform everywhere"
+        title = "An optical unit can beat a large dense product, and loses to the fast transform everywhere"
         legend_above(panels[0, 0], title)
     return figure
 
 
 CAUSES = {
-    "O3": "The claim: it names neither GPU, batch nor mode; as one vector on the GPU it was compared with, it holds.",
-    "O6": "Our expectation: a unit with its computer takes as much power as the GPU, and is slower at this size.",
+    "O3": "The claim: it names neither GPU, batch nor mode; it holds for one vector in fp32 on a V100, not in 16 bits.",
+    "O6": "Our expectation: the unit takes a thirteenth of the power of a GPU, and 21 times its seconds.",
 }
 """Why some do not hold or are undecided, as far as we know."""
 
@@ -125,17 +117,15 @@ def claims(runs):
     older = of_device(device("V100-SXM2"), 1, 1, 1e9, precision="fp16")
     v100 = replace(UNITS["Gen-2"], cluster=older, exposure_s=1.15e-3)
     full = f"only because the memory is full; sharded, {first('Gen-2', 1000, 'dense', units=SHARDED).words}"
+    told = {"source": "LightOn's claim; arXiv 2104.14429 has 12k and about 70k", "tag": "recalled"}
     for words, found, note in (
         ("one vector, real, frame of 1.2 ms, V100, dense in 16 bits", crossover(one, v100),
          "at the 420 GB/s that were measured in fp32, it is 11,300"),
         ("batch 1,000, real, Gen-2, anchor, A100, dense", first("Gen-2", 1000, "dense"), full),
         ("one vector, real, Gen-3, anchor, A100, Walsh-Hadamard", first("Gen-3", 1, "hadamard"), "no such size"),
     ):  # fmt: skip
-        checked.check(
-            "O3", f"An optical unit is quicker than a GPU beyond a size of 12,000 ({words})", (None, 12_600),
-            found.first or math.inf, note=note, tag="recalled",
-            source="LightOn's claim; arXiv 2104.14429 has 12k and about 70k",
-        )  # fmt: skip
+        text = f"An optical unit is quicker than a GPU beyond a size of 12,000 ({words})"
+        checked.check("O3", text, (None, 12_600), found.first or math.inf, note=note, **told)
     for measure, words in MEASURES.items():
         ratio, place = least_ratio(measure)
         text = f"The fast Walsh-Hadamard transform on an A100 beats the optical unit at every size in {words}: least ratio"

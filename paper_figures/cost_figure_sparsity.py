@@ -13,7 +13,7 @@ import numpy as np
 from scipy.special import betainc
 
 from decentral.analysis.claims import Claims, over_seeds
-from decentral.analysis.plots import BLUE, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE
+from decentral.analysis.plots import BLUE, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, SKY
 from decentral.analysis.statistics import mean_interval
 from decentral.cost import kernels
 from decentral.cost.algorithms import Algorithm
@@ -24,7 +24,7 @@ from decentral.cost.projection import project
 from decentral.cost.step import CONSTANTS
 from decentral.cost.trust import trust
 from decentral.cost.workload import MoE, Transformer
-from decentral.experiment.figures import Experiment, canvas, dots, legend_above, ticks
+from decentral.experiment.figures import Experiment, canvas, dots, final, legend_above, series, ticks
 from decentral.hardware import DEVICES
 
 # -- the projected family ----------------------------------------------------------------------------------------------
@@ -34,7 +34,7 @@ TOKENS, MICRO, ACCUMULATED = 4096, 2, 4  # of a sequence; sequences of a micro-b
 TOP_K, WIDTH = 8, 1024
 EXPERTS = 2 ** np.arange(3, 10)
 SKEW = 0.3  # of the router where it is not the abscissa: Zipf's exponent
-PLACED = 256  # experts where placement is tried, 4 to a rank
+PLACED, SKEWS = 256, np.linspace(0, 1.2, 13)  # experts (4 to a rank) and exponents where placement is tried
 GRAINS = 2 ** np.arange(0, 6)  # top_k, at 16 times as many experts and a width of 8192 / top_k
 REGIMES = {  # words -> most ranks that share the experts, whether a token is limited to half of the nodes and sent once to each
     "experts in a node (ep = 8)": (8, False),
@@ -42,21 +42,22 @@ REGIMES = {  # words -> most ranks that share the experts, whether a token is li
     "across, limited to half the nodes": (64, True),
 }
 INSIDE, ACROSS, LIMITED = REGIMES
+PER_TOKEN = "GPU-µs for a token"
 GROUPS = {  # words -> parts of a step, colour
     "compute": (("peak", "ceiling", "shape", "attention"), BLUE),
     "memory-bound, launches": (("memory-bound", "launches", "optimizer"), KHAKI),
     "quantization": (("quantization",), GREEN),
     "routing: uneven experts, host": (("routing",), PURPLE),
     "all-to-all": (("expert parallel",), ORANGE),
-    "gradients": (("data parallel",), "#f2b9a0"),
+    "gradients": (("data parallel",), SKY),
 }
 
 
 @cache
 def scattered(experts: int, top_k: int, over: int, skew: float = SKEW) -> float:
     """Imbalance of experts that lie on their ranks in no order, mean of 64 of them."""
-    shares, draw = routing_shares(int(experts), int(top_k), skew), np.random.default_rng(0)
-    return float(np.mean([imbalance(draw.permutation(shares), int(over)) for _ in range(64)]))
+    shares, rng = routing_shares(int(experts), int(top_k), skew), np.random.default_rng(0)
+    return float(np.mean([imbalance(rng.permutation(shares), int(over)) for _ in range(64)]))
 
 
 def projected(
@@ -91,7 +92,7 @@ def total(projection):
 
 
 def experts_products(one, tokens=MICRO * TOKENS):
-    """Seconds of a step that the experts' products take, and that they wait for memory beyond the product in its shape.
+    """Seconds of a step that the experts' 8-bit products take, and that they wait for memory beyond the product in its shape.
 
     ``tokens``: of a device's micro-batch.
     """
@@ -102,9 +103,7 @@ def experts_products(one, tokens=MICRO * TOKENS):
     for linear in (each for each in model.sparse_linears() if each.name.startswith("expert")):
         into, out = linear.inputs, linear.outputs
         for shape in ((rows, into, out), (rows, out, into), (into, rows, out)):
-            work = kernels.product(
-                *shape, cluster, CONSTANTS, low=layout.payload_bytes is not None, count=count
-            )
+            work = kernels.product(*shape, cluster, CONSTANTS, low=True, count=count)
             shaped = work.ceiling_s / kernels.shape_efficiency(*shape, cluster, CONSTANTS.epilogue, count)
             taken = taken + work.products_s
             waited = waited + work.products_s - shaped
@@ -116,10 +115,8 @@ def linears(one):
     model, cluster = one.model, replace(one.cluster, low_peak_flops=None, low_ceiling_flops=None)
     rows = MICRO * TOKENS
     router = next(linear for linear in model.sparse_linears() if linear.name == "router")
-    core = sum(
-        w.products_s for w in kernels.attention(model, one.layout.micro_batch, 1, 1, cluster, CONSTANTS)
-    )
-    core = core + sum(w.products_s for w in kernels.linear(router, rows, 1, cluster, CONSTANTS))
+    attention = kernels.attention(model, MICRO, 1, 1, cluster, CONSTANTS)
+    core = sum(w.products_s for w in (*attention, *kernels.linear(router, rows, 1, cluster, CONSTANTS)))
     ends = sum(w.products_s for w in kernels.loss(model, rows, 1, True, cluster, CONSTANTS))
     products = sum(np.asarray(one.parts[part]) for part in ("peak", "ceiling", "shape"))
     return products - ACCUMULATED * (model.layers * core + ends)
@@ -149,25 +146,21 @@ def packed(loads: np.ndarray, ranks: int, slots: int) -> float:
     return float(of_ranks.max() / of_ranks.mean())
 
 
-def padding_efficiency(assignments: int, shares: np.ndarray) -> float:
-    """Rows that are tokens over rows computed, each expert's padded to whole tiles: expected over binomial loads."""
+def padding_error(assignments: int, shares: np.ndarray) -> float:
+    """Relative error of the efficiency with half a tile more for each expert, against whole tiles of binomial loads."""
     most = shares.max() * assignments
-    edges = np.arange(
-        0, min(assignments, most + 12 * np.sqrt(most) + 40), kernels.TILE
-    )  # beyond, less than 1e-16
+    end = min(assignments, most + 12 * np.sqrt(most) + 40)  # beyond, less than 1e-16
+    edges = np.arange(0, end, kernels.TILE)
     more = betainc(edges + 1, assignments - edges, shares[:, None])  # P(more rows than so many tiles have)
-    return float(assignments / (kernels.TILE * more.sum()))
+    return float(kernels.TILE * more.sum() / (assignments + shares.size * kernels.TILE / 2) - 1)
 
 
 @cache
-def placements():
-    """Router's exponents, and imbalance on 64 ranks: scattered, packed, packed with one more slot on each rank."""
-    skews, over = np.linspace(0, 1.2, 13), 64
-    found = [
-        [packed(routing_shares(PLACED, TOP_K, s), over, PLACED // over + more) for s in skews]
-        for more in (0, 1)
-    ]
-    return skews, np.array([[scattered(PLACED, TOP_K, over, float(s)) for s in skews], *found])
+def placements(ranks: int = 64):
+    """Imbalance at all ``SKEWS``: scattered, packed, packed with one more slot on each rank."""
+    loads = [routing_shares(PLACED, TOP_K, skew) for skew in SKEWS]
+    found = [[packed(each, ranks, PLACED // ranks + more) for each in loads] for more in (0, 1)]
+    return np.array([[scattered(PLACED, TOP_K, ranks, skew) for skew in SKEWS], *found])
 
 
 # -- the toy -----------------------------------------------------------------------------------------------------------
@@ -198,12 +191,11 @@ def pairs(runs):
 
 def penalty(runs, pair, precision):
     """Thousandths of a nat of final test loss over float32's, ``(seeds,)``: same data, start and mini-batches."""
-    low, full = (
-        runs[RUNS[pair, p]].metric("sgd", "test_prediction_loss")[:, -1] for p in (precision, "float32")
-    )
+    low, full = (final(runs[RUNS[pair, p]], "sgd", "test_prediction_loss") for p in (precision, "float32"))
     return 1e3 * (low - full)
 
 
+@cache
 def saved(pair, precision, *, overlap=False):
     """Per cent of the bf16 step that the projected family saves, with as many experts and as many of a token."""
     experts, top_k = pair
@@ -221,7 +213,7 @@ def stacked(axes, x, one) -> None:
     areas = [np.broadcast_to(per_token(seconds), x.shape) for seconds in parts]
     colours = [colour for _, colour in GROUPS.values()]
     axes.stackplot(x, areas, colors=colours, labels=GROUPS, linewidth=0)
-    axes.set(xscale="log", ylim=(0, 240), ylabel="GPU-microseconds for a token")
+    axes.set(xscale="log", ylim=(0, 240), ylabel=PER_TOKEN)
     ticks(axes, x)
     axes.set_xlim(x[0], x[-1])
 
@@ -252,7 +244,7 @@ def draw_projected():
                 one = projected(EXPERTS, precision, words)
                 stacked(panel, x, one)
                 hidden = total(projected(EXPERTS, precision, words, overlap=True))
-                panel.plot(x, hidden, color="black", label="total, if collectives overlap")
+                panel.plot(x, hidden, color=INK, label="total, if collectives overlap")
                 if not one.memory.fits.all():
                     first = int(np.argmin(one.memory.fits))
                     edge = np.sqrt(x[first - 1] * x[first])
@@ -266,29 +258,25 @@ def draw_projected():
         for regime, line in ((ACROSS, ":"), (LIMITED, "--")):
             over = total(projected(16 * GRAINS, "mxfp8", regime, **finer))
             grain.plot(GRAINS, over, line, color=INK, linewidth=1.4, label=f"total, {regime}")
-        grain.set(xlabel="experts of a token k  (E = 16 k, width 8192 / k)")
+        grain.set(xlabel="experts of a token k  (E = 16 k, width 8192 / k)", ylim=(0, 400))
         grain.set_title("Finer experts at sparsity 16: ep = 8, mxfp8")
-        grain.set_ylim(top=400)
-        grain.legend(*(each[-2:] for each in grain.get_legend_handles_labels()), loc="upper left", fontsize=7)
-        skews, found = placements()
+        grain.legend(handles=[*grain.lines], loc="upper left", fontsize=7)
         looks = {"in no order": GREY, "packed": BLUE, "packed, with copies (25 % more)": ORANGE}
-        for after, (words, colour) in zip(found, looks.items(), strict=True):
-            uneven.plot(skews, after, "o-", color=colour, label=words, markersize=3)
+        for after, (words, colour) in zip(placements(), looks.items(), strict=True):
+            uneven.plot(SKEWS, after, "o-", color=colour, label=words, markersize=3)
             one = projected(PLACED, "mxfp8", LIMITED, uneven=after)
-            time.plot(skews, total(one), "o-", color=colour, markersize=3)
+            time.plot(SKEWS, total(one), "o-", color=colour, markersize=3)
             later = per_token(one.parts["expert parallel"] * (after - 1))
-            time.plot(skews, total(one) + later, "--", color=colour, linewidth=1.2)
-        uneven.set(xlabel="router's skew: Zipf's exponent", ylabel="busiest rank's load / mean", yscale="log")
-        uneven.set_title(f"Placement of {PLACED} experts on 64 ranks")
+            time.plot(SKEWS, total(one) + later, "--", color=colour, linewidth=1.2)
+        for panel in (uneven, time):
+            panel.set_xlabel("router's skew: Zipf's exponent")
+        uneven.set(title=f"Placement of {PLACED} experts on 64 ranks", ylabel="busiest rank's load / mean")
+        uneven.set(yscale="log", ylim=(0.9, 30))
         ticks(uneven, y=(1, 2, 4, 8))
-        uneven.set_ylim(top=20)
         uneven.legend(loc="upper left", fontsize=7.5)
-        time.set(
-            xlabel="router's skew: Zipf's exponent", ylabel="GPU-microseconds for a token", ylim=(0, 420)
-        )
-        time.set_title("The step with it: limited, mxfp8")
-        title = "Sparse layers: inside a node they pay in gradients, across nodes in tokens; 8 bits help with compute "
-        title += "and little else"
+        time.set(title="The step with it: limited, mxfp8", ylabel=PER_TOKEN, ylim=(0, 420))
+        title = "Sparse layers: inside a node they pay in gradients and routing, across nodes in tokens; "
+        title += "8 bits help with compute and little else"
         legend_above(axes[0, 0], title, columns=7)
     return figure
 
@@ -312,7 +300,7 @@ def draw_toy(runs):
         f"Toy: in {unclear} of {len(eights)} cases {seeds} seeds cannot tell the loss that 8 bits cost from none; projected: "
         f"{min(times):.0f} to {max(times):.0f} % of the time saved"
     )
-    with canvas(title, columns=2, panel=(5.4, 3.5), note=note) as (figure, ((losses, trade),)):
+    with canvas(title, columns=2, panel=(5.4, 4.1), note=note) as (figure, ((losses, trade),)):
         for index, (precision, (words, colour, _)) in enumerate(PRECISIONS.items()):
             for number, pair in enumerate(pairs(runs)):
                 each, at = penalty(runs, pair, precision), number + 0.24 * (index - 1)
@@ -321,62 +309,58 @@ def draw_toy(runs):
                 losses.errorbar(at, mean, half, color=colour, capsize=3)
                 start, end = (saved(pair, precision, overlap=overlap) for overlap in (False, True))
                 trade.plot([start, end], [mean, mean], color=colour, linewidth=1, alpha=0.5)
-                label = "" if index else f"E = {pair[0]}, k = {pair[1]}"
-                trade.errorbar(
-                    start, mean, half, color=colour, marker=PAIRS[pair], capsize=2, linewidth=0.9, label=label
-                )
+                look = series("" if index else "E = {}, k = {}".format(*pair), colour, marker=PAIRS[pair])
+                trade.errorbar(start, mean, half, capsize=2, linewidth=0.9, **look)
         losses.set_xticks(range(len(pairs(runs))), [f"{e} experts,\n{k} of a token" for e, k in pairs(runs)])
         losses.set(ylabel="test loss over float32's (0.001 nats)", title="Toy: the loss each precision costs")
-        trade.set(
-            xlabel="projected time saved, per cent of the bf16 step",
-            title="Against the time it would save elsewhere",
-        )
+        trade.set_xlabel("projected time saved, per cent of the bf16 step")
+        trade.set_title("Against the time it would save elsewhere")
         for axes in (losses, trade):
             axes.axhline(0, color=INK, linewidth=0.8)
-            axes.margins(x=0.06, y=0.25)
-            axes.legend(fontsize=7.5)
+            axes.margins(x=0.06)
+            axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=2, fontsize=8)
     return figure
 
 
 # -- claims ------------------------------------------------------------------------------------------------------------
 
 
+PAPER = "Co-design of sparse training"
 CAUSES = {
     "8 bits halve the time of a step": (
         "Our expectation: products are a part of the step; exchanges, attention and casts do not get faster."
     ),
     "1.5 to 1.7 times": "Our expectation: small experts gain less, because a cast costs the same for each number.",
     "casts take back": "Our expectation: it holds for dense layers; with many experts more weights are cast than used.",
-    "sparsity is free": "Our expectation: gradients of all experts are exchanged, however few a token visits.",
+    "sparsity is free": "Our expectation: every expert costs gradients to send and kernels to launch, however rarely used.",
     "memory-bound": "Our expectation: a GPU has thousands of tokens here, which is enough rows for each expert.",
     "dispatch in 8 bits": "Our expectation: one exchange of four is in 8 bits, the others stay in 16.",
-    "packing alone": "Our expectation: one popular expert is more than a rank's share, and packing does not cut it.",
+    "packing alone": "Our expectation: a rank holds four experts, and three light ones do not make up for the most popular.",
     "Toy,": "Our setting: rounding costs thousandths of a nat, seeds differ by ten times as much.",
 }
 """Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
+    return projected_claims() + toy_claims(runs)
+
+
+def projected_claims():
     formulas = "closed forms of decentral/cost"
-    checked = Claims("Co-design of sparse training", CAUSES, source=formulas, tag="derived", tier="exact")
+    checked = Claims(PAPER, CAUSES, source=formulas, tag="derived", tier="exact")
     peaks, bytes_alone, halved = "peaks alone", "bytes alone", (None, 0.55)
     sixteen, eight = ({r: projected(EXPERTS, p, r, uneven=1.0) for r in REGIMES} for p in ("bf16", "mxfp8"))
-    wide, narrow = (
-        {r: np.asarray(of[r].parts["expert parallel"]) for r in REGIMES} for of in (sixteen, eight)
-    )
+    wide, narrow = ({r: of[r].parts["expert parallel"] for r in REGIMES} for of in (sixteen, eight))
     one, low, large = sixteen[INSIDE], eight[INSIDE], slice(3, None)  # from 64 experts on
 
     # 8 bits
     ratio = {r: total(eight[r]) / total(sixteen[r]) for r in REGIMES}
     text = "Projected: 8 bits halve the time of a step as they double the peak (within a tenth): mxfp8 over bf16, "
     text += "best of 3 regimes x 7 sparsities"
-    older, newer = (
-        total(projected(EXPERTS, p, uneven=1.0, device=DEVICES["H100-SXM5-80GB"])) for p in ("bf16", "fp8")
-    )
+    h100 = DEVICES["H100-SXM5-80GB"]
+    older = np.divide(*(total(projected(EXPERTS, p, uneven=1.0, device=h100)) for p in ("fp8", "bf16")))
     note = "; ".join(f"{words}: {r.min():.2f} to {r.max():.2f}" for words, r in ratio.items())
-    note += (
-        f"; on H100 (as many GPUs, whether it fits or not) fp8 in a node {(newer / older).min():.2f} at best"
-    )
+    note += f"; on H100 (as many GPUs, whether it fits or not) fp8 in a node {older.min():.2f} at best"
     checked.check("S2", text, halved, min(r.min() for r in ratio.values()), source=peaks, note=note)
     cast = np.asarray(low.parts["quantization"])
     gain, won = linears(one) / (linears(low) + cast), linears(one) - linears(low)
@@ -392,17 +376,13 @@ def claims(runs):
 
     # sparsity
     for regime, first in ((INSIDE, 0), (ACROSS, 3), (LIMITED, 3)):
-        grown, hidden = (
-            total(eight[regime]),
-            total(projected(EXPERTS, "mxfp8", regime, uneven=1.0, overlap=True)),
-        )
+        grown = total(eight[regime])
+        hidden = total(projected(EXPERTS, "mxfp8", regime, uneven=1.0, overlap=True))
         text = f"Projected: at fixed active parameters, sparsity is free (within 5 %; {regime}): time for a token, "
         text += f"mxfp8, E = 512 over E = {EXPERTS[first]}"
         gradients = per_token(eight[regime].parts["data parallel"])
-        note = (
-            f"gradients {gradients[first]:.1f} -> {gradients[-1]:.1f} microseconds; if collectives overlap "
-        )
-        note += f"{hidden[-1] / hidden[first]:.2f}"
+        note = f"gradients {gradients[first]:.1f} -> {gradients[-1]:.1f} microseconds; "
+        note += f"if collectives overlap {hidden[-1] / hidden[first]:.2f}"
         note += "" if eight[regime].memory.fits[-1] else "; E = 512 does not fit into memory"
         checked.check("S2", text, (None, 1.05), grown[-1] / grown[first], source="FLOPs alone", note=note)
     taken, waited = experts_products(low)
@@ -418,12 +398,11 @@ def claims(runs):
     # all-to-alls
     share = {r: (wide[r] / sixteen[r].step_s)[large] for r in REGIMES}
     text = "Projected: across nodes without a limit more than half of the time is all-to-all, bf16, E = 64 to 512: least share"
-    note = (
-        f"in a node {share[INSIDE].max():.2f} at most, limited {share[LIMITED].max():.2f}; nothing overlaps"
-    )
+    note = f"in a node {share[INSIDE].max():.2f} at most, limited {share[LIMITED].max():.2f}"
+    note += "; nothing overlaps"
     checked.check("S2", text, (0.5, None), share[ACROSS].min(), source="a guess", note=note)
     less = wide[ACROSS] - narrow[ACROSS]
-    spared = (less / (eight[ACROSS].step_s + wide[ACROSS] - narrow[ACROSS]))[large]
+    spared = (less / (eight[ACROSS].step_s + less))[large]
     text = "Projected: dispatch in 8 bits halves the time of the all-to-alls (within a tenth), E = 64 to 512: ratio"
     note = f"one of four exchanges is in 8 bits; of the step it saves {100 * spared.max():.0f} % at most"
     bits = (narrow[ACROSS] / wide[ACROSS])[large].max()
@@ -436,53 +415,42 @@ def claims(runs):
     checked.check("S2", text, halved, fewer, source=bytes_alone, note=note)
 
     # placement and padding
-    skews, (scatter, *placed) = placements()
-    for words, after in zip(
-        ("packing alone", "packing with 25 % more slots for copies"), placed, strict=True
-    ):
-        good = after < 1.05
-        most = skews[: int(np.argmin(good)) if not good.all() else None].max()
+    scatter, alone, copied = placements()
+    for words, after in (("packing alone", alone), ("packing with 25 % more slots for copies", copied)):
+        most = SKEWS[np.maximum.accumulate(after) < 1.05].max()
         text = f"Projected: {words} keeps 256 experts on 64 ranks within 5 % of balance up to Zipf's exponent"
-        first, last, before, then = (np.interp(s, skews, f) for f in (after, scatter) for s in (SKEW, 1))
+        first, last, before, then = (np.interp(s, SKEWS, f) for f in (after, scatter) for s in (SKEW, 1))
         note = f"at exponents {SKEW} and 1: {first:.2f} and {last:.2f}, in no order {before:.2f} and {then:.2f}; loads are known"
         checked.check("S2", text, (1.0, None), most, source="what placement is for", note=note)
 
-    def away(tokens, experts, expected):
-        """Of the half tile from what padding is expected to be."""
-        return tokens / (tokens + experts * kernels.TILE / 2) / expected - 1
-
-    worst = 0.0
-    for experts in EXPERTS.tolist():
-        for most in (8, 64):  # tokens of all ranks for an expert are rows of one product
-            met = MICRO * TOKENS * TOP_K * min(experts, most)
-            expected = padding_efficiency(met, routing_shares(experts, TOP_K, SKEW))
-            worst = max(worst, abs(away(met, experts, expected)))
-    few = {
-        rows: away(rows, 1, padding_efficiency(64 * rows, routing_shares(64, TOP_K)))
-        for rows in (16, 32, 64, 128, 256)
-    }
+    worst = max(  # tokens of all ranks for an expert are rows of one product
+        abs(padding_error(MICRO * TOKENS * TOP_K * min(experts, ranks), routing_shares(experts, TOP_K, SKEW)))
+        for experts in EXPERTS.tolist()
+        for ranks in (8, 64)
+    )
+    few = {rows: padding_error(64 * rows, routing_shares(64, TOP_K)) for rows in (16, 32, 64, 128, 256)}
     text = "The half tile of rows in every product's shape is the padding of grouped products (expected over binomial loads, "
     text += f"Zipf {SKEW}): largest relative difference, all configurations above"
     note = "of fewer rows for each of 64 experts of a uniform router: "
     note += "; ".join(f"{rows}: {100 * difference:+.0f} %" for rows, difference in few.items())
     checked.check("S2", text, (None, 0.02), worst, note=note)
+    return checked
 
-    toy = {
-        "source": "what rounding does; measured before on this problem with 24 seeds",
-        "tier": "toy network",
-    }
-    before = {(8, 1): "+1.9 ± 1.8", (8, 2): "+1.2 ± 1.3"}  # of mxfp8
+
+def toy_claims(runs):
+    source = "what rounding does; measured before on this problem with 24 seeds"
+    checked = Claims(PAPER, CAUSES, source=source, tag="derived", tier="toy network")
+    before = {((8, 1), "mxfp8"): "+1.9 ± 1.8", ((8, 2), "mxfp8"): "+1.2 ± 1.3"}
     for precision in ("fp8_tensor", "mxfp8"):
         for pair in pairs(runs):
             text = f"Toy, {pair[0]} experts, {pair[1]} of a token: {precision} costs test loss: over float32's, in 0.001 nats"
             note = f"bfloat16 {penalty(runs, pair, 'bfloat16').mean():+.1f}; projected, it saves {saved(pair, precision):.0f} % "
             note += "of the bf16 step"
-            note += (
-                f"; before, with 24 seeds, {before[pair]}" if precision == "mxfp8" and pair in before else ""
-            )
-            checked.check("S3", text, (0.0, None), penalty(runs, pair, precision), note=note, **toy)
+            if (pair, precision) in before:
+                note += f"; before, with 24 seeds, {before[pair, precision]}"
+            checked.check("S3", text, (0.0, None), penalty(runs, pair, precision), note=note)
     for precision in ("mxfp8", "fp8_tensor"):
         each = np.mean([penalty(runs, pair, precision) for pair in pairs(runs)], axis=0)
         text = f"Toy, mean of {len(pairs(runs))} sparsities: {precision} costs less than 0.005 nats of test loss: in 0.001 nats"
-        checked.check("S3", text, (None, 5.0), each, **toy)
+        checked.check("S3", text, (None, 5.0), each)
     return checked

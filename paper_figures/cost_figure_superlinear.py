@@ -6,8 +6,8 @@ A slide says: compute ++, memory ++, communication ++++. Counted here, without a
 import numpy as np
 
 from decentral.analysis.claims import Claims
-from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE, YELLOW
-from decentral.experiment.figures import canvas
+from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, SKY, YELLOW
+from decentral.experiment.figures import canvas, series
 
 EXPERIMENTS = ()
 SHAPES = {  # layers, hidden, tokens of a sequence, GPUs a layer is cut over, stages
@@ -21,11 +21,11 @@ REPLICA_TOKENS, REPLICAS = 50_000, 64  # GPT-3's batch of 3.2e6 tokens
 # How much larger an exponent has to be to count as faster: attention alone takes 0.01 from that of compute. The verdicts are the
 # same for anything from 0.02 to 0.14.
 FASTER = 0.1
-LINES = {  # words, colour, line, width
-    "compute": ("compute", "#9cc8ef", "-", 7),
-    "memory": ("memory", "#0b3d6b", "-", 1.6),
-    "data": ("traffic, data parallel", PURPLE, ":", 2.2),
-    "3D": ("traffic, 3D parallel", ORANGE, "-", 2.2),
+LINES = {
+    "compute": series("compute", SKY, linewidth=7),
+    "memory": series("memory", INK, linewidth=1),
+    "data": series("traffic, data parallel", PURPLE, ":", linewidth=3),
+    "3D": series("traffic, 3D parallel", ORANGE),
 }
 PARTS = {
     "data": ("gradients, between replicas", PURPLE),
@@ -81,16 +81,14 @@ def draw(runs):
     )
     with canvas(title, columns=2, panel=(4.9, 3.7), note=note) as (figure, ((left, right),)):
         x = found["parameters"]
-        for name, (words, colour, line, width) in LINES.items():
-            look = {"color": colour, "linestyle": line, "linewidth": width}
-            left.plot(x, found[name] / found[name][0], label=f"{words}: $N^{{{slope(name):.2f}}}$", **look)
+        for name, look in LINES.items():
+            label = f"{look['label']}: $N^{{{slope(name):.2f}}}$"
+            left.plot(x, found[name] / found[name][0], **look | {"label": label})
         left.plot(x[LAST], wider["3D"][LAST] / wider["3D"][0], "--", color=ORANGE, linewidth=1.2)
         for name, size in zip(SHAPES, x, strict=True):
             left.annotate(name, (size, 0.2), ha="center", fontsize=8, color=GREY)
-        left.set(
-            xscale="log", yscale="log", ylim=(0.1, 4e5), xlabel="parameters N", ylabel="over that of GPT-2"
-        )
-        left.set_title("Compute, memory and traffic of a step")
+        left.set(title="Compute, memory and traffic of a step", xscale="log", yscale="log")
+        left.set(xlabel="parameters N", ylabel="over that of GPT-2", ylim=(0.1, 4e5))
         left.margins(x=0.08)
         left.legend(loc="upper left")
         labels = [
@@ -104,7 +102,7 @@ def draw(runs):
             bottom += share
         right.bar_label(drawn, [f"{total:.0f}" for total in bottom], padding=2, fontsize=8.5)
         right.grid(axis="x", visible=False)
-        right.set(ylabel="bytes sent for a million FLOP", ylim=(0, 195))
+        right.set(ylabel="bytes sent for a million FLOP", ylim=(0, 210))
         right.set_title("Traffic for the same compute, 3D parallel")
         right.legend(fontsize=8, reverse=True)
     return figure
@@ -128,6 +126,7 @@ def claims(runs):
     compute = slope("compute")
     few, many = (slope("3D", found=growth(SHAPES, tokens)) - compute for tokens in (5e3, 1e6))
     wider = slope("3D", LAST, growth(WIDER)) - slope("compute", LAST, growth(WIDER))
+    faster = "Communication of a step grows faster than its compute"
     everything, whole = "tensor, pipeline and data parallel", "GPT-2 to ten trillion"
     for words, name, models, note in (
         (f"data parallel; {whole}", "data", ALL, ""),
@@ -136,8 +135,6 @@ def claims(runs):
         (f"{everything}; GPT-3 to ten trillion", "3D", LAST, f"layers of the last cut over 8 GPUs; over 64: {wider:.2f}"),
         (f"{everything}, without what stays inside layers; {whole}", "outside layers", ALL, ""),
     ):  # fmt: skip
-        text = (
-            f"Communication of a step grows faster than its compute ({words}): exponent less that of compute"
-        )
+        text = f"{faster} ({words}): exponent less that of compute"
         checked.check("S1", text, (FASTER, None), slope(name, models) - slope("compute", models), note=note)
     return checked

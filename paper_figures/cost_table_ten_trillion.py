@@ -3,9 +3,9 @@
 import numpy as np
 
 from decentral.analysis.claims import Claims
-from decentral.analysis.plots import BLUE, RED, SILVER, YELLOW
+from decentral.analysis.plots import BLUE, SILVER, YELLOW
 from decentral.cost.scaling import PF_DAY
-from decentral.experiment.figures import canvas
+from decentral.experiment.figures import GUIDE, canvas
 
 EXPERIMENTS = ()
 GPUS, GPU_W = 8000, 810  # of an A100 with its share of the node, assumed
@@ -17,13 +17,13 @@ RATES = {  # FLOP/s of an A100 -> words, colour
 }
 N = 1e13
 DATA = {  # parameters that a token is multiplied with, tokens, FLOP for each of both
-    "as many tokens as GPT-3, 3e11": (N, 3e11, 6),
+    "as many tokens as GPT-3": (N, 3e11, 6),
     "compute-optimal by Kaplan et al.": (N, (N / 1.3e9) ** (1 / 0.73) * PF_DAY / (6 * N), 6),
     "one token for each parameter": (N, N, 6),
     "the same, every forward pass done twice": (N, N, 8),
     "against overfitting by Kaplan et al.": (N, 5e3 * N**0.74, 6),
     "20 tokens for each parameter, Chinchilla's rule": (N, 20 * N, 6),
-    "1e13 tokens, 376e9 parameters active": (376e9, N, 6),
+    "376e9 parameters active": (376e9, N, 6),
 }
 
 
@@ -44,8 +44,8 @@ def draw(runs):
         places = np.arange(len(DATA))
         for shift, (rate, (words, colour)) in zip((-0.26, 0, 0.26), RATES.items(), strict=True):
             drawn = axes.barh(places + shift, years(rate), 0.24, color=colour, label=words)
-            axes.bar_label(drawn, fmt="%.3g", padding=4, fontsize=7)
-        axes.axvline(17, color=RED, linewidth=1, linestyle="--", zorder=0)
+            axes.bar_label(drawn, fmt="%.3g", padding=8, fontsize=7)
+        axes.axvline(17, zorder=0, **GUIDE)
         labels = [
             f"{words}\n{tokens:.3g} tokens, {rule * n * tokens:.2g} FLOP"
             for words, (n, tokens, rule) in DATA.items()
