@@ -1,10 +1,12 @@
 """Optical: direct feedback alignment, what of the error is sent and how, four families of models, a ring of workers."""
 
+from functools import partial
+
 import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, RED
-from decentral.experiment.figures import Experiment, canvas, curve, dots, ticks
+from decentral.experiment.figures import Experiment, canvas, curve, dots, final, series, ticks
 
 DIGITS, PARITY = Experiment("optical/dfa_digits"), Experiment("optical/dfa_parity")
 FAMILIES = {  # run, metric, words, factor
@@ -39,29 +41,24 @@ METHODS = {  # words, colour, marker
     "intensity": ("|Be|²", ORANGE, "^"),
 }
 RING = {
-    "backprop": ("backpropagation", INK, "o"),
-    "dfa-shared": ("DFA, one unit for all", BLUE, "D"),
-    "dfa-private": ("DFA, a unit each", RED, "^"),
-    "shallow": ("shallow", GREY, "s"),
+    "backprop": series("backpropagation", INK, marker="o"),
+    "dfa-shared": series("DFA, one unit for all", BLUE, marker="D"),
+    "dfa-private": series("DFA, a unit each", RED, marker="^"),
+    "shallow": series("shallow", GREY, marker="s"),
 }
+accuracy = partial(final, metric="test_accuracy")
 
 
-def last(run, name: str, metric: str = "test_accuracy") -> np.ndarray:
-    """At the end of the run, per seed."""
-    return run.metric(name, metric)[:, -1]
-
-
-def shown(runs, experiments: dict) -> dict:
+def shown(runs, table: dict) -> dict:
     """A look takes one family and one ring: each algorithm compiles for seconds."""
-    there = SMOKE_EXPERIMENTS if runs.smoke else EXPERIMENTS
-    return {name: of for name, of in experiments.items() if (of if name in RINGS else of[0]) in there}
+    return {name: row for name, row in table.items() if not runs.smoke or name in ("graph network", "label")}
 
 
 def compare(axes, run, names, metric: str = "test_accuracy", factor: float = 100) -> None:
     """What methods reach at the end of a run."""
     for place, name in enumerate(names):
         _, colour, marker = METHODS[name]
-        dots(axes, place, factor * last(run, name, metric), marker, color=colour)
+        dots(axes, place, factor * final(run, name, metric), marker, color=colour)
     axes.set_xticks(range(len(names)), [METHODS[name][0] for name in names])
     axes.margins(x=0.15)
 
@@ -87,7 +84,7 @@ def _digits(runs):
     with canvas(title, columns=3, panel=(4.3, 4.6), note=note) as (figure, ((left, middle, right),)):
         rows = [name for name in FEEDBACK if name in run.algorithms]  # a look has a few of them
         for place, name in enumerate(rows):
-            errors, look = 100 * (1 - last(run, name)), {"color": FEEDBACK[name][1]}
+            errors, look = 100 * (1 - accuracy(run, name)), {"color": FEEDBACK[name][1]}
             left.plot(errors, np.full(errors.size, place), "o", markersize=3.5, alpha=0.45, **look)
             left.plot(errors.mean(), place, "o", markersize=7, **look)
         left.set_yticks(range(len(rows)), [FEEDBACK[name][0] for name in rows])
@@ -99,9 +96,7 @@ def _digits(runs):
                 epochs, cosine = run.metric(name, "gradients") / 78, run.metric(name, f"alignment_{layer}")
                 label = f"{FEEDBACK[name][0]}, layer {layer + 1}"
                 curve(middle, epochs, cosine, shade=0.08, linestyle=line, color=colour, label=label)
-        middle.set(
-            xlabel="epochs", ylabel="cosine to the gradient", title="Alignment, digits", ylim=(-0.5, 1.4)
-        )
+        middle.set(xlabel="epochs", ylabel="cosine to the gradient", title="Alignment", ylim=(-0.5, 1.4))
         middle.legend(loc="upper left", fontsize=7.5)
         compare(right, runs[PARITY], METHODS)
         right.set(ylabel="test accuracy (%)", title="Parity")
@@ -130,19 +125,13 @@ def _ring(runs):
         f"rounds, {len(runs[RINGS['label']].manifest['seeds'])} seeds: mean and range. The averaged model. By label: each worker "
         "has one or two classes."
     )
-    title, rings = (
-        "On a ring: one unit for all is nearly backpropagation, a unit each costs accuracy",
-        shown(runs, RINGS),
-    )
+    title = "On a ring: one unit for all is nearly backpropagation, a unit each costs accuracy"
+    rings = shown(runs, RINGS)
     with canvas(title, columns=len(rings), panel=(4.4, 3.6), note=note) as (figure, (row,)):
         for axes, (kind, experiment) in zip(row, rings.items(), strict=True):
-            for name, (words, colour, marker) in RING.items():
-                rounds, accuracy = (
-                    runs[experiment].metric(name, of) for of in ("gradients", "test_accuracy")
-                )
-                curve(
-                    axes, rounds / 8, 100 * accuracy, color=colour, marker=marker, markersize=4, label=words
-                )
+            for name, look in RING.items():
+                rounds = runs[experiment].metric(name, "gradients") / 8
+                curve(axes, rounds, 100 * runs[experiment].metric(name, "test_accuracy"), **look)
             title = {"iid": "Samples dealt at random", "label": "Samples dealt by label"}[kind]
             axes.set(xlabel="rounds", ylabel="test accuracy of the mean (%)", title=title, ylim=(60, 100))
         axes.legend(loc="lower right")
@@ -163,7 +152,7 @@ def claims(runs):
     run, parity = runs[DIGITS], runs[PARITY]
     source = "reference study (measured with an independent implementation)"
     checked = Claims("Optical", CAUSES, source=source, tag="derived", tier="toy network")
-    digits = {name: last(run, name) for name in run.algorithms}
+    digits = {name: accuracy(run, name) for name in run.algorithms}
     statement = "digits: test accuracy of DFA minus backpropagation's (-0.009 there)"
     checked.check("T11", statement, (-0.025, None), digits["dfa"] - digits["backprop"])
     statement = "digits: test accuracy of DFA minus the shallow control's (0.100 there)"
@@ -172,9 +161,8 @@ def claims(runs):
         statement = "digits: test accuracy with |Be|² as feedback is chance"
         checked.check("T11", statement, (0.05, 0.15), digits["intensity"])
     for name, accepted in (("dfa", (0.97, 1.0)), ("shallow", (0.45, 0.65)), ("intensity", (0.45, 0.6))):
-        checked.check(
-            "T11", f"parity of 3 of 20 signs: test accuracy of {name}", accepted, last(parity, name)
-        )
+        statement = f"parity of 3 of 20 signs: test accuracy of {name}"
+        checked.check("T11", statement, accepted, accuracy(parity, name))
     for name, words, accepted in (
         ("ternary-0.2", "ternary error, threshold 0.2 (0.953 there)", (0.93, 0.98)),
         ("snr-1", "noise of amplitude SNR 1 (0.961 there)", (0.94, 0.98)),
@@ -187,9 +175,9 @@ def claims(runs):
     checked.check("T12", statement, (None, 0.0), digits["snr-0.1"] - digits["shallow"])
     for layer in (0, 1):
         statement = f"digits: cosine of DFA's slopes and the gradient at the end, layer {layer + 1} (0.65 and 0.77 there)"
-        checked.check("T13", statement, (0.3, 1.0), last(run, "dfa", f"alignment_{layer}"))
+        checked.check("T13", statement, (0.3, 1.0), final(run, "dfa", f"alignment_{layer}"))
     for kind, experiment in shown(runs, RINGS).items():
-        ring = {name: last(runs[experiment], name) for name in RING}
+        ring = {name: accuracy(runs[experiment], name) for name in RING}
         for other, words, accepted in (
             ("dfa-shared", "one for all (-0.014 and -0.012 there)", (-0.03, None)),
             ("shallow", "the shallow control (0.095 and 0.084 there)", (0.05, None)),
@@ -197,7 +185,7 @@ def claims(runs):
             statement = f"ring of 8, {kind}: test accuracy of DFA with private units minus {words}"
             checked.check("T19", statement, accepted, ring["dfa-private"] - ring[other])
     for family, (experiment, metric, _, _) in shown(runs, FAMILIES).items():
-        better = last(runs[experiment], "dfa", metric) - last(runs[experiment], "shallow", metric)
+        better = final(runs[experiment], "dfa", metric) - final(runs[experiment], "shallow", metric)
         statement = f"{family}: DFA is better than its shallow control: {metric} of the one over the other's"
         checked.check("DFA", statement, (0.0, None), -better if metric.endswith("loss") else better)
     return checked

@@ -13,7 +13,7 @@ from scipy.spatial.distance import cdist, pdist
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE, RED, SILVER, YELLOW
-from decentral.experiment.figures import canvas, curve, ticks
+from decentral.experiment.figures import GUIDE, canvas, curve, series, ticks
 from decentral.optical import kernels
 from decentral.optical.camera import IDEAL, Camera
 from decentral.optical.encoders import Thermometer
@@ -22,16 +22,17 @@ from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
 EXPERIMENTS = ()
 SPLITS = {"digits": 5, "MNIST": 2}
 SIZES = {"digits": (256, 1024, 2048, 4096), "MNIST": (500, 1500, 5000)}
+BLOCKS = (64, 256, 1024, 4096)  # features whose kernel is set beside the exact one
 ALPHAS = (0.01, 0.1, 1.0)
 """Of the ridge, on kernels of mean diagonal 1 to 2; the one with the least leave-one-out residuals counts, for every method."""
-METHODS = {  # words, colour, marker of features, or None for a kernel or pixels, which have no size
-    "optical, 4 bits": ("optical, 4 bits a pixel", ORANGE, "o"),
-    "optical, 1 bit": ("optical, 1 bit a pixel", YELLOW, "s"),
-    "fourier, 4 bits": ("Fourier, the same 4 bits", BLUE, "D"),
-    "fourier": ("Fourier, pixels", PURPLE, "^"),
-    "RBF": ("exact Gaussian kernel, pixels", PURPLE, None),
-    "exact": ("exact optical kernel", ORANGE, None),
-    "raw": ("ridge on pixels", GREY, None),
+METHODS = {  # kernels and pixels have no number of features
+    "optical, 4 bits": series("optical, 4 bits a pixel", ORANGE, marker="o"),
+    "optical, 1 bit": series("optical, 1 bit a pixel", YELLOW, marker="s"),
+    "fourier, 4 bits": series("Fourier, the same 4 bits", BLUE, marker="D"),
+    "fourier": series("Fourier, pixels", PURPLE, marker="^"),
+    "RBF": series("exact Gaussian kernel, pixels", PURPLE, "--"),
+    "exact": series("exact optical kernel", ORANGE, "--"),
+    "raw": series("ridge on pixels", GREY, ":"),
 }
 CAMERAS = {  # argument, label, value -> per cent with the targets' prototype; all else 8 bits, full scale 5 means, no noise
     "bits": ("bits", "bits of a pixel", {1: 95.9, 2: 97.3, 3: 97.7, 4: 98.1, 8: 98.3}),
@@ -142,7 +143,7 @@ def ridge(name: str, smoke: bool) -> dict:
 
 @cache
 def kernel_errors() -> tuple[dict, float]:
-    """(camera, features) -> root mean square of the relative Frobenius error on 200 digits; and sqrt(m) times it, derived."""
+    """Camera -> root mean square of the relative Frobenius error on 200 digits, by ``BLOCKS``; and √m times it, derived."""
     x, rows = data("digits")[0][:200], 65_536
     model = OpticalRandomFeatures(rows, encoder="thermometer", camera=IDEAL).fit(x)
     kernel, ideal = exact(model, x), model.transform(x)
@@ -150,12 +151,12 @@ def kernel_errors() -> tuple[dict, float]:
     camera = Camera(bits=8, full_scale=float(np.quantile(light, 0.999)))
     read = np.asarray(camera.read(light, 1.0)) / np.float32(np.sqrt(rows))
     variance = kernels.feature_variance(np.asarray(model.encoder_.encode(x))).sum() / model.exposure_**4
-    errors = {}
+    errors = defaultdict(list)
     for words, features in (("ideal", ideal), ("8 bits", read)):
-        for m in (64, 256, 1024, 4096):  # 1,024 blocks of rows to 16
+        for m in BLOCKS:
             blocks = np.split(features * np.float32(np.sqrt(rows / m)), rows // m, axis=1)
             squares = [np.sum((gram(block) - kernel) ** 2) for block in blocks]
-            errors[words, m] = float(np.sqrt(np.mean(squares) / np.sum(kernel**2)))
+            errors[words].append(float(np.sqrt(np.mean(squares) / np.sum(kernel**2))))
     return errors, float(np.sqrt(variance / np.sum(kernel**2)))
 
 
@@ -165,29 +166,25 @@ def draw(runs):
         "or frequencies, every ridge the penalty of least leave-one-out residuals among three. 4 bits: thermometer, four even "
         "thresholds; 1 bit: above half of white. MNIST: 5,000 images, half of them held out, 1 bit a pixel, 2 splits. Second "
         "row: 2,048 features of 4 bits; grey: the targets' prototype; dashed: without a camera's faults. Real units: published, "
-        "not ours."
+        "not ours; the numbers are their features."
     )
     title = "Optical features come close to their kernel: Fourier features of the same bits do as well, of pixels better"
     with canvas(title, rows=2, columns=4, panel=(3.7, 3.1), note=note) as (figure, (top, bottom)):
         errors, theory = kernel_errors()
-        sizes = sorted({m for _, m in errors})
-        top[0].plot(sizes, theory / np.sqrt(sizes), "--", color=GREY, label=f"{theory:.2f} / √m (derived)")
-        for words, marker, colour in (("ideal", "o", ORANGE), ("8 bits", "x", PURPLE)):
-            values = [errors[words, m] for m in sizes]
-            top[0].plot(sizes, values, marker, color=colour, label=f"camera: {words}")
+        top[0].plot(BLOCKS, theory / np.sqrt(BLOCKS), label=f"{theory:.2f} / √m (derived)", **GUIDE)
+        top[0].plot(BLOCKS, errors["ideal"], "o", color=ORANGE, label="camera: ideal")
+        top[0].plot(BLOCKS, errors["8 bits"], "x", color=PURPLE, label="camera: 8 bits")
         top[0].set(xscale="log", yscale="log", xlabel="features m", ylabel="relative error")
         top[0].set_title("Kernel of digits, 4 bits a pixel")
+        ticks(top[0], BLOCKS, (0.03, 0.1, 0.3))
         for axes, name in zip(top[1:], SIZES, strict=False):
             found, sizes = ridge(name, runs.smoke), SIZES[name]
-            for method, (words, colour, marker) in METHODS.items():
-                if marker and (method, sizes[0]) in found:
+            for method, look in METHODS.items():
+                if (method, sizes[0]) in found:
                     values = np.transpose([found[method, m] for m in sizes])
-                    curve(axes, sizes, values, color=colour, marker=marker, markersize=4.5, label=words)
+                    curve(axes, sizes, values, markersize=4.5, **look)
                 elif method in found:
-                    line = ":" if method == "raw" else "--"
-                    axes.axhline(
-                        found[method].mean(), color=colour, linestyle=line, linewidth=1.3, label=words
-                    )
+                    axes.axhline(found[method].mean(), linewidth=1.3, **look)
             axes.set(xscale="log", xlabel="features m", ylabel="test accuracy (%)")
             ticks(axes, sizes)
         top[1].set(title="Digits", ylim=(86, 100))
@@ -215,15 +212,14 @@ def claims(runs):
     (errors, theory), found, mnist = kernel_errors(), ridge("digits", runs.smoke), ridge("MNIST", runs.smoke)
     source = "targets (measured with an independent NumPy prototype)"
     checked = Claims("Optical features", source=source, tag="derived", tier="convex")
-    sizes = sorted({m for _, m in errors})
-    slope = np.polyfit(np.log(sizes), np.log([errors["ideal", m] for m in sizes]), 1)[0]
+    slope = np.polyfit(np.log(BLOCKS), np.log(errors["ideal"]), 1)[0]
     words = "Relative Frobenius error of the kernel of 200 digits against m, slope of logs"
     checked.check("OF1", words, (-0.6, -0.4), slope)
     words = "The same error times √m over its closed form (3 + 14 c + 3 c²), m = 64, 1,024 blocks of rows"
     source = "variance of a feature, derived"
-    checked.check("OF1", words, (0.9, 1.1), errors["ideal", 64] * 8 / theory, source=source)
+    checked.check("OF1", words, (0.9, 1.1), errors["ideal"][0] * 8 / theory, source=source)
     words = "Camera of 8 bits, full scale at the 99.9 % quantile: change of that error, worst m"
-    worse = max(abs(errors["8 bits", m] / errors["ideal", m] - 1) for m in sizes)
+    worse = max(abs(np.divide(errors["8 bits"], errors["ideal"]) - 1))
     checked.check("OF2", words, (None, 0.1), worse)
 
     best = found["optical, 4 bits", 4096]

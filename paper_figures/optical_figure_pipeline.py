@@ -12,7 +12,7 @@ from decentral.analysis.pipeline import batch_ends_s
 from decentral.analysis.plots import BLUE, GREY, INK, PURPLE, RED
 from decentral.analysis.timeline import activity
 from decentral.cost.pipeline import bubble_s, dfa_times
-from decentral.experiment.figures import GUIDE, canvas, pipeline_trace, ticks
+from decentral.experiment.figures import GUIDE, canvas, near, pipeline_trace, ticks
 from decentral.hardware import optical_unit
 from decentral.protocol import Gradients, Pipeline, Time
 
@@ -30,26 +30,23 @@ TOKENS = 1000
 
 
 @cache
-def makespan(schedule: str, stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0):
-    """Seconds of a step, from its first forward pass to the last update of any stage, read off a timeline."""
+def step_ends(schedule: str, stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0):
+    """Seconds until the last update of any stage, in the first step and in the second, read off a timeline."""
     backward_s = pass_s * (1 if schedule == "dfa" else 2)
     protocol = Pipeline(
         schedule, micro_batches=micro_batches, forward=pass_s, backward=backward_s, feedback_s=feedback_s
     )
-    long_enough_s = 3 * pass_s * (micro_batches + stages) + micro_batches * feedback_s
-    trace = pipeline_trace(protocol, stages, Time(long_enough_s))
-    return float(batch_ends_s(trace)[0, :micro_batches].max())
-
-
-@cache
-def period(schedule: str, stages: int, micro_batches: int) -> float:
-    """Seconds from the end of the first step to that of the second."""
-    protocol, long_enough = (
-        Pipeline(schedule, micro_batches=micro_batches),
-        Time(6.5 * (micro_batches + stages)),
-    )
+    long_enough = Time(6.5 * pass_s * (micro_batches + stages) + 2 * micro_batches * feedback_s)
     ends_s = batch_ends_s(pipeline_trace(protocol, stages, long_enough))[0]
-    return float(ends_s[micro_batches : 2 * micro_batches].max() - ends_s[:micro_batches].max())
+    return ends_s[: 2 * micro_batches].reshape(2, micro_batches).max(1)
+
+
+def makespan(*step, **seconds) -> float:
+    return step_ends(*step, **seconds)[0]
+
+
+def period(*step) -> float:
+    return np.ptp(step_ends(*step))
 
 
 def speed_up(stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0) -> float:
@@ -79,15 +76,14 @@ def without_flush(parameters: float) -> float:
     """The same speed-up of pipelines that never flush, long after the beginning: both have all their stages busy."""
     pass_s, feedback_s = times(parameters).values()
 
-    def seconds(protocol: Pipeline) -> float:
+    def rate(protocol: Pipeline) -> float:
         trace = pipeline_trace(protocol, DEVICES, Gradients(140))
         times_s = trace.time_s[trace.gradients_of_events > 0]
         return float(60 / (times_s[-1] - times_s[-61]))
 
     broadcast = Pipeline("dfa", forward=pass_s, backward=pass_s, feedback_s=feedback_s)
-    return seconds(broadcast) / seconds(
-        Pipeline(forward=pass_s, backward=2 * pass_s, reconstruct=0.0, streams=1)
-    )
+    backward = Pipeline(forward=pass_s, backward=2 * pass_s, reconstruct=0.0, streams=1)
+    return rate(broadcast) / rate(backward)
 
 
 def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches: int = 8) -> None:
@@ -95,17 +91,16 @@ def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches:
     trace = pipeline_trace(Pipeline(schedule, micro_batches=micro_batches), stages, Time(34))
     done, look = activity(trace).compute, {"edgecolor": "white", "linewidth": 0.5}
     forward = np.array([op.computes == "after" for op in trace.ops])[trace.op[done.event]]
+    widths = done.end_s - done.start_s
     for stage in range(stages):
         for way, colour in ((forward, BLUE), (~forward, PURPLE)):
             one = np.flatnonzero((done.worker == stage) & way)[:micro_batches]
-            axes.barh(
-                stage + 1, (done.end_s - done.start_s)[one], 0.82, done.start_s[one], color=colour, **look
-            )
+            axes.barh(stage + 1, widths[one], 0.82, done.start_s[one], color=colour, **look)
     if schedule == "1f1b":  # the last stage goes forward and backward at once
         axes.barh(stages, np.ones(one.size), 0.82, done.start_s[one], color=BLUE, **look)
     last = makespan(schedule, stages, micro_batches)
     axes.axvline(last, **GUIDE)
-    axes.set(xlim=(0, 34), yticks=range(1, stages + 1), xlabel=f"forward passes of a stage; a step: {last:g}")
+    axes.set(xlim=(0, 34), yticks=range(1, stages + 1), xlabel=f"time (forward passes); a step: {last:g}")
     axes.set(ylabel="stage", title=title)
     axes.invert_yaxis()
     axes.grid(visible=False)
@@ -121,10 +116,8 @@ def draw(runs):
         f"devices of {FLOPS_PER_S / 1e12:g} TFLOP/s (achieved); dashed: break-even, nothing overlapped and without a flush; with "
         "linear readout or more bits a token takes several frames. A simulation: no unit was run."
     )
-    with canvas("Pipelines without a backward pass", rows=2, columns=3, panel=(4.1, 3.1), note=note) as (
-        figure,
-        grid,
-    ):
+    title = "Pipelines without a backward pass"
+    with canvas(title, rows=2, columns=3, panel=(4.1, 3.1), note=note) as (figure, grid):
         (before, after, steps), (following, unit, even) = grid
         draw_passes(before, "1f1b", "Backpropagation, 1F1B: 3 (M + P - 1)")
         draw_passes(after, "dfa", "Feedback, broadcast: (P - 1) + 2 M")
@@ -147,12 +140,10 @@ def draw(runs):
 
         alone = break_even_parameters(1, FLOPS_PER_S)
         sizes, marked = np.geomspace(2e8, 1e11, 80), np.geomspace(2e8, 1e11, 10)
-        for m in (1, 8, 32):
-            unit.plot(
-                sizes, [closed(DEVICES, m, **times(n)) for n in sizes], color=COLOURS[m], label=f"M = {m}"
-            )
+        for m, colour in ((1, GREY), (8, RED), (32, PURPLE)):
+            unit.plot(sizes, [closed(DEVICES, m, **times(n)) for n in sizes], color=colour, label=f"M = {m}")
             values = [speed_up(DEVICES, m, **times(n)) for n in marked]
-            unit.plot(marked, values, "o", color=COLOURS[m], markersize=3.5)
+            unit.plot(marked, values, "o", color=colour, markersize=3.5)
         pass_s, feedback_s = times(sizes).values()
         unit.plot(sizes, np.minimum(1.5, 3 * pass_s / feedback_s), "--", color=INK, label="no flush")
         unit.plot(marked, [without_flush(n) for n in marked], "s", color=INK, markersize=3)
@@ -160,7 +151,7 @@ def draw(runs):
             unit.axvline(where, **GUIDE)
         unit.set(xlabel="parameters that a token passes", ylabel="1F1B / feedback with unit")
         unit.set(xscale="log", yscale="log", title=f"One unit for {DEVICES} stages")
-        ticks(unit, y=(0.25, 0.5, 1, 2, 3))
+        ticks(unit, y=(0.03, 0.1, 0.3, 1, 3))
 
         speeds = np.geomspace(1e12, 1e15, 50)
         for k, colour in ((1, BLUE), (2, RED), (4, PURPLE), (12, GREY)):
@@ -187,12 +178,9 @@ def claims(runs):
         away = max(abs(makespan(schedule, p, m) - right(p, m)) for p, m in every)
         checked.check("T21", f"Makespan {words}: largest error over all P, M", (0, 0), away)
     for p, listed in TABLE.items():
-        checked.check(
-            "T21", f"Speed-up of a step, M = 8, P = {p}", (listed - 0.005, listed + 0.005), speed_up(p, 8)
-        )
+        checked.check("T21", f"Speed-up of a step, M = 8, P = {p}", near(listed, 0.005), speed_up(p, 8))
 
     bubbles = max(abs(period("dfa", p, m) - 2 * m) for p, m in every if m >= p)
-    slowed = makespan("1f1b", 8, 8) / makespan("dfa", 8, 8, feedback_s=4.5)
     shared = without_flush(DEVICES / 3 * break_even_parameters(1, FLOPS_PER_S))
     for words, accepted, measured, source in (
         ("Speed-up of a step, M = 1, P = 8", (2.665, 2.67), speed_up(8, 1), targets),
@@ -201,7 +189,7 @@ def claims(runs):
         ("Steps one after the other have no bubble where M >= P: largest error of the period 2 M", (0, 0), bubbles, own),
         ("A unit that takes 2 - 2/M passes for an error is hidden: makespan, P = M = 8", (23, 23),
          makespan("dfa", 8, 8, feedback_s=1.75), own),
-        ("A unit that takes 4.5 passes makes a step as slow as 1F1B: ratio, P = M = 8", (1, 1), slowed, own),
+        ("A unit that takes 4.5 passes makes a step as slow as 1F1B: ratio, P = M = 8", (1, 1), speed_up(8, 8, 1.0, 4.5), own),
         ("Break-even parameters, 10 TFLOP/s, 1 frame a token", (2.55e9, 2.65e9), break_even_parameters(1, 10e12), hand),
         ("Break-even parameters, 100 TFLOP/s, 2 frames a token", (4.5e10, 5.5e10), break_even_parameters(2, 100e12), hand),
         ("Break-even parameters, 400 TFLOP/s, 2 frames a token", (1.5e11, 2.5e11), break_even_parameters(2, 400e12), hand),

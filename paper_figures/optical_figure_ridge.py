@@ -9,25 +9,25 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, RED
-from decentral.experiment.figures import Experiment, canvas, curve, ticks
+from decentral.experiment.figures import Experiment, canvas, curve, final, near, series, ticks
 from decentral.optical.ridge import ridge_across_workers
 
 SHARED = Experiment("optical/ridge")
 PRIVATE = Experiment("optical/ridge", ("problem.units=private",))
 EXPERIMENTS = (SHARED, PRIVATE)
 WORKERS, SPLITS, SIZES = 8, 5, (256, 512, 1024, 2048)
-ONE_SHOT = {  # words, colour, marker, line
-    "central": ("one ridge on all samples", INK, "D", "-"),
-    "shared, weights": ("one unit: weights averaged", BLUE, "o", "-"),
-    "private, predictions": ("own units: predictions averaged", RED, "s", "--"),
-    "single": ("a worker alone", GREY, "^", "-"),
-    "private, weights": ("own units: weights averaged", RED, "o", "-"),
+ONE_SHOT = {
+    "central": series("one ridge on all samples", INK, marker="D"),
+    "shared, weights": series("one unit: weights averaged", BLUE, marker="o"),
+    "private, predictions": series("own units: predictions averaged", RED, "--", "s"),
+    "single": series("a worker alone", GREY, marker="^"),
+    "private, weights": series("own units: weights averaged", RED, marker="o"),
 }
-GOSSIP = (  # run, algorithm, metric, words, colour, line
-    (SHARED, "gossip", "test_accuracy", "one unit, gossip", BLUE, "-"),
-    (SHARED, "alone", "test_accuracy_workers", "a worker alone", GREY, "-"),
-    (PRIVATE, "gossip", "test_accuracy", "own units, gossip", RED, "-"),
-    (PRIVATE, "alone", "test_accuracy", "own units, alone: mean of weights", RED, ":"),
+GOSSIP = (  # run, algorithm, metric, look
+    (SHARED, "gossip", "test_accuracy", series("one unit, gossip", BLUE)),
+    (SHARED, "alone", "test_accuracy_workers", series("a worker alone", GREY)),
+    (PRIVATE, "gossip", "test_accuracy", series("own units, gossip", RED)),
+    (PRIVATE, "alone", "test_accuracy", series("own units, alone: mean of weights", RED, ":")),
 )
 
 
@@ -59,12 +59,10 @@ def draw(runs):
     )
     title = "Weights can be averaged behind one matrix, predictions behind any"
     with canvas(title, columns=2, panel=(5.2, 3.9), note=note) as (figure, ((left, right),)):
-        for name, (words, colour, marker, line) in ONE_SHOT.items():
-            values = np.transpose([one_shot(runs.smoke)[name, m] for m in SIZES])
-            curve(left, SIZES, values, color=colour, marker=marker, linestyle=line, label=words)
-        for experiment, algorithm, metric, words, colour, line in GOSSIP:
-            time_s, accuracy = (runs[experiment].metric(algorithm, of) for of in ("time_s", metric))
-            curve(right, time_s, 100 * accuracy, color=colour, linestyle=line, label=words)
+        for name, look in ONE_SHOT.items():
+            curve(left, SIZES, np.transpose([one_shot(runs.smoke)[name, m] for m in SIZES]), **look)
+        for run, name, metric, look in GOSSIP:
+            curve(right, runs[run].metric(name, "time_s"), 100 * runs[run].metric(name, metric), **look)
         left.set(xscale="log", xlabel="features m", ylabel="test accuracy (%)", title="Once, in closed form")
         ticks(left, SIZES)
         right.set(xlabel="simulated time (s)", title="By gossip, in the simulator")
@@ -75,10 +73,8 @@ def draw(runs):
 
 
 def claims(runs):
-    checked = Claims("Optical ridge", tag="derived", tier="convex")
-    prototype = (
-        "targets (measured with an independent NumPy prototype); number of features not said: 1,024 here"
-    )
+    source = "targets (measured with an independent NumPy prototype); number of features not said: 1,024 here"
+    checked = Claims("Optical ridge", source=source, tag="derived", tier="convex")
     found = {name: one_shot(runs.smoke)[name, 1024] for name in ONE_SHOT}
     for name, words, value in (
         ("central", "one ridge on all samples", 96.7),
@@ -86,30 +82,26 @@ def claims(runs):
         ("private, predictions", "own units, predictions averaged", 96.1),
         ("single", "a worker alone", 91.7),
     ):
-        statement = f"Eight workers, digits, test accuracy in per cent: {words}, {value} with the prototype"
-        accepted = (value - 1.5, value + 1.5)
-        checked.check("OR1", statement, accepted, found[name], source=prototype, rule="meets")
-    statement = (
+        text = f"Eight workers, digits, test accuracy in per cent: {words}, {value} with the prototype"
+        checked.check("OR1", text, near(value, 1.5), found[name], rule="meets")
+    text = (
         "Own units, weights averaged (56.6 with the prototype): accuracy minus that of a worker alone, points"
     )
     lost, note = found["private, weights"] - found["single"], f"{found['private, weights'].mean():.1f} %"
-    checked.check("OR1", statement, (None, -20), lost, source=prototype, note=note)
-    statement = "Own units cost nothing if predictions are averaged instead: minus weights averaged behind one unit, points"
+    checked.check("OR1", text, (None, -20), lost, note=note)
+    text = "Own units cost nothing if predictions are averaged instead: minus weights averaged behind one unit, points"
     same = found["private, predictions"] - found["shared, weights"]
-    checked.check("OR1", statement, (-1, 1), same, source=prototype, rule="meets")
+    checked.check("OR1", text, (-1, 1), same, rule="meets")
 
-    (one, alone, own), private = (
-        [100 * runs[experiment].metric(name, metric)[:, -1] for experiment, name, metric, *_ in GOSSIP[:3]],
-        runs[PRIVATE],
-    )
-    apart = [private.metric(name, "consensus_distance")[:, -1] for name in ("gossip", "alone")]
+    one, alone, own, _ = (100 * final(runs[run], name, metric) for run, name, metric, _ in GOSSIP)
+    apart = [final(runs[PRIVATE], name, "consensus_distance") for name in ("gossip", "alone")]
     points = "Ridge by gossip, accuracy at the end, points"
-    for statement, measured, accepted in (
+    for text, measured, accepted in (
         (f"{points}: one unit: gossip minus a worker alone", one - alone, (2, None)),
         (f"{points}: own units: gossip minus a worker alone behind its own unit", own - alone, (None, -2)),
         ("Own units: the weights do agree: consensus distance of gossip over that of workers alone",
          apart[0] / apart[1], (None, 0.1)),
     ):  # fmt: skip
         source = "weights behind different matrices have nothing in common"
-        checked.check("OR2", statement, accepted, measured, source=source)
+        checked.check("OR2", text, accepted, measured, source=source)
     return checked

@@ -1,12 +1,14 @@
 """Optical units, sketches: what random projections are worth as compressors of gossip, and when they are none."""
 
+from functools import cache
+
 import jax
 import numpy as np
 
 from decentral.algorithm import COMPRESSORS
 from decentral.analysis.claims import Claims, over_seeds
-from decentral.analysis.plots import BLUE, GREEN, GREY, INK, KHAKI, PURPLE, RED, SILVER, YELLOW
-from decentral.experiment.figures import Experiment, canvas, curve, relative, ticks
+from decentral.analysis.plots import BLUE, BROWN, GREEN, GREY, INK, KHAKI, PURPLE, RED, SILVER, SKY, YELLOW
+from decentral.experiment.figures import Experiment, canvas, curve, relative, series, ticks
 
 GOSSIP, LIGHT = Experiment("optical/sketch_gossip"), Experiment("optical/sketch_light")
 EXPERIMENTS = (GOSSIP, LIGHT)
@@ -21,21 +23,22 @@ COMPRESSED = {  # words, colour, marker, arguments, δ of k numbers in closed fo
                      lambda k: 1 / (1 + (D - 1) / k)),
     "gaussian": ("Gaussian", RED, "^", {"kind": "sketch", "projector": "gaussian"}, lambda k: k / (k + D + 1)),
 }  # fmt: skip
-LINES = {  # run, name: words, colour, line, width; marks stand apart where they share a line
-    (GOSSIP, "mismatch"): ("receiver has another matrix, γ = 0.01", KHAKI, "-", 1.8),
-    (GOSSIP, "fixed"): ("one fixed matrix, γ = 0.2", BLUE, "-", 3.5),
-    (LIGHT, "light-fixed"): ("… of an optical unit", "#12447a", "--", 1.3),
-    (GOSSIP, "rand-k"): ("rand-k", "#a9adb2", "-", 1.6),
-    (GOSSIP, "top-k"): ("top-k, γ = 0.2", INK, "--", 1.4),
-    (GOSSIP, "exact"): ("all numbers, γ = 1", INK, "-", 1.4),
-    (GOSSIP, "gaussian"): ("new matrix for every message", RED, "^", 0),
-    (GOSSIP, "fixed-signs"): ("one matrix, random signs", YELLOW, "o", 0),
-    (GOSSIP, "fixed-region"): ("one matrix, new rows", GREEN, "s", 0),
-    (LIGHT, "light-signs"): ("optical unit, random signs", PURPLE, "D", 0),
-    (LIGHT, "light-region"): ("optical unit, new region", "#d05fd0", "v", 0),
+LINES = {  # run, name: look; those that share a line have marks, which stand apart
+    (GOSSIP, "mismatch"): series("receiver has another matrix, γ = 0.01", KHAKI),
+    (GOSSIP, "fixed"): series("one fixed matrix, γ = 0.2", SKY, linewidth=4),
+    (LIGHT, "light-fixed"): series("… of an optical unit", BLUE, "--"),
+    (GOSSIP, "rand-k"): series("rand-k", SILVER),
+    (GOSSIP, "top-k"): series("top-k, γ = 0.2", INK, "--"),
+    (GOSSIP, "exact"): series("all numbers, γ = 1", INK),
+    (GOSSIP, "gaussian"): series("new matrix for every message", RED, "", "^"),
+    (GOSSIP, "fixed-signs"): series("one matrix, random signs", YELLOW, "", "o"),
+    (GOSSIP, "fixed-region"): series("one matrix, new rows", GREEN, "", "s"),
+    (LIGHT, "light-signs"): series("optical unit, random signs", PURPLE, "", "D"),
+    (LIGHT, "light-region"): series("optical unit, new region", BROWN, "", "v"),
 }
 
 
+@cache
 def measured_delta(name: str, share: float) -> float:
     """1 - mean ||C(x) - x||^2 / ||x||^2 over draws, x Gaussian."""
     arguments = dict(COMPRESSED[name][3], fraction=share)
@@ -57,7 +60,7 @@ def draw(runs):
         "frames a message, decoded with the calibrated matrix: d numbers for every pixel, to be stored). Random signs or a new "
         "region make a fixed matrix a compressor, and not a better one than rand-k, which needs no matrix."
     )
-    with canvas("", columns=2, panel=(5.0, 3.9), note=note) as (figure, ((left, right),)):
+    with canvas("", columns=2, panel=(5.7, 3.9), note=note) as (figure, ((left, right),)):
         shares, fine = SHARES[3:5] if runs.smoke else SHARES, np.geomspace(SHARES[0], SHARES[-1], 100)
         for name, (words, colour, marker, _, theory) in COMPRESSED.items():
             values = [measured_delta(name, share) / share for share in shares]
@@ -66,15 +69,12 @@ def draw(runs):
                 left.plot(fine, theory(fine * D) / fine, color=colour, linewidth=1)
         left.set(xscale="log", yscale="log", xlabel="share of the numbers sent, k/d", ylabel="δ over k/d")
         left.set_title("A random projection is no better than rand-k")
-        left.set_ylim(top=30)  # room for the legend
-        left.legend(loc="upper right")
+        left.legend(loc="center left", fontsize=8, frameon=True)
         ticks(left, SHARES, (0.7, 1, 2, 5, 10))
-        for place, ((experiment, name), (words, colour, line, width)) in enumerate(LINES.items()):
-            run, marks = runs[experiment], {"linestyle": line, "linewidth": width}
-            if not width:
-                marks = {"linestyle": "none", "marker": line, "markersize": 5, "markevery": (place - 5, 5)}
+        for place, ((experiment, name), look) in enumerate(LINES.items()):
+            run = runs[experiment]
             rounds, left_over = run.metric(name, "gradients") / 8, relative(run, name, "consensus_distance")
-            curve(right, rounds, left_over, None, color=colour, label=words, **marks)
+            curve(right, rounds, left_over, None, markersize=5, markevery=(place % 5, 5), **look)
         right.set(yscale="log", ylim=(1e-9, 1e5), xlabel="rounds", ylabel="consensus error over the first")
         right.set_title("A fixed one never gets there; with another's it diverges")
         right.legend(loc="center left", bbox_to_anchor=(1.01, 0.5), fontsize=8)
@@ -88,21 +88,21 @@ def claims(runs):
     delta = {name: measured_delta(name, 0.1) for name, (*_, theory) in COMPRESSED.items() if theory}
     for name, value in delta.items():
         words, *_, theory = COMPRESSED[name]
-        statement = f"k/d = 0.1, d = 1,000: δ of {words}, mean of {DRAWS} draws, over {theory(100):.4f}"
-        checked.check("T17", statement, (0.95, 1.05), value / theory(100), source=closed, tier="exact")
+        text = f"k/d = 0.1, d = 1,000: δ of {words}, mean of {DRAWS} draws, over {theory(100):.4f}"
+        checked.check("T17", text, (0.95, 1.05), value / theory(100), source=closed, tier="exact")
     best = max(value for name, value in delta.items() if name != "rand-k") / delta["rand-k"]
-    statement = "k/d = 0.1: the best δ of a random projection over that of rand-k"
-    checked.check("T17", statement, (None, 1.05), best, source=closed, tier="exact")
+    text = "k/d = 0.1: the best δ of a random projection over that of rand-k"
+    checked.check("T17", text, (None, 1.05), best, source=closed, tier="exact")
 
     end = {name: relative(runs[experiment], name, "consensus_distance")[:, -1] for experiment, name in LINES}
     for name, words, accepted in (
         ("fixed", "a fixed Gaussian matrix", (0.99, 1.01)),
         ("light-fixed", "an optical unit's matrix", (0.97, 1.03)),
     ):
-        statement = f"CHOCO, ring of 8, k/d = 0.1, 400 rounds: consensus error with {words}, over 1 - k/d"
+        text = f"CHOCO, ring of 8, k/d = 0.1, 400 rounds: consensus error with {words}, over 1 - k/d"
         mean, (low, high) = over_seeds(end[name] / 0.9)
         note = f"95 % interval over the seeds {low:.4f} to {high:.4f}" if np.isfinite(low) else ""
-        checked.check("T18", statement, accepted, mean, note=note)
+        checked.check("T18", text, accepted, mean, note=note)
     for name, words in {
         "gaussian": "a new Gaussian matrix for every message",
         "fixed-signs": "a fixed one and random signs",
@@ -112,12 +112,12 @@ def claims(runs):
     }.items():
         checked.check("T18", f"the same with {words}: consensus error", (None, 5e-3), end[name])
     slower = end["gaussian"].mean() / end["rand-k"].mean()
-    statement = (
+    text = (
         "the same: consensus error of new Gaussian matrices over that of rand-k, not better than half of it"
     )
-    checked.check("T18", statement, (0.5, None), slower)
+    checked.check("T18", text, (0.5, None), slower)
     for name, most in (("exact", 1e-20), ("top-k", 1e-10), ("rand-k", 5e-3)):
         checked.check("T18", f"the same: consensus error of {name}", (None, most), end[name])
-    statement = "the same: a receiver with another matrix than the sender's diverges, γ = 0.01: log10 of the consensus error"
-    checked.check("T18", statement, (10, None), np.log10(end["mismatch"]).min(), note="of the slowest seed")
+    text = "the same: a receiver with another matrix than the sender's diverges, γ = 0.01: log10 of the consensus error"
+    checked.check("T18", text, (10, None), np.log10(end["mismatch"]).min(), note="of the slowest seed")
     return checked
