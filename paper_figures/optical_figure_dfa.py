@@ -90,13 +90,16 @@ def _digits(runs):
         left.set_yticks(range(len(rows)), [FEEDBACK[name][0] for name in rows])
         left.invert_yaxis()
         left.set(xscale="log", xlabel="test error (%)", title="Digits")
-        ticks(left, (4, 6, 10, 20, 50, 90))
+        ticks(left, (2, 3, 5, 10, 20, 50, 90))
         for name, colour in (("dfa", BLUE), ("snr-1", ORANGE), ("snr-0.1", RED)):
             for layer, line in enumerate(("-", "--") if name in run.algorithms else ()):
                 epochs, cosine = run.metric(name, "gradients") / 78, run.metric(name, f"alignment_{layer}")
                 label = f"{FEEDBACK[name][0]}, layer {layer + 1}"
                 curve(middle, epochs, cosine, shade=0.08, linestyle=line, color=colour, label=label)
-        middle.set(xlabel="epochs", ylabel="cosine to the gradient", title="Alignment", ylim=(-0.5, 1.4))
+        middle.set(
+            xlabel="epochs", ylabel="cosine to the gradient", title="Alignment, digits", ylim=(-1, 1.7)
+        )
+        ticks(middle, y=(-1, -0.5, 0, 0.5, 1))
         middle.legend(loc="upper left", fontsize=7.5)
         compare(right, runs[PARITY], METHODS)
         right.set(ylabel="test accuracy (%)", title="Parity")

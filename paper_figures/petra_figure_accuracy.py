@@ -67,7 +67,7 @@ def rates(runs):
             axes.set_xticks(range(len(cases)), [f"{rate:g}\nk = {k}" for k, rate in cases])
             axes.margins(x=0.05)
         row[0].set_ylabel("test error (%)")
-        row[0].legend(loc="upper left")
+        row[0].legend(loc="upper left", frameon=True)
     return figure
 
 
@@ -85,6 +85,7 @@ def times(runs):
             for name, look in METHODS.items():
                 error = 100 * (1 - run.metric(name, "test_accuracy"))
                 curve(axes, run.metric(name, x), error, linewidth=1.5, **look)
+            axes.set_xscale("log", nonpositive="mask")
             axes.set(xlabel=label, yscale="log")
             ticks(axes, y=(1, 2, 5, 10, 20, 50, 100))
         row[0].set_ylabel("test error (%)")
