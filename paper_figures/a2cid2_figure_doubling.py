@@ -5,7 +5,7 @@ import numpy as np
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import styles
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import GUIDE, Experiment, canvas, curve
+from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, final
 
 RATES = (1.0, 1.25, 1.5, 2.0, 3.0)
 CASES = {
@@ -22,7 +22,7 @@ def measured(run, algorithm: str, measure: str) -> np.ndarray:
     """One of ``MEASURES``, per seed."""
     if measure == "consensus":
         return run.metric(algorithm, "consensus_distance")[:, 1:].mean(1)
-    return 1 - run.metric(algorithm, "test_accuracy")[:, -1]
+    return 1 - final(run, algorithm, "test_accuracy")
 
 
 def both(run, measure: str) -> tuple[np.ndarray, np.ndarray]:

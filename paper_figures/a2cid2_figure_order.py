@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import ORANGE, RED
-from decentral.experiment.figures import Experiment, canvas, curve
+from decentral.experiment.figures import Experiment, canvas, curve, final
 
 RING = Experiment("a2cid2/released_order")
 EXPERIMENTS = (RING,)
@@ -47,15 +47,15 @@ def draw(runs):
 def claims(runs):
     source = "the authors' code; values computed independently"
     checked = Claims("A2CiD2", source=source, tag="code", tier="convex")
-    run, final = runs[RING], "at T = 60, median of the seeds"
+    run, when = runs[RING], "at T = 60, median of the seeds"
     for name, consensus, accepted, words in (
         ("released", 1.3e-4, (9e-9 / 10, 9e-9 * 10), "9e-09 within ten"),
         ("equations", 4.6e-7, (None, 1e-29), "5e-33, at most 1e-29"),
     ):
         order = f"Events {ORDERS[name][0]}"
-        found = np.median(run.metric(name, "consensus_distance")[:, -1])
-        statement = f"{order}: consensus distance {final} ({consensus:g} within ten)"
+        found = np.median(final(run, name, "consensus_distance"))
+        statement = f"{order}: consensus distance {when} ({consensus:g} within ten)"
         checked.check("C9", statement, (consensus / 10, consensus * 10), found)
-        statement = f"{order}: squared drift of the mean {final} ({words})"
+        statement = f"{order}: squared drift of the mean {when} ({words})"
         checked.check("C9", statement, accepted, np.median(drift(run, name)[:, -1]))
     return checked

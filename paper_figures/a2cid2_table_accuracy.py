@@ -5,7 +5,7 @@ import numpy as np
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import styles
 from decentral.analysis.statistics import mean_interval
-from decentral.experiment.figures import Experiment, canvas
+from decentral.experiment.figures import Experiment, canvas, final
 
 EPOCH = 1437 / 8  # gradients of one worker in an epoch: training samples over the batch size
 SIZES = (16, 64)
@@ -41,7 +41,7 @@ SMOKE_EXPERIMENTS = tuple(CASES[graph, SIZES[0]] for graph in ("ring", "complete
 def accuracy(runs, label: str, n: int) -> np.ndarray:
     """Of the averaged model at the end, per seed."""
     graph, algorithm = ROWS[label]
-    return runs[CASES[graph, n]].metric(algorithm, "test_accuracy")[:, -1]
+    return final(runs[CASES[graph, n]], algorithm, "test_accuracy")
 
 
 def draw(runs):

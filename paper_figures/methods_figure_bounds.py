@@ -3,7 +3,7 @@
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BOUNDS_NOTE, draw_bounds, styles
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import Experiment, canvas, curve, edge_of_tuning, legend_above
+from decentral.experiment.figures import Experiment, canvas, curve, edge_of_tuning, final, legend_above
 
 CASES = {
     "Data alike": Experiment("methods/bounds"),
@@ -44,7 +44,7 @@ def claims(runs):
     checked = Claims("Methods of 2025 and 2026", tier="convex")
     for case, name, source, tag in OPTIMAL:
         run = runs[CASES[case]]
-        end = {one: run.metric(one, NORM)[:, -1] for one in run.algorithms}
+        end = {one: final(run, one, NORM) for one in run.algorithms}
         rivals = {"all-reduce, which waits": "all-reduce"}
         if case == "Data differ":
             rivals["async-sgd, which goes to the fast workers' optimum"] = "async-sgd"
@@ -59,6 +59,6 @@ def claims(runs):
                 undecided=edge,
                 **known,
             )
-        over = paired(end[name], run.metric(name, "bound_any")[:, -1])
+        over = paired(end[name], final(run, name, "bound_any"))
         checked.check("N6", f"{start} the bound that noise sets for any method", (1.0, 10.0), over, **known)
     return checked

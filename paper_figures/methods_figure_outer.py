@@ -3,7 +3,7 @@
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, PURPLE, RED, YELLOW
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import Experiment, canvas, curve, edge_of_tuning, ticks
+from decentral.experiment.figures import Experiment, canvas, curve, edge_of_tuning, final, ticks
 
 OUTER = Experiment("methods/outer")
 EXPERIMENTS = (OUTER,)
@@ -58,7 +58,7 @@ def draw(runs):
 def claims(runs):
     run, checked = runs[OUTER], Claims("Methods of 2025 and 2026", CAUSES, tag="read", tier="toy network")
     for name, rival, accepted, source in LOSSES:
-        losses = paired(*(run.metric(one, "loss")[:, -1] for one in (name, rival)))
+        losses = paired(*(final(run, one, "loss") for one in (name, rival)))
         words = f"Equal gradients: final loss of {name} over that of {rival}"
         checked.check(
             "N1", words, accepted, losses, source=source, undecided=edge_of_tuning(run, name, rival)

@@ -1,10 +1,8 @@
 """MuLO (µLO) as the local optimizer of gossip, local SGD and ACCO, beside tuned Adam and µAdam: losses by samples and seconds."""
 
-import numpy as np
-
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, RED, SILVER
-from decentral.experiment.figures import Experiment, canvas, curve, dots
+from decentral.experiment.figures import Experiment, canvas, curve, dots, final
 
 LEARNED, MUP, STANDARD = (Experiment(f"mulo/local_{name}") for name in ("learned", "mup", "standard"))
 FREE = Experiment("mulo/local_learned", ("cluster.compute.flops=1e12",), folder="mulo-local_learned-free")
@@ -19,13 +17,8 @@ WAYS = {  # words, colour; a look takes the first two
 OPTIMIZERS = (  # words, run without and with its steps charged, colour, marker, line
     ("µLO", FREE, LEARNED, RED, "o", "-"),
     ("µAdam, tuned", MUP, MUP, GREY, "s", "--"),
-    ("Adam, tuned", STANDARD, STANDARD, "#b4b8bf", "^", ":"),
+    ("Adam, tuned", STANDARD, STANDARD, SILVER, "^", ":"),
 )
-
-
-def end(run, name: str) -> np.ndarray:
-    """Training loss of the mean model at the end, per seed."""
-    return run.metric(name, "loss")[:, -1]
 
 
 def draw(runs):
@@ -45,7 +38,7 @@ def draw(runs):
         gathered = charged.metric("acco", "samples")[0, -1] / charged.metric("acco", "updates")[0, -1]
         note += (
             f"ACCO never waits: while it computes one learned step it gathers {gathered:,.0f} samples for the next, and ends at "
-            f"{end(charged, 'acco').mean():.2f}."
+            f"{final(charged, 'acco', 'loss').mean():.2f}."
         )
     title = "Learned steps among asynchronous workers: fine by samples, dear by seconds"
     with canvas(title, columns=3, panel=(4.2, 3.6), note=note) as (figure, ((left, middle, right),)):
@@ -58,7 +51,12 @@ def draw(runs):
             for place, (way, _) in enumerate(ways):
                 label = "" if place else words
                 dots(
-                    middle, place + 0.2 * (shift - 1), end(runs[free], way), marker, color=colour, label=label
+                    middle,
+                    place + 0.2 * (shift - 1),
+                    final(runs[free], way, "loss"),
+                    marker,
+                    color=colour,
+                    label=label,
                 )
             for way, (name, colour) in ways[:2]:
                 time, loss = runs[paid].metric(way, "time_s"), runs[paid].metric(way, "loss")
@@ -69,6 +67,7 @@ def draw(runs):
         middle.set(ylabel="training loss at the end", title="After equally many samples")
         middle.margins(0.1, 0.25)
         right.set(xscale="log", xlabel="simulated time (gradients of a worker)", title="Its own step charged")
+        right.set_ylim(top=2.6)  # room for the legend
         for axes in (left, middle, right):
             axes.legend(fontsize=8)
     return figure
@@ -91,10 +90,14 @@ def claims(runs):
         ("acco", "large", "ACCO (against as many updates of as many samples)"),
     )[: 1 if runs.smoke else None]:
         statement = f"µLO as local optimizer, 4 workers, {words}: loss minus that of one worker after equally many samples"
-        checked.check("U9", statement, (None, 0.1), end(runs[FREE], way) - end(runs[FREE], single))
+        checked.check(
+            "U9", statement, (None, 0.1), final(runs[FREE], way, "loss") - final(runs[FREE], single, "loss")
+        )
     if not runs.smoke:
         run = runs[LEARNED]
         words = "the same of ACCO where learned steps are charged, so that it makes fewer"
         note = f"{run.metric('acco', 'updates')[0, -1]:.0f} updates"
-        checked.check("U9", words, (None, 0.1), end(run, "acco") - end(run, "large"), note=note)
+        checked.check(
+            "U9", words, (None, 0.1), final(run, "acco", "loss") - final(run, "large", "loss"), note=note
+        )
     return checked

@@ -9,7 +9,7 @@ from matplotlib.colors import to_rgb
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import INK, colours
 from decentral.analysis.statistics import paired, time_to_target
-from decentral.experiment.figures import Experiment, canvas, legend_above
+from decentral.experiment.figures import Experiment, canvas, final, legend_above
 from decentral.timing.cluster import on_network
 from decentral.topology import load_network
 
@@ -170,7 +170,7 @@ def bound(sides, accepted) -> tuple[float, str, bool]:
     found = [times(run, name) for run, name in sides]
     # Who was not there when the records end would have taken longer still.
     first, second = (
-        np.log(np.where(np.isinf(time_s), run.metric(name, "time_s")[:, -1], time_s))
+        np.log(np.where(np.isinf(time_s), final(run, name, "time_s"), time_s))
         for time_s, (run, name) in zip(found, sides, strict=True)
     )
     ratio = float(np.exp(np.mean(first - second)))

@@ -121,7 +121,8 @@ class Race:
         )
 
     def _all(self, words: str, function: Callable, tasks: dict[Any, tuple]) -> dict:
-        self.say(f"{words} ...")
+        if tasks:
+            self.say(f"{words} ...")
         found = dict.fromkeys(tasks)
         work = {key: (self.question, *arguments) for key, arguments in tasks.items()}
         with bar(shown=self.progress, total=len(tasks), leave=False, unit="run") as shown:
@@ -205,7 +206,11 @@ class Race:
             for words in changes
         }
         # Nobody gains by a worse cluster: only who is ahead of these times already can be ahead there.
-        best_s = {words: min(one.mean_s for one in found[words].finalists) / MARGIN for words in changes}
+        # They are the small proxy's, as are the others'.
+        best_s = {
+            words: min(one.trials[0].mean_s * factors[words, one.trials[0]] for one in finalists) / MARGIN
+            for words in changes
+        }
         field = [
             (words, trial)
             for trial in self.dropped(finalists)

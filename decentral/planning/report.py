@@ -25,7 +25,7 @@ WIDTH = 120
 USUAL = Candidate("all_reduce")
 """The run that sets the target."""
 ROUGH = {
-    "rough": "the best of a method that dropped out after a few seeds; easily off by a quarter",
+    "rough": "the best of a method that dropped out after a few trial runs; may be off by 25 %",
     "guess": "its run ended far from the target; it may never get there",
 }
 WHY_NOT = {
@@ -130,7 +130,9 @@ class Plan:
         if not ahead[0].reached:
             return "undecided: too far from the target"
         *most, last = (str(finalists.index(one) + 1) for one in ahead)
-        return f"undecided between {', '.join(most)} and {last}" if most else f"number {last} is fastest"
+        return (
+            f"undecided between numbers {', '.join(most)} and {last}" if most else f"number {last} is fastest"
+        )
 
     def _cost(self, trial: Trial, seconds: float) -> dict[str, Any]:
         cost = self.question.cluster(**trial.candidate.machines(self.question)).cost(
@@ -176,16 +178,15 @@ class Plan:
             for k, one in enumerate(self.ranking, 1)
         }
         for trial in self.dropped:
-            if trial.candidate != USUAL:  # its time is known better, and stands above
-                band = "rough" if trial.reached else "guess"
-                rows[f"  {self.label(trial.candidate)}"] = self._row(trial, trial.mean_s, band)
+            band = "rough" if trial.reached else "guess"
+            rows[f"  {self.label(trial.candidate)}"] = self._row(trial, trial.mean_s, band)
         return comparison_table(rows, first="way to train")
 
     def _worse(self) -> str:
         rows, notes = {}, []
         for words, (finalists, others_s) in self.what_if.items():
             rows[words] = {str(k): hours(one.mean_s) for k, one in enumerate(finalists, 1)}
-            rows[words]["then"] = "another method, see below" if others_s else self._verdict(finalists)
+            rows[words]["answer"] = "another method may be faster" if others_s else self._verdict(finalists)
             ahead = [
                 f"{self.label(one)}: {hours(others_s[one])} hours"
                 for one in sorted(others_s, key=others_s.__getitem__)
@@ -196,8 +197,9 @@ class Plan:
     def _answer(self) -> str:
         question, first = self.question, self.ranking[0]
         answer = f"Answer: {self._verdict(self.ranking)}. "
-        answer += f"Number 1 is {self.label(first.candidate)}: about {hours(first.mean_s)} hours, "
-        answer += f"against {hours(estimate(question, USUAL).pass_s)} the usual way."
+        answer += f"Number 1 is {self.label(first.candidate)}: about {hours(first.mean_s)} hours."
+        if first.candidate != USUAL:
+            answer += f" The usual way takes {hours(estimate(question, USUAL).pass_s)}, by formulas."
         if question.budget_s is not None:
             tokens = number(question.tokens * question.budget_s / first.mean_s)
             answer += f" In your {hours(question.budget_s)} hours it gets to the loss of about {tokens} {question.unit}."
@@ -216,31 +218,33 @@ class Plan:
             for k in range(2)
         )
         rule = (
-            "Bergsma et al. 2025, fitted up to 3B parameters, recalled"
+            "Bergsma et al. 2025, fitted up to 3B parameters, quoted from memory"
             if question.unit == "tokens"
             else "that of ResNet-50"
         )
         return _paragraphs(
-            "How far to trust this. Your model was not trained: two tiny networks stood in for it, on your cluster's clock.",
+            "How far to trust this. Your model was not trained: two tiny networks stood in for it, with your cluster's timings.",
             f"- The small one ranks them {small}; the larger one {large}. A winner must lead on both, by more than chance.",
-            "- A range covers chance on both, not their distance from your model, nor the 10 % by which step times, or "
-            "the stand-ins' target, may be off.",
-            f"- Matched: workers and their speeds, and the share of the time that messages take (of number 1 each lasts as long "
-            f"as {number(ratio)} gradients). Nothing fails, unless you set faults.",
-            f"- {'Matched' if 2 / 3 < own / real < 3 / 2 else 'Not matched'}: noise against signal. The usual batch is "
-            f"{real:.2g} of the one that needs twice the data ({rule}); the stand-ins' is set to {own:.2g}.",
-            f"- Partly matched: staleness, or how far copies drift apart. One step of a stand-in stands for "
-            f"{question.stride:.0f} of yours, so the drift within so many is not seen: that flatters a method which "
-            "sends about that often, and wrongs one which sends at every step.",
-            "- Not matched: the model, and differences between the workers' data: there are none. Only the learning rate is "
-            "tuned; neither it nor a stand-in's loss is your model's.",
+            "- Ranges show how random seeds differ. Step times and the target may be off by another 10 %, and your model may "
+            "behave otherwise.",
+            "- Matched: workers, their speeds, and the share of the time that messages take (with number 1, one synchronisation "
+            f"takes {number(ratio)} times as long as computing a gradient). Nothing fails, unless you set faults.",
+            f"- {'Matched' if 2 / 3 < own / real < 3 / 2 else 'Not matched'}: the noise of a batch. The usual batch is "
+            f"{real:.0%} of the size at which twice the data are needed ({rule}); that of the stand-ins {own:.0%}.",
+            f"- Partly matched: how far copies drift apart (staleness). One simulated step covers {question.stride:.0f} real "
+            "ones. Methods that synchronise about that often may be slower than shown, gossip at every step faster.",
+            "- Not matched: the model, and unequal data: all workers draw from the same. Only the learning rate is tuned; do not "
+            "take it for your model.",
         )
 
     def __repr__(self) -> str:
         table, shown = self._table(), self._shown
         words = {one.method.title: one.method.words for one in shown}
         words |= {f"{one.graph} graph": GRAPHS[one.graph] for one in shown if one.method.gossips}
-        words["batch"] = f"the {self.question.unit} of one step of all workers; smaller ones waste fewer"
+        words["batch"] = (
+            f"the {self.question.unit} of one step of all workers; smaller ones need fewer in all, but more messages"
+        )
+        words["waiting"] = "the share of the time in which the devices do not compute"
         words |= {name: meaning for name, meaning in ROUGH.items() if f" {name} " in table}
         words |= {"money": "say what a GPU hour costs, with --price"} if self.price is None else {}
         notes = [f"- {name}: {meaning}." for name, meaning in words.items()]

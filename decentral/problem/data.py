@@ -67,7 +67,7 @@ class DataSet:
     @property
     def shape(self) -> tuple[int, ...]:
         """Of the features of a sample."""
-        return self.train_features.shape[1:]
+        return self._seen(self.train_features[:1], self.train_labels[:1])[0].shape[1:]
 
     @property
     def held_out(self) -> Pair | None:
