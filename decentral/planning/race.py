@@ -211,12 +211,8 @@ class Race:
             words: min(one.trials[0].mean_s * factors[words, one.trials[0]] for one in finalists) / MARGIN
             for words in changes
         }
-        field = [
-            (words, trial)
-            for trial in self.dropped(finalists)
-            for words in changes
-            if trial.reached and trial.mean_s < best_s[words]
-        ]
+        others = [trial for trial in self.dropped(finalists) if trial.reached]
+        field = [(words, trial) for trial in others for words in changes if trial.mean_s < best_s[words]]
         for (words, trial), factor in slowdowns("and there the methods that dropped out", field).items():
             if trial.mean_s * factor < best_s[words]:
                 found[words].others_s[trial.candidate] = trial.mean_s * factor
