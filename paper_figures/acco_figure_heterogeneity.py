@@ -84,7 +84,7 @@ def draw(runs):
     note = (
         f"4 workers, micro-batches of a second, an all-reduce of {COLLECTIVE_S} s. DDP takes 8 micro-batches per update, 2 of "
         "each worker; balanced: shared out by speed, so that all are done as early as can be; overlapping: hidden under the "
-        "backward pass. Above: timelines alone; dots: measured before. Below: one worker 4 times slower, 2-layer transformer "
+        "backward pass. Above: timelines alone. Below: one worker 4 times slower, 2-layer transformer "
         "on a Markov language, AdamW at a constant rate, tuned for each method on a seed of its own, to the same "
         f"{final(run, 'acco', 'samples')[0]:,.0f} samples; mean of {len(run.manifest['seeds'])} seeds with 95 % intervals "
         "(Student's t)."

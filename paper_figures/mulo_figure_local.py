@@ -75,7 +75,7 @@ def draw(runs):
 
 CAUSES = {
     "learned steps are charged": (
-        "Our setting: a learned step costs as much as hundreds of these small gradients, so that ACCO makes 13 updates."
+        "Our setting: a learned step costs as much as hundreds of these small gradients, so that ACCO makes 17 updates."
     ),
 }
 """Why some do not hold or are undecided, as far as we know."""
