@@ -136,8 +136,8 @@ def test_published_tflops_follow_from_throughput_in_the_rows_own_convention():
         assert np.mean(errors[source]) < bound, (source, np.mean(errors[source]))
 
 
-def test_what_a_compiler_counts_is_what_the_layers_multiply():
-    """A simulated worker's FLOPs and a projection's come from one place: XLA's count of the worker's own gradient."""
+def test_what_is_counted_of_a_problem_is_what_its_layers_multiply():
+    """A simulated worker's FLOPs and a projection's come from one place: the worker's own gradient."""
     from decentral.problem.workload import measure
 
     inputs, hidden, classes, batch = 64, 512, 10, 32
@@ -145,7 +145,7 @@ def test_what_a_compiler_counts_is_what_the_layers_multiply():
     assert counted.parameters == (inputs + 1) * hidden + (hidden + 1) * classes
     # Forward, gradients of the weights, and of the hidden layer: the inputs need none.
     products = 2 * (inputs * hidden * 2 + hidden * classes * 3)
-    assert counted.flops == pytest.approx(products, rel=0.1)
+    assert counted.flops == products
     assert counted.bytes > 4 * counted.parameters / batch
 
 

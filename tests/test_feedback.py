@@ -88,6 +88,8 @@ def test_top_k_and_ternary_send_what_they_say():
         return 2 * once
 
     np.testing.assert_allclose(sent(error="top_k", k=1), [[0.5, 0, 0, 0], [0, 0, 0, -0.8]], atol=1e-3)
+    ties = sent(error="top_k", k=2)  # of two equal numbers the first
+    np.testing.assert_allclose(ties, [[0.5, -0.3, 0, 0], [0, 0, 0.6, -0.8]], atol=1e-3)
     mean = (0.5 + 0.3 + 0.3) / 3
     np.testing.assert_allclose(
         sent(error="ternary", threshold=0.26), [[mean, -mean, 0, -mean], [0, 0, 0.7, -0.7]], atol=1e-3

@@ -365,6 +365,7 @@ def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, words):
         (lambda: median_distance(np.ones((5, 2))), "or more that differ"),
         (lambda: median_distance(np.ones(5)), "two samples or more"),
         (lambda: drifting(quadratic(4)), "a problem of samples"),
+        (lambda: drifting(drifting(logistic(3, d=2, samples_per_worker=4))), "drifts already"),
         (lambda: drifting(logistic(3, d=2, samples_per_worker=4), worker=3), "one of 0 ... 2"),
         (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change="label"), "Did you mean 'labels'"),
         (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change=lambda s, rng: s["target"]), "the shapes"),

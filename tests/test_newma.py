@@ -75,6 +75,13 @@ def test_an_adaptive_threshold_is_passed_about_as_often_as_its_quantile_says():
     assert 0.02 < flags.mean() < 0.09
 
 
+def test_a_lower_quantile_never_raises_fewer_flags():
+    features = np.random.default_rng(2).standard_normal((2000, 3))
+    low, high = (Newma(20, quantile).run(features) for quantile in (0.01, 0.6))
+    assert np.isfinite(low.threshold).all()
+    assert (low.flag >= high.flag).all()
+
+
 def test_a_jump_of_the_mean_is_found_within_a_window():
     """A warm-up keeps flags down, and changes nothing else."""
     stream = 0.1 * np.random.default_rng(3).standard_normal((800, 10))

@@ -14,7 +14,7 @@ from decentral.algorithm.optimizer import Optimizer
 from decentral.cost import optimizers as cost
 from decentral.experiment.entry import network_of
 from decentral.learned.meta_parameters import initial_meta_parameters
-from decentral.problem.workload import measure, parameters_of, product_flops
+from decentral.problem.workload import parameters_of, product_flops
 from decentral.protocol import PROTOCOLS, Gradients
 from decentral.timing.compute import Constant, Device
 
@@ -75,7 +75,6 @@ def test_flops_of_a_gradient_are_the_products_of_its_layers(digits):
     forward = sum(2 * batch * a * b for a, b in sizes)
     inputs = 2 * batch * 16 * 10  # the first layer's inputs have no gradient
     assert product_flops(digits) == 2 * forward + inputs
-    assert product_flops(digits) == pytest.approx(measure(digits).flops * batch, rel=0.1)
 
 
 def test_gradients_take_as_much_longer_as_a_learned_step_has_flops(digits, share):

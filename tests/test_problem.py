@@ -259,6 +259,25 @@ def test_a_sample_takes_as_many_flops_however_unequal_the_workers_are():
     assert flops(90, 10) == flops(90, 90) > 0
 
 
+def test_a_sample_takes_as_many_flops_and_about_as_many_bytes_however_many_a_full_gradient_has():
+    few, many = (
+        measure(PROBLEMS["mlp"](n, hidden=(32,), test_fraction=0.0)) for n in (8, 1)
+    )  # 225 and 1,797 samples
+    assert many.flops == pytest.approx(few.flops, rel=0.01)
+    assert 0.5 < many.bytes / few.bytes < 2
+
+
+def test_accuracy_and_scores_are_both_measured():
+    def score(x, sample):
+        return x @ sample
+
+    samples = np.array([[[1.0], [-3.0]]])
+    both = from_loss(
+        score, np.ones(1), samples, accuracy=lambda *at: score(*at) > 0, scores=lambda *at: {"twice": 2 * score(*at)}
+    )  # fmt: skip
+    assert both.evaluate(np.ones(1), samples[0]) == {"loss": -1.0, "accuracy": 0.5, "twice": -2.0}
+
+
 def test_mini_batches_draw_every_own_sample_equally_often_and_no_other():
     data = [np.arange(4.0), 100 + np.arange(7.0)]
     problem = from_loss(lambda x, s: x * s, np.zeros(()), data, batch_size=1)

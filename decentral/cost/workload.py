@@ -343,7 +343,7 @@ class ResNet:
 
 @dataclass(frozen=True)
 class Measured:
-    """Any function, by what a compiler counted: see ``decentral.problem.workload``.
+    """Any function, by what was counted of it: see ``decentral.problem.workload``.
 
     Args:
         parameters: of the model.

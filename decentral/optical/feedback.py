@@ -65,7 +65,7 @@ class Feedback:
             topology it is those that count: workers share the matrix of their unit.
         error: what of a sample's error is sent: ``"full"``; ``"top_k"``, its k largest numbers; ``"ternary"``, the signs of
             those beyond ``threshold``, times their mean magnitude.
-        k: numbers of an error that ``"top_k"`` sends.
+        k: numbers of an error that ``"top_k"`` sends; of equal ones the first.
         threshold: of ``"ternary"``. For classes it has to exceed 1/C: at first all scores are alike, and every wrong class
             has an error of 1/C, which would drown the right one's.
         snr: of the feedback: root mean square of the signal over that of Gaussian noise added to it, for each sample. None:
@@ -153,8 +153,8 @@ class Feedback:
         if self.k is not None:
             if self.k > error.shape[-1]:
                 raise InvalidInput("feedback.k", self.k, f"at most {error.shape[-1]}, the scores")
-            smallest = jax.lax.top_k(size, self.k)[0][..., -1:]
-            return jnp.where(size >= smallest, error, 0)
+            largest = jax.lax.top_k(size, self.k)[1]
+            return error * jax.nn.one_hot(largest, error.shape[-1], dtype=error.dtype).sum(-2)
         if self.threshold is not None:
             kept = size > self.threshold
             mean = jnp.sum(size * kept, -1, keepdims=True) / jnp.maximum(jnp.sum(kept, -1, keepdims=True), 1)

@@ -152,7 +152,7 @@ class Newma:
         moments = state.moments + jnp.asarray(self.factors.slow, new.dtype) * (new - state.moments)
         # What is a variance by its formula may fall below 0 in rounding.
         deviation = jnp.sqrt(jnp.maximum(moments[1] - moments[0] ** 2, 0))
-        threshold = jnp.sqrt(moments[0] + NormalDist().inv_cdf(self.quantile) * deviation)
+        threshold = jnp.sqrt(jnp.maximum(moments[0] + NormalDist().inv_cdf(self.quantile) * deviation, 0))
         statistic, count = jnp.sqrt(square), state.count + 1
         flag = (statistic > threshold) & (count > self.warmup)
         return DetectorState(memory, moments, count), Reading(statistic, threshold, flag)

@@ -98,12 +98,16 @@ def drifting(
         seed: of the change.
 
     Raises:
-        InvalidInput: no problem of samples, no such worker, a change that these samples do not allow.
+        InvalidInput: no problem of samples or one that drifts, no such worker, a change that these samples do not allow.
     """
     if not isinstance(inner, FiniteSum) or inner.sharing is not None:
         got = "data that all workers share" if isinstance(inner, FiniteSum) else type(inner).__name__
         advice = "E.g. digits, logistic, mlp, or from_loss with data of every worker."
         raise InvalidInput("problem.inner", got, "a problem of samples, each worker with its own", advice)
+    if isinstance(inner, Drifting):
+        raise InvalidInput(
+            "problem.inner", "a problem that drifts already", "one whose data stay as they are"
+        )
     if check_integer("problem.worker", worker, 0) >= inner.n_workers:
         raise InvalidInput("problem.worker", worker, f"one of 0 ... {inner.n_workers - 1}")
     check_integer("problem.after", after, 0)

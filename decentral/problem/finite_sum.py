@@ -152,9 +152,8 @@ class FiniteSum(Problem):
 
     def _each(self, function: Callable[[PyTree, PyTree], Any], params: PyTree, samples: PyTree) -> Any:
         """``function(params, sample)`` of all samples."""
-        if self.is_deep:
-            return jax.lax.map(partial(function, params), samples, batch_size=AT_ONCE)
-        return jax.vmap(function, (None, 0))(params, samples)
+        of_many = jax.vmap(partial(function, params))
+        return in_chunks(of_many, samples) if self.is_deep else of_many(samples)
 
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
         number, weight = shard["count"].astype(self.dtype), partial(present, count=shard["count"])
@@ -221,6 +220,17 @@ class FiniteSum(Problem):
         weights = np.asarray(rates, np.float64) if self.sharing is None else np.ones(1)
         own = self.worker_weights(self.shards)
         return weights if own is None else weights * np.asarray(own, np.float64)
+
+
+def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
+    """``function(samples)``, a value for each, in equal chunks of at most ``AT_ONCE``; the last sample fills up the last."""
+    total = jax.tree.leaves(samples)[0].shape[0]
+    chunks = -(-total // AT_ONCE)
+    rows = jnp.minimum(jnp.arange(chunks * -(-total // chunks)), total - 1).reshape(chunks, -1)
+    values = jax.lax.map(
+        lambda own: function(jax.tree.map(lambda leaf: jnp.asarray(leaf)[own], samples)), rows
+    )
+    return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[:total], values)
 
 
 def present(values: jax.Array, count: jax.Array) -> jax.Array:
@@ -315,7 +325,7 @@ def from_loss(
         start=lambda key: jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), drawn(key)),
         initial_per_worker=initial_per_worker,
         sharing=sharing,
-        sample_scores=scores or named_accuracy(accuracy),
+        sample_scores=named_scores(accuracy, scores),
         is_deep=is_deep,
         roles=roles,
         activations=activations,
@@ -355,9 +365,11 @@ def _check_roles(roles: PyTree, params: PyTree) -> None:
         raise InvalidInput("roles", got, f"a Role for each array of {jax.tree.structure(params)}")
 
 
-def named_accuracy(accuracy: Callable | None) -> Callable | None:
-    """``accuracy`` as the only score."""
-    return None if accuracy is None else lambda params, sample: {"accuracy": accuracy(params, sample)}
+def named_scores(accuracy: Callable | None, scores: Callable | None = None) -> Callable | None:
+    """``scores``, with ``accuracy`` as one of them."""
+    if accuracy is None:
+        return scores
+    return lambda *at: (scores(*at) if scores else {}) | {"accuracy": accuracy(*at)}
 
 
 def data_fields(

@@ -14,8 +14,9 @@ import numpy as np
 from decentral.errors import InvalidInput, check_number
 from decentral.problem.base import PyTree, starting_point
 from decentral.problem.checks import check_dtype
-from decentral.problem.finite_sum import FiniteSum, data_fields, named_accuracy, present
+from decentral.problem.finite_sum import FiniteSum, data_fields, named_scores, present
 from decentral.problem.layers import accuracy as share_right
+from decentral.problem.layers import cross_entropy
 
 Arrays = np.ndarray | list[np.ndarray]
 
@@ -59,12 +60,7 @@ def logistic_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
 
 def softmax_loss(params: jax.Array, sample: PyTree, l2: float) -> jax.Array:
     """Cross-entropy of softmax(a^T X) + (l2/2) ||X||_F^2; ``params`` X (d, classes), the target a class number."""
-    scores = sample["features"] @ params
-    # a mask, not an index: the derivative of an index is a scatter, which is slow in XLA on CPU
-    own = jnp.sum(
-        jnp.where(jnp.arange(scores.size, dtype=sample["target"].dtype) == sample["target"], scores, 0.0)
-    )
-    return jax.nn.logsumexp(scores) - own + 0.5 * l2 * jnp.vdot(params, params)
+    return cross_entropy(sample["features"] @ params, sample["target"]) + 0.5 * l2 * jnp.vdot(params, params)
 
 
 def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
@@ -186,7 +182,7 @@ def _linear(
         sample_loss=loss,
         start=start,
         initial_per_worker=per_worker,
-        sample_scores=named_accuracy(accuracy),
+        sample_scores=named_scores(accuracy),
         constants=constants,
         convex=True,
     )

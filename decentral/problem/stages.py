@@ -17,7 +17,7 @@ from decentral.engine.ops import StageShape
 from decentral.errors import InvalidInput, check_choice, check_flag, check_integer
 from decentral.problem.base import PyTree
 from decentral.problem.checks import check_dtype
-from decentral.problem.finite_sum import AT_ONCE, FiniteSum, check_scalar, data_fields, shapes_of, signature
+from decentral.problem.finite_sum import FiniteSum, check_scalar, data_fields, in_chunks, shapes_of, signature
 from decentral.problem.layers import accuracy, cross_entropy, with_loss
 
 
@@ -444,13 +444,7 @@ class StagedProblem(FiniteSum):
 
     def _each(self, function: Callable[[PyTree, PyTree], Any], params: PyTree, samples: PyTree) -> Any:
         """``function(params, samples)``, in chunks."""
-        total = jax.tree.leaves(samples)[0].shape[0]
-        chunks = -(-total // AT_ONCE)
-        rows = jnp.minimum(jnp.arange(chunks * -(-total // chunks)), total - 1).reshape(chunks, -1)
-        values = jax.lax.map(
-            lambda own: function(params, jax.tree.map(lambda leaf: leaf[own], samples)), rows
-        )
-        return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[:total], values)
+        return in_chunks(partial(function, params), samples)
 
 
 def from_stages(

@@ -1,7 +1,8 @@
-"""What a gradient costs: FLOPs and bytes of a problem, as XLA counts them."""
+"""What a gradient of a problem costs: FLOPs and bytes."""
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from typing import Any, NamedTuple
 
@@ -9,8 +10,8 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import jaxprs_in_params
 
-from decentral.errors import InvalidInput
 from decentral.problem.base import Problem
+from decentral.problem.finite_sum import AT_ONCE, FiniteSum
 
 
 class Counted(NamedTuple):
@@ -19,7 +20,7 @@ class Counted(NamedTuple):
     Attributes:
         parameters: numbers of the model.
         flops: of forward and backward pass, for one sample.
-        bytes: read and written, for one sample; operands in cache count too, so this is an upper estimate.
+        bytes: read and written, for one sample; operands in cache count too, so this is an upper estimate. 0: not known.
     """
 
     parameters: int
@@ -38,24 +39,16 @@ def computed_samples(problem: Problem) -> float:
 
 
 def measure(problem: Problem) -> Counted:
-    """FLOPs and bytes of one worker's gradient, by XLA's cost analysis of the compiled function.
-
-    The same function a simulated worker runs. What a loop of unknown length does is not counted by XLA.
-
-    Raises:
-        InvalidInput: the compiler of this backend counts nothing.
-    """
-    analysis: Any = _traced(problem).lower().compile().cost_analysis()
-    counts = analysis[0] if isinstance(analysis, list | tuple) else analysis
-    if not counts or not counts.get("flops"):
-        raise InvalidInput(
-            "problem", problem.name, "one whose FLOPs XLA counts", "Give [model] kind = measured instead."
-        )
-    samples = computed_samples(problem)
+    """Of the function that a simulated worker runs: ``product_flops``, and bytes by XLA's cost analysis of it, compiled."""
+    samples = seen = computed_samples(problem)
+    chunk = problem
+    if isinstance(problem, FiniteSum) and problem.is_deep and not problem.is_stochastic and samples > AT_ONCE:
+        # A full gradient loops over chunks, and XLA counts a loop's body once.
+        chunk, seen = dataclasses.replace(problem, batch_size=AT_ONCE), AT_ONCE
+    analysis: Any = _traced(chunk).lower().compile().cost_analysis()
+    counts = (analysis[0] if isinstance(analysis, list | tuple) else analysis) or {}
     return Counted(
-        parameters_of(problem),
-        float(counts["flops"]) / samples,
-        float(counts.get("bytes accessed", 0.0)) / samples,
+        parameters_of(problem), product_flops(problem) / samples, counts.get("bytes accessed", 0.0) / seen
     )
 
 
