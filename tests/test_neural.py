@@ -389,6 +389,19 @@ def test_seeds_with_shared_data_of_their_own():
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
+def test_fewer_recorded_workers_leave_the_averaged_model_alone():
+    graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
+    problem = decentral.problem.quadratic(4, d=2, dtype="float32")
+    one, every = (
+        decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=k)).metrics for k in (1, 16)
+    )  # fmt: skip
+    np.testing.assert_allclose(one["loss"], every["loss"], rtol=1e-6)
+    assert one["loss_workers"][0, -1] == one["loss_worst"][0, -1]
+    assert every["loss_workers"][0, -1] < every["loss_worst"][0, -1]
+    with pytest.raises(InvalidInput, match=r"record\.workers"):
+        Record(workers=0)
+
+
 def test_single_deep_models_are_recorded_on_held_out_data():
     graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
     for fraction in (None, 0.0):

@@ -15,8 +15,6 @@ from decentral.engine.metrics import better_direction
 
 AT_ONCE = 256
 """Samples of single models that are looked at together where models are deep."""
-RECORDED_WORKERS = 16
-"""Losses of single workers are taken on at most this many workers: on all of them one record would cost O(n^2)."""
 
 
 @jax.tree_util.register_dataclass

@@ -38,6 +38,8 @@ class Record:
         bounds: record ``squared_gradient_norm`` of the averaged model, and how small any method, and any synchronous one, could
             have it by then on this cluster, up to unknown constants (``bound_...``); plots against time draw them. For convex
             problems whose gradients have noise.
+        workers: how many, chosen at random, have their own model evaluated (``loss_workers``, ``loss_worst``, ...). Each costs as
+            much as the averaged model does: 1 makes records cheap where only that counts.
     """
 
     count: int = 100
@@ -51,9 +53,11 @@ class Record:
     target_metric: str | None = None
     target_direction: str | None = None
     bounds: bool = False
+    workers: int = 16
 
     def __post_init__(self) -> None:
         check_integer("record.count", self.count, 1, MOST_EVENTS)
+        check_integer("record.workers", self.workers)
         if self.spacing not in SPACINGS:
             raise InvalidInput(
                 "record.spacing",

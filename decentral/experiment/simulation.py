@@ -193,7 +193,9 @@ class Simulation:
         # Decided by what the run is, not by what its seeds drew: a seed's metrics do not depend on its companions.
         cluster = None if self.networks[0] is None else self.networks[0].cluster
         weighted = self.rates if cluster is not None and cluster.unequal else None
-        targets = targets_of(self.problems, trace, self.per_problem, self.models, weighted)
+        targets = targets_of(
+            self.problems, trace, self.per_problem, self.models, self.record.workers, weighted
+        )
         # On several devices the data lie in blocks, and a few numbers per worker on every one.
         blocks = BLOCKS if self.mesh is None or rows * len(problems) % self.mesh.size == 0 else EVERYWHERE
         self.context = placed(context, self.mesh, EVERYWHERE)._replace(

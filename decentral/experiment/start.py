@@ -18,7 +18,6 @@ from decentral.analysis.pipeline import broadcasts_errors
 from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, Context, Program
 from decentral.engine.instructions import Draw
 from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
-from decentral.engine.record import RECORDED_WORKERS
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
 from decentral.experiment.devices import compiled
@@ -134,7 +133,12 @@ class Targets(NamedTuple):
 
 
 def targets_of(
-    problems: Sequence[Problem], trace: Trace, per_problem: bool, models: int, rates: np.ndarray | None
+    problems: Sequence[Problem],
+    trace: Trace,
+    per_problem: bool,
+    models: int,
+    workers: int,
+    rates: np.ndarray | None,
 ) -> Targets:
     """The optima, held-out samples and workers that metrics need.
 
@@ -143,12 +147,13 @@ def targets_of(
         trace: the events.
         per_problem: replicas have problems of their own.
         models: of a replica.
+        workers: how many of these are evaluated one by one, at most.
         rates: of :func:`relative_rates`, where the optimum weighted by them is to be told apart.
     """
     dtype, chosen = problems[0].dtype, []
     for replica in trace.replicas:
         draws = uniforms(replica.seed or 0, int(Purpose.RECORDED_WORKERS), (0, 0), 0, models)
-        chosen.append(np.sort(np.argsort(draws)[:RECORDED_WORKERS]))
+        chosen.append(np.sort(np.argsort(draws)[:workers]))
 
     def stacked(items: Sequence[Any], each: bool = per_problem, dtype: Any = dtype) -> Any:
         """The items of all replicas, or the one that all share; None where one has none."""
