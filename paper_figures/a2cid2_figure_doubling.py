@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import styles
-from decentral.analysis.statistics import paired
+from decentral.analysis.statistics import paired, time_to_target
 from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, final
 
 RATES = (1.0, 1.25, 1.5, 2.0, 3.0)
@@ -33,13 +33,8 @@ def both(run, measure: str) -> tuple[np.ndarray, np.ndarray]:
 
 def equal_rate(gossip: np.ndarray, a2cid2: np.ndarray) -> float:
     """The rate at which the mean of gossip comes down to that of A2CiD2, linear in the logarithms; beyond an end, that end."""
-    falling, level = np.minimum.accumulate(gossip.mean(0)), a2cid2.mean()
-    if not falling[-1] < level < falling[0]:
-        return RATES[-1] if level <= falling[-1] else RATES[0]
-    k = int(np.argmax(falling <= level))
-    before, after, goal = np.log([falling[k - 1], falling[k], level])
-    share = (before - goal) / (before - after)
-    return float(np.exp(np.log(RATES[k - 1]) * (1 - share) + np.log(RATES[k]) * share))
+    falling = np.minimum.accumulate(gossip.mean(0))
+    return min(float(np.exp(time_to_target(np.log(RATES), falling, a2cid2.mean()))), RATES[-1])
 
 
 def draw(runs):
@@ -72,7 +67,6 @@ CAUSES = {
     ),
     "Consensus of gossip-1": "Our expectation: the accepted range is of one other setting, and ours lies on its edge.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

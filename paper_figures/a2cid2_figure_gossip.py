@@ -6,9 +6,10 @@ import numpy as np
 
 from decentral import A2CiD2, Gossip, Network
 from decentral.algorithm.moments import second_moment_decay
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, RED, styles
-from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, ticks
+from decentral.analysis.statistics import decay_rate
+from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, seeds, ticks
 from decentral.topology import named
 
 RING = Experiment("a2cid2/gossip")
@@ -37,16 +38,15 @@ def gain(kind: str, n: int) -> float:
 def simulated(run, name: str) -> np.ndarray:
     """Decay rates from 20 to 60 s, one per tenth of the seeds: the expectation is a mean over seeds."""
     time_s = run.metric(name, "time_s")[0]
-    inside = (time_s >= 20) & (time_s <= 60)
-    batches = np.array_split(run.metric(name, "consensus_distance"), 10)
-    return np.array([-np.polyfit(time_s[inside], np.log(batch.mean(0)[inside]), 1)[0] for batch in batches])
+    means = [batch.mean(0) for batch in np.array_split(run.metric(name, "consensus_distance"), 10)]
+    return decay_rate(time_s, means, (time_s >= 20) & (time_s <= 60))
 
 
 def draw(runs):
     run = runs[RING]
     note = (
         "One exchange per worker and unit of time, no gradients. Left: exact second moments of the algorithms' own maps. "
-        f"Right: mean of {len(run.manifest['seeds'])} seeds; dashed: the exact decay."
+        f"Right: mean of {seeds(run)} seeds; dashed: the exact decay."
     )
     title = "Gossip and A2CiD2: how fast consensus comes"
     with canvas(title, columns=2, note=note) as (figure, ((left, right),)):
@@ -76,8 +76,7 @@ def claims(runs):
     for kind, (_, listed) in GRAPHS.items():
         for n, value in zip(SIZES, listed, strict=True):
             what = "Decay of E consensus by gossip alone, A2CiD2 over baseline"
-            accepted = value - 1e-3, value + 1e-3
-            checked.check("C1", f"{what}, {kind} of {n}, is {value:.3f}", accepted, gain(kind, n))
+            checked.check("C1", f"{what}, {kind} of {n}, is {value:.3f}", near(value, 1e-3), gain(kind, n))
     for name in ALGORITHMS:
         words = f"Twice the exchanges, twice the decay ({name}, ring of 8): relative error"
         error = abs(decay(name, "ring", 8, rate=2.0) / decay(name, "ring", 8) / 2 - 1)
@@ -92,5 +91,5 @@ def claims(runs):
         checked.check("C1", words, (0.9, 1.1), found / decay(name, "ring", 16), **own)
     words = "Simulated decay, A2CiD2 over baseline, ring of 16, is 2.635 within 10 %"
     ratio = rates["a2cid2"] / rates["gossip"]
-    checked.check("C1", words, (2.635 * 0.9, 2.635 * 1.1), ratio, tier="convex")
+    checked.check("C1", words, near(2.635, share=0.1), ratio, tier="convex")
     return checked

@@ -6,7 +6,7 @@ import numpy as np
 
 from decentral import A2CiD2, Gossip, Network
 from decentral.algorithm.moments import stationary_consensus
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import styles
 from decentral.analysis.statistics import paired
 from decentral.experiment.figures import Experiment, canvas, curve, ticks
@@ -91,11 +91,11 @@ def claims(runs):
 
     for n, value in zip(EXACT_SIZES, (1.74, 4.33, 14.2, 52.2), strict=True):
         words = f"Persistent heterogeneity: {what} {n}, is {value:g}"
-        accepted = value * 0.995, value * 1.005
+        accepted = near(value, share=0.005)
         checked.check("C3", words, accepted, gain("persistent", n), source=prop, tier="exact")
     for n in SIZES:
         words = f"The same by simulation, ring of {n}, within 10 % of the exact ratio"
-        accepted = 0.9 * gain("persistent", n), 1.1 * gain("persistent", n)
+        accepted = near(gain("persistent", n), share=0.1)
         checked.check("C3", words, accepted, simulated_gain("persistent", n), source=prop, tier="convex")
     white, momentum = "White noise: no gain", "White noise through momentum 0.9: a clear gain"
     for id, source, n, words, accepted, known in (

@@ -4,13 +4,13 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import ORANGE, RED
-from decentral.experiment.figures import Experiment, canvas, curve, final
+from decentral.experiment.figures import Experiment, canvas, curve, curves, final, seeds, series
 
 RING = Experiment("a2cid2/released_order")
 EXPERIMENTS = (RING,)
 ORDERS = {
-    "released": ("as in the released code", ORANGE, "--"),
-    "equations": ("as in the equations", RED, "-"),
+    "released": series("as in the released code", ORANGE, "--"),
+    "equations": series("as in the equations", RED),
 }
 
 
@@ -27,15 +27,14 @@ def draw(runs):
     run = runs[RING]
     note = (
         "Ring of 16, gossip alone from N(0, 1), one exchange per worker and unit of time. Median and quartiles of "
-        f"{len(run.manifest['seeds'])} seeds. With the equations' order the mean moves by rounding only."
+        f"{seeds(run)} seeds. With the equations' order the mean moves by rounding only."
     )
     title = "A2CiD2: what the released order of events costs"
     with canvas(title, columns=2, note=note) as (figure, ((consensus, mean),)):
-        for name, (label, colour, line) in ORDERS.items():
-            time_s, look = run.metric(name, "time_s"), {"label": label, "color": colour, "linestyle": line}
-            curve(consensus, time_s, run.metric(name, "consensus_distance"), "quartiles", **look)
+        curves(consensus, run, "consensus_distance", ORDERS, band="quartiles")
+        for name, look in ORDERS.items():
             moved = np.maximum(drift(run, name), 1e-36)[:, 1:]
-            curve(mean, time_s[:, 1:], moved, "quartiles", **look)
+            curve(mean, run.metric(name, "time_s")[:, 1:], moved, "quartiles", **look)
         consensus.set(title="Consensus distance", ylabel=r"mean of $|x_i - \bar{x}|^2$")
         mean.set(title="Drift of the mean", ylabel=r"$|\bar{x}(t) - \bar{x}(0)|^2$", ylim=(1e-37, 1e-3))
         for axes in (consensus, mean):
@@ -52,7 +51,7 @@ def claims(runs):
         ("released", 1.3e-4, (9e-9 / 10, 9e-9 * 10), "9e-09 within ten"),
         ("equations", 4.6e-7, (None, 1e-29), "5e-33, at most 1e-29"),
     ):
-        order = f"Events {ORDERS[name][0]}"
+        order = f"Events {ORDERS[name]['label']}"
         found = np.median(final(run, name, "consensus_distance"))
         statement = f"{order}: consensus distance {when} ({consensus:g} within ten)"
         checked.check("C9", statement, (consensus / 10, consensus * 10), found)

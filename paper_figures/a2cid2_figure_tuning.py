@@ -10,7 +10,7 @@ from scipy.optimize import minimize
 import decentral
 from decentral import A2CiD2, Network, Poisson, Record
 from decentral.algorithm.moments import second_moment_decay
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, INK, RED
 from decentral.experiment.figures import GUIDE, canvas, ticks
 from decentral.problem import quadratic
@@ -99,7 +99,7 @@ def claims(runs):
         checked.check(
             "C11",
             f"The best eta and alpha_tilde make E consensus decay {listed:.1%} faster than the theory's, ring of {n}: share",
-            (listed - 1e-3, listed + 1e-3),
+            near(listed, 1e-3),
             decay(n, **best(n)) / decay(n) - 1,
             source="measured in a prototype; the theory's values are recalled (Prop. 3.6)",
             tier="exact",

@@ -2,7 +2,7 @@
 
 import math
 
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, RED
 from decentral.experiment.figures import canvas, ticks
 from decentral.topology import named
@@ -49,7 +49,7 @@ def claims(runs):
     for kind, (_, constants) in GRAPHS.items():
         for name, (listed, rounded) in constants.items():
             value, words = getattr(named(kind, n=16), name), f"{name} of the {kind} graph of 16"
-            accepted, code = (listed - 5e-5, listed + 5e-5), {"source": "the authors' code", "tag": "code"}
+            accepted, code = near(listed, 5e-5), {"source": "the authors' code", "tag": "code"}
             checked.check("A8", f"{words} is {listed:g}", accepted, value, **code)
             paper = {"source": "topology figure (recalled, high confidence)", "tag": "recalled"}
             checked.check("A8", f"{words}, rounded, is {rounded}", (rounded, rounded), round(value), **paper)

@@ -5,23 +5,23 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, ORANGE
 from decentral.experiment.figures import (
     Experiment,
+    all_reduce_trace,
     bars,
     canvas,
-    curve,
+    curves,
     edge_of_tuning,
     final,
     legend_above,
-    near,
+    seeds,
     series,
     ticks,
 )
-from decentral.protocol import AllReduce, Demand, Gradients, Overlapped
+from decentral.protocol import AllReduce, Gradients, Overlapped
 from decentral.timing import Cluster
-from decentral.topology import named
 
 SLOW = Experiment("acco/slow_worker")
 EXPERIMENTS = (SLOW,)
@@ -53,16 +53,13 @@ class Taken(NamedTuple):
 def taken(name: str, slower: int) -> Taken:
     """4 workers with micro-batches of a second, one of them slower; to 4,000 micro-batches."""
     if name == "acco":
-        protocol, meeting, collectives = Overlapped(collective_s=COLLECTIVE_S), "batches", 2
+        protocol, collectives = Overlapped(collective_s=COLLECTIVE_S), 2
     else:
         _, by_speed, large, overlap = METHODS[name]
         batch = round(taken("acco", slower).per_update) if large else 8
         how = {"batches": "speed", "per_round": batch} if by_speed else {"accumulate": round(batch / 4)}
-        protocol = AllReduce(collective_s=COLLECTIVE_S, overlap=overlap, **how)
-        meeting, collectives = "gradient", 1
-    cluster = Cluster(speeds=(1.0, 1.0, 1.0, 1 / slower))
-    network = protocol.network(named("complete", n=4), Demand(meetings=(meeting,)), cluster)
-    trace = protocol.timeline(network, Gradients(GRADIENTS), 1)
+        protocol, collectives = AllReduce(collective_s=COLLECTIVE_S, overlap=overlap, **how), 1
+    trace = all_reduce_trace(protocol, 4, Gradients(GRADIENTS), Cluster(speeds=(1.0, 1.0, 1.0, 1 / slower)))
     gradients = trace.gradients_of_events[trace.gradients_of_events > 0]
     return Taken(trace.horizon_s, len(gradients) / collectives, collectives * gradients[1:].mean())
 
@@ -75,8 +72,8 @@ def ratio(method: str, slower: int) -> float:
 def when_acco_ends(run, name: str) -> np.ndarray:
     """Test loss of another method at the time at which ACCO has all its samples; ``(seeds,)``."""
     ends = final(run, "acco", "time_s")
-    curves = zip(ends, run.metric(name, "time_s"), run.metric(name, "test_loss"), strict=True)
-    return np.array([np.interp(end, time_s, loss) for end, time_s, loss in curves])
+    each = zip(ends, run.metric(name, "time_s"), run.metric(name, "test_loss"), strict=True)
+    return np.array([np.interp(end, time_s, loss) for end, time_s, loss in each])
 
 
 def draw(runs):
@@ -86,7 +83,7 @@ def draw(runs):
         "each worker; balanced: shared out by speed, so that all are done as early as can be; overlapping: hidden under the "
         "backward pass. Above: timelines alone. Below: one worker 4 times slower, 2-layer transformer "
         "on a Markov language, AdamW at a constant rate, tuned for each method on a seed of its own, to the same "
-        f"{final(run, 'acco', 'samples')[0]:,.0f} samples; mean of {len(run.manifest['seeds'])} seeds with 95 % intervals "
+        f"{final(run, 'acco', 'samples')[0]:,.0f} samples; mean of {seeds(run)} seeds with 95 % intervals "
         "(Student's t)."
     )
     with canvas("", rows=2, columns=2, panel=(4.9, 3.3), note=note) as (figure, grid):
@@ -103,12 +100,13 @@ def draw(runs):
         ratios.set(xlabel="times that one worker is slower", ylabel="time / ACCO's")
         ticks(ratios, [*LISTED], (1, 2, 4, 6))
         legend_above(ratios, "A slow worker: sharing out by speed gains what ACCO does")
-        for name, look in TRAINED.items():
-            counted = look | {"label": f"{look['label']}: {final(run, name, 'updates')[0]:.0f} updates"}
-            for axes, x in ((over_time, "time_s"), (over_samples, "samples")):
-                curve(axes, run.metric(name, x), run.metric(name, "test_loss"), "interval", **counted)
-        over_time.set(title="At equal time", xlabel="simulated time (s)", ylabel="test loss (nats)")
-        over_samples.set(title="At equal samples", xlabel="samples", ylabel="test loss (nats)")
+        counted = {
+            name: look | {"label": f"{look['label']}: {final(run, name, 'updates')[0]:.0f} updates"}
+            for name, look in TRAINED.items()
+        }
+        for axes, x, equal in ((over_time, "time_s", "time"), (over_samples, "samples", "samples")):
+            curves(axes, run, "test_loss", counted, against=x, band="interval")
+            axes.set(title=f"At equal {equal}", ylabel="test loss (nats)")
         over_time.legend(fontsize=8)
     return figure
 
@@ -120,7 +118,6 @@ CAUSES = {
     ),
     "balanced DDP": "Our setting: three seeds differ by more than the methods do.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

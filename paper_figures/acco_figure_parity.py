@@ -5,10 +5,10 @@ import numpy as np
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, SKY
 from decentral.analysis.statistics import mean_interval
-from decentral.experiment.figures import Experiment, bars, canvas, final, legend_above, ticks
+from decentral.experiment.figures import Experiment, above, bars, canvas, final, legend_above, seeds, ticks
 
 RATES = (0.003, 0.01, 0.03)
-RATE, SEEDS = "algorithm.optimizer.learning_rate", {0.03: ("seeds=3",)}  # where they are fewer
+RATE, SEEDS = "algorithm.optimizer.learning_rate", {0.01: ("seeds=12",)}  # where five did not decide
 RUNS = {r: Experiment("acco/parity", (f"{RATE}={r}", *SEEDS.get(r, ())), f"acco-parity-{r}") for r in RATES}
 EXPERIMENTS = tuple(RUNS.values())
 METHODS = {  # name in the run -> words, colour; best first, as expected
@@ -25,9 +25,8 @@ def loss(runs, rate: float, name: str) -> np.ndarray:
     return final(runs[RUNS[rate]], name, "test_loss")
 
 
-def above(runs, rate: float, name: str, other: str = "ddp") -> np.ndarray:
-    """Test loss at the end minus that of another method, ``(seeds,)``."""
-    return loss(runs, rate, name) - loss(runs, rate, other)
+def over(runs, rate: float, name: str, other: str = "ddp") -> np.ndarray:
+    return above(runs[RUNS[rate]], name, other, "test_loss")
 
 
 def at_end(runs, metric: str) -> list[float]:
@@ -36,10 +35,10 @@ def at_end(runs, metric: str) -> list[float]:
 
 
 def draw(runs):
-    seeds, *_, fewest = (len(runs[run].manifest["seeds"]) for run in EXPERIMENTS)
+    counts = ", ".join(str(seeds(runs[run])) for run in EXPERIMENTS)
     note = (
         "2-layer causal transformer of width 64 on an order-2 Markov language of 32 tokens, AdamW 0.9 / 0.95, weight decay "
-        f"0.1, cosine; mean of {seeds} seeds ({fewest} at {RATES[-1]:g}) with 95 % intervals (Student's t). 4 workers, "
+        f"0.1, cosine; mean of {counts} seeds with 95 % intervals (Student's t). 4 workers, "
         "micro-batches of 8; 64 sequences in every update: ACCO takes one micro-batch per worker in each of its two "
         "collectives per update, the others two in one. (The very first collective of DPU and WP has one, so they end with "
         "one more update, whose learning rate is 0.) Grey band: within 0.03 of DDP. Equal time is another comparison: see "
@@ -48,9 +47,11 @@ def draw(runs):
     with canvas("", columns=3, panel=(4.2, 3.5), note=note) as (figure, ((losses, apart, costs),)):
         for place, (name, (words, colour)) in enumerate(METHODS.items()):
             x = np.array(RATES) * 1.06 ** (place - 2)  # side by side
-            for axes, values in ((losses, loss), (apart, above)):
-                mean, half = np.transpose([mean_interval(values(runs, rate, name)) for rate in RATES])
-                axes.errorbar(x, mean, half, color=colour, marker="o", markersize=4, capsize=2.5, label=words)
+            for axes, values in ((losses, loss), (apart, over)):
+                found = [mean_interval(values(runs, rate, name)) for rate in RATES]
+                axes.errorbar(
+                    x, *np.transpose(found), color=colour, marker="o", markersize=4, capsize=2.5, label=words
+                )
         apart.axhspan(-0.03, 0.03, color=GREY, alpha=0.25, linewidth=0)
         apart.axhline(0, color=INK, linewidth=0.8)
         apart.set_yscale("symlog", linthresh=0.1)
@@ -71,7 +72,6 @@ CAUSES = {
     "near the edge": "Our setting: near the edge of stability seeds differ by more than the methods do.",
     "Learning rate": "Our setting: the two lose alike, and five seeds differ by more.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
@@ -83,16 +83,16 @@ def claims(runs):
 
     for rate in (0.003, 0.01):
         words = f"Learning rate {rate:g}: test loss of ACCO is DDP's, within 0.03: difference"
-        checked.check("A4", words, (-0.03, 0.03), above(runs, rate, "acco"), rule="meets", note=note(rate))
+        checked.check("A4", words, (-0.03, 0.03), over(runs, rate, "acco"), rule="meets", note=note(rate))
     for rate, least in ((0.003, 0.15), (0.01, 0.3)):
         words = f"Learning rate {rate:g}: test loss of DPU minus DDP's"
-        checked.check("A4", words, (least, None), above(runs, rate, "dpu"))
+        checked.check("A4", words, (least, None), over(runs, rate, "dpu"))
     for rate in (0.003, 0.01):
         for worse, better in (("wp", "acco"), ("dpu-warm", "wp"), ("dpu", "dpu-warm")):
             words = f"Learning rate {rate:g}: test loss of {METHODS[worse][0]} minus {METHODS[better][0]}'s"
-            checked.check("A4", words, (0.0, None), above(runs, rate, worse, better))
+            checked.check("A4", words, (0.0, None), over(runs, rate, worse, better))
     words = "Learning rate 0.03, near the edge: ACCO pays; test loss minus DDP's (0.11 before)"
-    checked.check("A4", words, (0.0, None), above(runs, 0.03, "acco"), note=note(0.03))
+    checked.check("A4", words, (0.0, None), over(runs, 0.03, "acco"), note=note(0.03))
     for metric, most in (("samples", 0.001), ("updates", 0.002)):
         ends = at_end(runs, metric)
         words = f"Five methods compared at equal {metric}: largest relative difference"

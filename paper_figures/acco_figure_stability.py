@@ -8,9 +8,9 @@ import jax
 import numpy as np
 
 from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, simulate
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE
-from decentral.experiment.figures import canvas, near
+from decentral.experiment.figures import canvas
 from decentral.problem import Quadratic
 from decentral.topology import named
 

@@ -8,14 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, BROWN, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, RED
-from decentral.experiment.figures import GUIDE, canvas, legend_above, near, series, ticks
+from decentral.analysis.timeline import throughput
+from decentral.experiment.figures import GUIDE, all_reduce_trace, canvas, legend_above, series, ticks
 from decentral.hardware import HARDWARE, device
-from decentral.protocol import AllReduce, Demand, Gradients, Overlapped, Time
+from decentral.protocol import AllReduce, Gradients, Overlapped, Time
 from decentral.timing import Cluster, NodeLinks
 from decentral.timing.compute import Constant, LogNormal
-from decentral.topology import load_network, named
+from decentral.topology import load_network
 
 EXPERIMENTS = ()
 LISTED = {  # T / micro-batch -> gradients per worker and micro-batch time of DDP, gradients per update of ACCO
@@ -46,22 +47,15 @@ class Rates(NamedTuple):
 def timeline(name: str, cluster: Cluster, n: int, stop, collective_s=None, accumulate=2, model_bytes=0.0):
     """The trace of a method; its all-reduce takes ``collective_s``, or what the links need for ``model_bytes``."""
     _, how = METHODS[name]
-    acco = how is None
-    kind, how = (Overlapped, {}) if acco else (AllReduce, {"accumulate": accumulate, **how})
-    protocol = kind(collective_s=collective_s, **how)
-    demand = Demand(meetings=("batches" if acco else "gradient",), model_bytes=int(model_bytes))
-    return protocol.timeline(protocol.network(named("complete", n=n), demand, cluster), stop, 1)
+    kind, how = (Overlapped, {}) if how is None else (AllReduce, {"accumulate": accumulate, **how})
+    return all_reduce_trace(kind(collective_s=collective_s, **how), n, stop, cluster, model_bytes)
 
 
 def rates(name: str, cluster: Cluster, n: int, collective_s: float) -> Rates:
-    """Over 40 updates and more, after the first five collectives."""
     stop = Time(100 * max(cluster.compute.mean_s, collective_s))
-    trace = timeline(name, cluster, n, stop, collective_s)
-    ends = np.flatnonzero(trace.gradients_of_events)
-    gradients = trace.gradients_of_events[ends[6:]]
-    updates = len(gradients) / (2 if name == "acco" else 1)
-    span_s = trace.time_s[ends[-1]] - trace.time_s[ends[5]]
-    return Rates(gradients.sum() / span_s, updates / span_s, gradients.sum() / updates)
+    gradients, collectives = throughput(timeline(name, cluster, n, stop, collective_s))
+    updates = collectives / (2 if name == "acco" else 1)
+    return Rates(gradients, updates, gradients / updates)
 
 
 @cache

@@ -95,7 +95,6 @@ CAUSES = {
     "O3": "The claim: it names neither GPU, batch nor mode; it holds for one vector in fp32 on a V100, not in 16 bits.",
     "O6": "Our expectation: the unit takes a thirteenth of the power of a GPU, and 21 times its seconds.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

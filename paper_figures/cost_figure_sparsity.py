@@ -19,12 +19,12 @@ from decentral.cost import kernels
 from decentral.cost.algorithms import Algorithm
 from decentral.cost.cluster import of_device
 from decentral.cost.layout import Layout
-from decentral.cost.moe import imbalance, routing_shares
+from decentral.cost.moe import packed_imbalance, routing_shares, scattered_imbalance
 from decentral.cost.projection import project
 from decentral.cost.step import CONSTANTS
 from decentral.cost.trust import trust
 from decentral.cost.workload import MoE, Transformer
-from decentral.experiment.figures import Experiment, canvas, dots, final, legend_above, series, ticks
+from decentral.experiment.figures import Experiment, canvas, dots, final, legend_above, seeds, series, ticks
 from decentral.hardware import DEVICES
 
 # -- the projected family ----------------------------------------------------------------------------------------------
@@ -55,9 +55,7 @@ GROUPS = {  # words -> parts of a step, colour
 
 @cache
 def scattered(experts: int, top_k: int, over: int, skew: float = SKEW) -> float:
-    """Imbalance of experts that lie on their ranks in no order, mean of 64 of them."""
-    shares, rng = routing_shares(int(experts), int(top_k), skew), np.random.default_rng(0)
-    return float(np.mean([imbalance(rng.permutation(shares), int(over)) for _ in range(64)]))
+    return scattered_imbalance(routing_shares(int(experts), int(top_k), skew), int(over))
 
 
 def projected(
@@ -129,23 +127,6 @@ def weight_casts(one):
     return ACCUMULATED * kernels.quantise_s(numbers, one.layout.payload_bytes, one.cluster)
 
 
-def packed(loads: np.ndarray, ranks: int, slots: int) -> float:
-    """Imbalance when the hottest experts are copied into spare slots and all are packed, heaviest first, each on the rank with
-    the least load: the idea of DeepSeek's EPLB (read, its README) without its groups of nodes."""
-    copies = np.ones(loads.size, int)
-    for _ in range(ranks * slots - loads.size):
-        copies[np.where(copies < ranks, loads / copies, -1).argmax()] += 1
-    there, of_ranks = np.zeros((ranks, loads.size)), np.zeros(ranks)
-    order = np.argsort(-loads / copies, kind="stable")
-    for expert in np.repeat(order, copies[order]):
-        free = there.sum(1) < slots
-        without = free & (there[:, expert] == 0)
-        rank = np.where(without if without.any() else free, of_ranks, np.inf).argmin()
-        there[rank, expert] += 1
-        of_ranks[rank] += loads[expert] / copies[expert]
-    return float(of_ranks.max() / of_ranks.mean())
-
-
 def padding_error(assignments: int, shares: np.ndarray) -> float:
     """Relative error of the efficiency with half a tile more for each expert, against whole tiles of binomial loads."""
     most = shares.max() * assignments
@@ -159,7 +140,7 @@ def padding_error(assignments: int, shares: np.ndarray) -> float:
 def placements(ranks: int = 64):
     """Imbalance at all ``SKEWS``: scattered, packed, packed with one more slot on each rank."""
     loads = [routing_shares(PLACED, TOP_K, skew) for skew in SKEWS]
-    found = [[packed(each, ranks, PLACED // ranks + more) for each in loads] for more in (0, 1)]
+    found = [[packed_imbalance(each, ranks, PLACED // ranks + more) for each in loads] for more in (0, 1)]
     return np.array([[scattered(PLACED, TOP_K, ranks, skew) for skew in SKEWS], *found])
 
 
@@ -282,12 +263,12 @@ def draw_projected():
 
 
 def draw_toy(runs):
-    seeds = len(runs[EXPERIMENTS[0]].manifest["seeds"])
+    count = seeds(runs[EXPERIMENTS[0]])
     note = (
         "Loss: TOY. A mixture of experts with one block of width 32, experts of width 32, on an order-2 Markov language of 8 "
         "tokens; 4 workers, 800 updates of Adam; operands of the products with the weights of attention and experts rounded "
         "as hardware of few bits would, summed in float32; router, logits and attention itself are not. "
-        f"Final test loss less float32's, paired by seed; means of {seeds} seeds with 95 % intervals (Student's t), each for "
+        f"Final test loss less float32's, paired by seed; means of {count} seeds with 95 % intervals (Student's t), each for "
         f"itself: of {len(pairs(runs)) * len(PRECISIONS)} intervals one may miss its mean by chance. Small marks: seeds. Time: "
         "PROJECTED, of another model: the family of the other figure with as many experts and as many of a token (5.6 billion "
         "parameters for a token), experts inside a node, router balanced; symbol: nothing overlaps, end of the line: "
@@ -297,7 +278,7 @@ def draw_toy(runs):
     unclear = sum(low <= 0 <= high for low, high in (over_seeds(penalty(runs, *one))[1] for one in eights))
     times = [saved(*one) for one in eights]
     title = (
-        f"Toy: in {unclear} of {len(eights)} cases {seeds} seeds cannot tell the loss that 8 bits cost from none; projected: "
+        f"Toy: in {unclear} of {len(eights)} cases {count} seeds cannot tell the loss that 8 bits cost from none; projected: "
         f"{min(times):.0f} to {max(times):.0f} % of the time saved"
     )
     with canvas(title, columns=2, panel=(5.4, 4.1), note=note) as (figure, ((losses, trade),)):
@@ -338,7 +319,6 @@ CAUSES = {
     "packing alone": "Our expectation: a rank holds four experts, and three light ones do not make up for the most popular.",
     "Toy,": "Our setting: rounding costs thousandths of a nat, seeds differ by ten times as much.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

@@ -7,6 +7,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, SKY, YELLOW
+from decentral.analysis.statistics import slopes
 from decentral.experiment.figures import canvas, series
 
 EXPERIMENTS = ()
@@ -59,7 +60,7 @@ def growth(shapes=SHAPES, replica_tokens: float = REPLICA_TOKENS) -> dict[str, n
 def slope(name: str, models=ALL, found=None) -> float:
     """Exponent over the parameters."""
     found = found or growth()
-    return float(np.polyfit(np.log(found["parameters"][models]), np.log(found[name][models]), 1)[0])
+    return float(slopes(found["parameters"][models], found[name][models]))
 
 
 def draw(runs):
@@ -110,11 +111,10 @@ def draw(runs):
 
 CAUSES = {
     "S1": (
-        "The claim: at a fixed batch both compute and traffic grow with the parameters; only smaller batches for each replica "
-        "make traffic grow faster."
+        "The claim: gradients grow with the parameters as compute does, and activations more slowly; traffic outgrows compute "
+        "only where layers are cut over more GPUs."
     ),
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

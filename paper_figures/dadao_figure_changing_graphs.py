@@ -1,11 +1,9 @@
 """DADAO on graphs that change: 50 random geometric graphs in turn, at the speed of one that does not change."""
 
-import numpy as np
-
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import PURPLE, YELLOW
-from decentral.analysis.statistics import paired
-from decentral.experiment.figures import Experiment, canvas, curve, relative
+from decentral.analysis.statistics import decay_rate, paired
+from decentral.experiment.figures import Experiment, canvas, curves, relative
 
 CHANGING = Experiment("dadao/changing_graphs")
 EXPERIMENTS = (CHANGING,)
@@ -15,12 +13,10 @@ GRAPHS = {
 }
 
 
-def tail_rate(run, name: str) -> np.ndarray:
+def tail_rate(run, name: str):
     """Slope of minus the logarithm of the distance over the second half of the run, per seed."""
     time_s, distance = run.metric(name, "time_s"), run.metric(name, "distance_to_optimum")
-    half = distance.shape[1] // 2
-    curves = zip(time_s[:, half:], np.log(distance[:, half:]), strict=True)
-    return np.array([-np.polyfit(t, log, 1)[0] for t, log in curves])
+    return decay_rate(time_s, distance, time_s >= time_s[:, -1:] / 2)
 
 
 def draw(runs):
@@ -32,8 +28,7 @@ def draw(runs):
     panels = {"time_s": "time (gradients per worker)", "exchanges": "communications"}
     with canvas("DADAO on graphs that change", columns=2, note=note) as (figure, (row,)):
         for axes, (x, label) in zip(row, panels.items(), strict=True):
-            for name, look in GRAPHS.items():
-                curve(axes, run.metric(name, x), relative(run, name), geometric=True, **look)
+            curves(axes, run, relative, GRAPHS, against=x, geometric=True)
             axes.set(yscale="log", xlabel=label)
         row[0].set_ylabel(r"mean of $\|x_i - x^{*}\|^2$ / start")
         row[0].legend(loc="lower left")

@@ -2,8 +2,9 @@
 
 import numpy as np
 
-from decentral.analysis.claims import Claims, slopes
+from decentral.analysis.claims import Claims
 from decentral.analysis.plots import styles
+from decentral.analysis.statistics import decay_rate, slopes
 from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, relative, ticks, to_target
 
 CASES = {
@@ -19,13 +20,10 @@ def gradients(runs) -> np.ndarray:
 
 def tail_rate(run, kappa: int) -> np.ndarray:
     """Slope of -log distance over time, in units of the theorem's s/8, per seed: after the transient, above rounding."""
-    time_s, rates = run.metric("dadao", "time_s")[0], []
-    for distance in relative(run, "dadao"):
-        first, last = np.argmax(distance < 1e-3), np.argmax(np.append(distance, 0) < 1e-13)
-        enough = last - first > 2  # not in the smoke test
-        part = slice(first, last)
-        rates.append(-np.polyfit(time_s[part], np.log(distance[part]), 1)[0] if enough else np.nan)
-    return np.array(rates) / (np.sqrt(1 / (2 * kappa)) / 8)
+    distance = relative(run, "dadao")
+    least = np.minimum.accumulate(distance, axis=1)
+    rates = decay_rate(run.metric("dadao", "time_s"), distance, (least < 1e-3) & (least >= 1e-13))
+    return rates / (np.sqrt(1 / (2 * kappa)) / 8)
 
 
 def draw(runs):

@@ -9,7 +9,7 @@ from decentral import DADAO, Network
 from decentral.algorithm.moments import second_moment_decay
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, INK, PURPLE, RED, YELLOW
-from decentral.experiment.figures import Experiment, canvas, curve, relative
+from decentral.experiment.figures import Experiment, canvas, curves, relative, series
 from decentral.topology import named
 
 SCALES = {"half": (0.5, RED, "-"), "theory": (1.0, PURPLE, "-"), "double": (2.0, BLUE, "--")}
@@ -56,13 +56,13 @@ def draw(runs):
     )
     title = "DADAO: the theory's communication rate is nearly necessary"
     with canvas(title, columns=3, note=note) as (figure, (row,)):
+        looks = {
+            name: series(f"{scale:g} × the theory's rate", *look) for name, (scale, *look) in SCALES.items()
+        }
         for axes, (kind, experiment) in zip(row, CASES.items(), strict=False):
-            run = runs[experiment]
-            for name, (scale, colour, line) in SCALES.items():
-                if name in run.algorithms:
-                    time_s, distance = run.metric(name, "time_s"), np.clip(relative(run, name), 1e-30, 1e30)
-                    look = {"color": colour, "linestyle": line, "label": f"{scale:g} × the theory's rate"}
-                    curve(axes, time_s, distance, geometric=True, **look)
+            curves(
+                axes, runs[experiment], lambda *of: np.clip(relative(*of), 1e-30, 1e30), looks, geometric=True
+            )
             axes.set(title=f"{kind.capitalize()} graph of 10", yscale="log", ylim=(1e-12, 1e9))
             axes.set(xlabel="time (gradients per worker)", ylabel=r"mean of $\|x_i - x^{*}\|^2$ / start")
         row[0].legend(loc="upper right")

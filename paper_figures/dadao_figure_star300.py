@@ -15,7 +15,7 @@ LABELS = {
 }  # fmt: skip
 
 
-def curves(run, algorithm: str, axis: str) -> tuple[np.ndarray, np.ndarray]:
+def distances(run, algorithm: str, axis: str) -> tuple[np.ndarray, np.ndarray]:
     """Gradients or uses of an edge (both of its ends send), and distances to the optimum as stored, ``(seeds, records)``."""
     metric, senders = {"gradients": ("gradients", 1), "communications": ("messages", 2)}[axis]
     return run.metric(algorithm, metric) / senders, run.metric(algorithm, "distance_to_optimum_stored")
@@ -23,8 +23,8 @@ def curves(run, algorithm: str, axis: str) -> tuple[np.ndarray, np.ndarray]:
 
 def at_count(run, algorithm: str, axis: str) -> np.ndarray:
     """Distance to the optimum at 60,000 gradients or communications, per seed (interpolated in its logarithm)."""
-    seeds = zip(*curves(run, algorithm, axis), strict=True)
-    return np.exp([np.interp(COUNT, count, np.log(distance)) for count, distance in seeds])
+    each = zip(*distances(run, algorithm, axis), strict=True)
+    return np.exp([np.interp(COUNT, count, np.log(distance)) for count, distance in each])
 
 
 def draw(runs):
@@ -36,7 +36,7 @@ def draw(runs):
     with canvas("", columns=2, panel=(4.2, 3.4), note=note) as (figure, (row,)):
         for axes, axis in zip(row, ("gradients", "communications"), strict=True):
             for name, label in LABELS.items():
-                curve(axes, *curves(run, name, axis), geometric=True, label=label, **looks[name])
+                curve(axes, *distances(run, name, axis), geometric=True, label=label, **looks[name])
             axes.set(title=f"Against {axis}", xlabel=f"{axis} of all workers", yscale="log")
             axes.set(xlim=(0, 1.02 * COUNT), ylim=(1e-7, 3e5))  # as in the notebook
         row[0].set_ylabel(r"mean of $\|x_i - x^{*}\|^2$")

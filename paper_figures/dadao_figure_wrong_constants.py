@@ -5,7 +5,18 @@ import numpy as np
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE, RED
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, relative, ticks, to_target
+from decentral.experiment.figures import (
+    GUIDE,
+    Experiment,
+    canvas,
+    curve,
+    curves,
+    relative,
+    seeds,
+    series,
+    ticks,
+    to_target,
+)
 
 RING = Experiment("dadao/wrong_constants", may_diverge=True)
 EXPERIMENTS = (RING,)
@@ -20,7 +31,7 @@ def name_of(constant: str, factor: float) -> str:
 def times(run, name: str) -> np.ndarray:
     """Time to the target per seed; inf where it is not reached."""
     if name not in run.algorithms:
-        return np.full(len(run.manifest["seeds"]), np.inf)
+        return np.full(seeds(run), np.inf)
     return to_target(run, name, "time_s")
 
 
@@ -32,11 +43,10 @@ def draw(runs):
     )
     with canvas("DADAO told wrong constants", columns=3, note=note) as (figure, (row,)):
         for axes, (constant, (words, colour, marker)) in zip(row, CONSTANTS.items(), strict=False):
-            for factor, shade in FACTORS.items():
-                if (name := name_of(constant, factor)) in run.algorithms:
-                    distance = np.maximum(relative(run, name), 1e-30)
-                    look = {"color": shade, "label": f"× {factor:g}"}
-                    curve(axes, run.metric(name, "time_s"), distance, None, geometric=True, **look)
+            looks = {
+                name_of(constant, factor): series(f"× {factor:g}", shade) for factor, shade in FACTORS.items()
+            }
+            curves(axes, run, lambda *of: np.maximum(relative(*of), 1e-30), looks, band=None, geometric=True)
             axes.axhline(1e-6, **GUIDE)
             axes.set(title=f"Wrong {words}", yscale="log", ylim=(1e-14, 1e4))
             axes.set_xlabel("time (gradients per worker)")

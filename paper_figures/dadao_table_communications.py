@@ -3,10 +3,11 @@
 import math
 from functools import cache
 
-import numpy as np
-
-from decentral.analysis.claims import Claims, slopes
+from decentral import Network
+from decentral.algorithm import ADOM, MSDA
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import ORANGE, PURPLE, YELLOW
+from decentral.analysis.statistics import slopes
 from decentral.experiment.figures import canvas, legend_above, ticks
 from decentral.topology import named
 
@@ -24,18 +25,16 @@ METHODS = {  # look; slope in log-log on each graph
 def communications(kind: str, n: int) -> dict[str, float]:
     """Communications per round: DADAO sqrt(2 chi_1 chi_2), MSDA |E| floor(1/sqrt gamma), ADOM+ |E| ceil(chi ln 2)."""
     topology = named(kind, n=n)
-    eigenvalues = np.linalg.eigvalsh(topology.laplacian.toarray())
-    chi, edges = eigenvalues[-1] / eigenvalues[1], len(topology.edges)
-    rounded = 1e-9  # eigenvalues of the complete graph are equal up to rounding
+    network, edges = Network(topology), len(topology.edges)
     return {
         "DADAO": topology.dadao_rate,
-        "MSDA": edges * math.floor(math.sqrt(chi) + rounded),
-        "ADOM+ multi-consensus": edges * math.ceil(chi * math.log(2) - rounded),
+        "MSDA": edges * MSDA().demand(network).mixings,
+        "ADOM+ multi-consensus": edges * ADOM(multi_consensus=True).demand(network).mixings,
     }
 
 
 def slope(method: str, kind: str) -> float:
-    return float(slopes(SIZES, [[communications(kind, n)[method]] for n in SIZES])[0])
+    return float(slopes(SIZES, [communications(kind, n)[method] for n in SIZES]))
 
 
 def draw(runs):
@@ -64,8 +63,7 @@ def claims(runs):
     what = "slope of log communications per round over log n, n = 64 to 256"
     for method, (_, listed) in METHODS.items():
         for kind, value in zip(GRAPHS, listed, strict=True):
-            statement, accepted = f"{method} on a {kind} graph: {what}", (value - 0.05, value + 0.05)
-            checked.check("A9", statement, accepted, slope(method, kind))
+            checked.check("A9", f"{method} on a {kind} graph: {what}", near(value, 0.05), slope(method, kind))
 
     own = {"source": "closed form", "tag": "derived"}
     for kind, formula, words in (

@@ -2,8 +2,9 @@
 
 import numpy as np
 
-from decentral.analysis.claims import Claims, ratio_over_seeds, slopes
+from decentral.analysis.claims import Claims, near, ratio_over_seeds
 from decentral.analysis.plots import BLUE, PURPLE, RED, YELLOW, styles
+from decentral.analysis.statistics import slopes
 from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, legend_above, ticks, to_target
 
 SIZES = (9, 16, 36)
@@ -91,7 +92,6 @@ CAUSES = {
         "Our setting: on this problem the two need as many gradients; the other measurement had another one."
     ),
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
@@ -109,9 +109,10 @@ def claims(runs):
     for name, orders in ORDERS.items():
         for kind, (order, slope) in zip(GRAPHS, orders, strict=True):
             words = f"communications on a {kind} graph grow as {order}; slope over log n, 9 to 36, is {slope}"
-            accepted = round(slope - 0.3, 2), round(slope + 0.3, 2)
             found = over_sizes(runs, "communications", kind, name)
-            checked.check("B6", f"{METHODS[name]}: {words}", accepted, slopes(sizes(runs), found), **table)
+            checked.check(
+                "B6", f"{METHODS[name]}: {words}", near(slope, 0.3), slopes(sizes(runs), found), **table
+            )
 
     def of_dadao(name, axis, kind, n):
         return ratio_over_seeds(

@@ -1,9 +1,16 @@
 """Methods that are optimal in time, beside the lower bounds: do we need asynchronous SGD on this cluster?"""
 
 from decentral.analysis.claims import Claims
-from decentral.analysis.plots import BOUNDS_NOTE, draw_bounds, styles
+from decentral.analysis.plots import BOUNDS_NOTE, draw_bounds
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import Experiment, canvas, curve, edge_of_tuning, final, legend_above
+from decentral.experiment.figures import (
+    Experiment,
+    canvas,
+    curves,
+    edge_of_tuning,
+    final,
+    legend_above,
+)
 
 CASES = {
     "Data alike": Experiment("methods/bounds"),
@@ -25,15 +32,8 @@ def draw(runs):
     with canvas("", columns=2, panel=(5.0, 3.9), note=note) as (figure, (row,)):
         for axes, (title, experiment) in zip(row, CASES.items(), strict=True):
             run = runs[experiment]
-            for name, look in styles(run.algorithms).items():
-                curve(axes, run.metric(name, "time_s"), run.metric(name, NORM), None, label=name, **look)
-            axes.set(
-                title=title,
-                xlabel="simulated time (s)",
-                ylabel=r"$\|\nabla f\|^2$",
-                yscale="log",
-                ylim=(5e-4, 30),
-            )
+            curves(axes, run, NORM, band=None)
+            axes.set(title=title, ylabel=r"$\|\nabla f\|^2$", yscale="log", ylim=(5e-4, 30))
             if axes is row[0]:
                 legend_above(axes, "Do we need asynchronous SGD? 16 workers, two of them 16 times slower", 7)
             draw_bounds(axes, run.metrics["all-reduce"])
@@ -51,14 +51,8 @@ def claims(runs):
         known, start = {"source": source, "tag": tag}, f"{case}: final squared gradient of {name} over"
         for words, rival in rivals.items():
             edge = edge_of_tuning(run, name, rival)
-            checked.check(
-                "N5",
-                f"{start} that of {words}",
-                (None, 0.5),
-                paired(end[name], end[rival]),
-                undecided=edge,
-                **known,
-            )
+            ratio = paired(end[name], end[rival])
+            checked.check("N5", f"{start} that of {words}", (None, 0.5), ratio, undecided=edge, **known)
         over = paired(end[name], final(run, name, "bound_any"))
         checked.check("N6", f"{start} the bound that noise sets for any method", (1.0, 10.0), over, **known)
     return checked

@@ -3,7 +3,16 @@
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, PURPLE, RED, YELLOW
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import Experiment, canvas, curve, edge_of_tuning, final, ticks
+from decentral.experiment.figures import (
+    Experiment,
+    canvas,
+    curves,
+    edge_of_tuning,
+    final,
+    seeds,
+    series,
+    ticks,
+)
 
 OUTER = Experiment("methods/outer")
 EXPERIMENTS = (OUTER,)
@@ -36,20 +45,14 @@ def draw(runs):
     run = runs[OUTER]
     note = (
         "Transformer of 3,704 parameters on a Markov language; 8 equal workers, 16 local steps of Adam, the best of five "
-        f"learning rates each. Mean of {len(run.manifest['seeds'])} seeds with 95 % intervals."
+        f"learning rates each. Mean of {seeds(run)} seeds with 95 % intervals."
     )
     with canvas("DiLoCo and its relatives at equal gradients", columns=3, note=note) as (figure, (row,)):
         for axes, (title, names) in zip(row, PANELS.items(), strict=True):
-            for name, colour in zip(names, (GREY, BLUE, RED, PURPLE, YELLOW), strict=False):
-                curve(
-                    axes,
-                    run.metric(name, "gradients"),
-                    run.metric(name, "loss"),
-                    "interval",
-                    label=name,
-                    color=colour,
-                )
-            axes.set(title=title, xlabel="gradients", ylabel="loss", yscale="log", ylim=(0.6, 3.2))
+            colours = zip(names, (GREY, BLUE, RED, PURPLE, YELLOW), strict=False)
+            looks = {name: series(name, colour) for name, colour in colours}
+            curves(axes, run, "loss", looks, against="gradients", band="interval")
+            axes.set(title=title, ylabel="loss", yscale="log", ylim=(0.6, 3.2))
             ticks(axes, y=(0.7, 1, 1.5, 2))
             axes.legend(loc="upper right")
     return figure
@@ -60,19 +63,11 @@ def claims(runs):
     for name, rival, accepted, source in LOSSES:
         losses = paired(*(final(run, one, "loss") for one in (name, rival)))
         words = f"Equal gradients: final loss of {name} over that of {rival}"
-        checked.check(
-            "N1", words, accepted, losses, source=source, undecided=edge_of_tuning(run, name, rival)
-        )
+        edge = edge_of_tuning(run, name, rival)
+        checked.check("N1", words, accepted, losses, source=source, undecided=edge)
+    exact = {"source": "its settings", "tag": "derived", "tier": "exact"}
     size = {name: entry["message_bytes"] for name, entry in run.summary["algorithms"].items()}
     for name, most in (("streaming-diloco", 0.13), ("sparse-loco", 0.03), ("demo", 0.06)):
         words = f"Bytes of a message of {name} over those of the model"
-        checked.check(
-            "N2",
-            words,
-            (None, most),
-            size[name] / size["diloco"],
-            source="its settings",
-            tag="derived",
-            tier="exact",
-        )
+        checked.check("N2", words, (None, most), size[name] / size["diloco"], **exact)
     return checked

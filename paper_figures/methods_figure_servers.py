@@ -3,7 +3,7 @@
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import styles
 from decentral.analysis.statistics import paired
-from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, edge_of_tuning, ticks
+from decentral.experiment.figures import GUIDE, Experiment, canvas, curve, curves, edge_of_tuning, ticks
 
 SERVERS, FAILURES = EXPERIMENTS = Experiment("methods/servers"), Experiment("methods/failures")
 SOONER = (  # method, its rival, in what, the paper, how that is known
@@ -20,9 +20,8 @@ CAUSES = {
 
 def goodput(run, name):
     """Gradients over those of workers that never stop, ``(seeds, records - 1)``; one takes a second."""
-    return (
-        run.metric(name, "gradients")[:, 1:] / run.metric(name, "time_s")[:, 1:] / run.spec["topology"]["n"]
-    )
+    gradients, time_s = (run.metric(name, metric)[:, 1:] for metric in ("gradients", "time_s"))
+    return gradients / time_s / run.spec["topology"]["n"]
 
 
 def draw(runs):
@@ -31,29 +30,17 @@ def draw(runs):
         "for first touching the dashed loss, above which three methods rise again. "
         "Right: 8 workers, each down for 12 % of the time. Means with 95 % intervals."
     )
-    with canvas("Servers that wait for nobody", columns=2, panel=(4.8, 3.4), note=note) as (
-        figure,
-        ((left, right),),
-    ):
-        run = runs[SERVERS]
-        for name, look in styles(run.algorithms).items():
-            curve(left, run.metric(name, "time_s"), run.metric(name, "loss"), "interval", label=name, **look)
-        left.axhline(run.tuning["target"], **GUIDE)
-        left.set(
-            title="Slow links, unequal workers", xlabel="simulated time (s)", ylabel="loss", yscale="log"
-        )
+    title = "Servers that wait for nobody"
+    with canvas(title, columns=2, panel=(4.8, 3.4), note=note) as (figure, ((left, right),)):
+        curves(left, runs[SERVERS], "loss", band="interval")
+        left.axhline(runs[SERVERS].tuning["target"], **GUIDE)
+        left.set(title="Slow links, unequal workers", ylabel="loss", yscale="log")
         ticks(left, y=(0.3, 0.5, 1, 2))
         left.legend(ncols=2)
         run = runs[FAILURES]
         for name, look in styles(run.algorithms).items():
-            curve(
-                right,
-                run.metric(name, "time_s")[:, 1:],
-                100 * goodput(run, name),
-                "interval",
-                label=name,
-                **look,
-            )
+            time_s = run.metric(name, "time_s")[:, 1:]
+            curve(right, time_s, 100 * goodput(run, name), "interval", label=name, **look)
         right.set(title="Failures", xlabel="simulated time (s)", ylabel="goodput so far (%)", ylim=(0, 100))
         right.legend(loc="lower right")
     return figure
@@ -62,26 +49,15 @@ def draw(runs):
 def claims(runs):
     run, checked = runs[SERVERS], Claims("Methods of 2025 and 2026", CAUSES, tier="toy network")
     for name, rival, axis, source, tag in SOONER:
-        took = paired(
-            *(
-                run.results[one].time_to_target("loss", run.tuning["target"], axis=axis)
-                for one in (rival, name)
-            )
+        took = (
+            run.results[one].time_to_target("loss", run.tuning["target"], axis=axis) for one in (rival, name)
         )
         words = f"Four regions: {axis} until a loss is first reached, {rival} over {name}"
-        checked.check(
-            "N3", words, (1.0, None), took, source=source, tag=tag, undecided=edge_of_tuning(run, name, rival)
-        )
+        edge = edge_of_tuning(run, name, rival)
+        checked.check("N3", words, (1.0, None), paired(*took), source=source, tag=tag, undecided=edge)
     source = "2604.21428: 88 % with 8 learners, 27 % for data parallelism that is not elastic"
     for name, accepted in (("decoupled-diloco", (0.8, None)), ("lockstep", (None, 0.5))):
         words = f"Each of 8 workers is down for 12 % of the time: goodput of {name}"
-        checked.check(
-            "N4",
-            words,
-            accepted,
-            goodput(runs[FAILURES], name)[:, -1],
-            source=source,
-            tag="read",
-            tier="convex",
-        )
+        found = goodput(runs[FAILURES], name)[:, -1]
+        checked.check("N4", words, accepted, found, source=source, tag="read", tier="convex")
     return checked

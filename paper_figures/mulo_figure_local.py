@@ -2,7 +2,7 @@
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, RED, SILVER
-from decentral.experiment.figures import Experiment, canvas, curve, dots, final
+from decentral.experiment.figures import Experiment, above, canvas, curve, curves, dots, final, seeds, series
 
 LEARNED, MUP, STANDARD = (Experiment(f"mulo/local_{name}") for name in ("learned", "mup", "standard"))
 FREE = Experiment("mulo/local_learned", ("cluster.compute.flops=1e12",), folder="mulo-local_learned-free")
@@ -27,7 +27,7 @@ def draw(runs):
     note = (
         "A teacher's eight classes, three hidden layers of 64, four workers on a ring, batches of 16 each: "
         f"{run.metric('gossip', 'samples')[0, -1]:,.0f} samples in all; training loss of the mean model, "
-        f"{len(run.manifest['seeds'])} seeds (bands and small marks: each). One worker: an all-reduce of the same four "
+        f"{seeds(run)} seeds (bands and small marks: each). One worker: an all-reduce of the same four "
         "gradients in every step. µLO is taken as it was meta-trained, for one worker with batches of 64; every Adam has the "
         "best of five rates for its own way, on a seed of its own. Left and middle: gradients so dear that a learned step "
         "costs nothing beside them; ACCO's updates are of 128 samples, so half as many, and the grey line takes as large ones "
@@ -42,27 +42,21 @@ def draw(runs):
         )
     title = "Learned steps among asynchronous workers: fine by samples, dear by seconds"
     with canvas(title, columns=3, panel=(4.2, 3.6), note=note) as (figure, ((left, middle, right),)):
-        large = [] if runs.smoke else [("large", ("one worker, batches of 128", SILVER))]
-        for way, (words, colour) in (*large, *ways):
-            curve(left, run.metric(way, "samples"), run.metric(way, "loss"), color=colour, label=words)
+        looks = {
+            way: series(*look) for way, look in (("large", ("one worker, batches of 128", SILVER)), *ways)
+        }
+        curves(left, run, "loss", looks, against="samples")
         # A gradient of one of the four workers that take a step of Adam together.
         gradient_s = 4 * adam.metric("single", "time_s")[0, -1] / adam.metric("single", "gradients")[0, -1]
         for shift, (words, free, paid, colour, marker, line) in enumerate(OPTIMIZERS):
             for place, (way, _) in enumerate(ways):
-                label = "" if place else words
-                dots(
-                    middle,
-                    place + 0.2 * (shift - 1),
-                    final(runs[free], way, "loss"),
-                    marker,
-                    color=colour,
-                    label=label,
-                )
+                x, label = place + 0.2 * (shift - 1), "" if place else words
+                dots(middle, x, final(runs[free], way, "loss"), marker, color=colour, label=label)
             for way, (name, colour) in ways[:2]:
                 time, loss = runs[paid].metric(way, "time_s"), runs[paid].metric(way, "loss")
-                look = {"color": colour, "linestyle": line, "marker": marker, "markersize": 3.5}
-                curve(right, time[:, 1:] / gradient_s, loss[:, 1:], None, label=f"{words}, {name}", **look)
-        left.set(xlabel="samples", ylabel="training loss", title="µLO")
+                look = series(f"{words}, {name}", colour, line, marker, markersize=3.5)
+                curve(right, time[:, 1:] / gradient_s, loss[:, 1:], None, **look)
+        left.set(ylabel="training loss", title="µLO")
         middle.set_xticks(range(len(ways)), [words.split(",")[0] for _, (words, _) in ways])
         middle.set(ylabel="training loss at the end", title="After equally many samples")
         middle.margins(0.1, 0.25)
@@ -78,7 +72,6 @@ CAUSES = {
         "Our setting: a learned step costs as much as hundreds of these small gradients, so that ACCO makes 17 updates."
     ),
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
@@ -90,14 +83,10 @@ def claims(runs):
         ("acco", "large", "ACCO (against as many updates of as many samples)"),
     )[: 1 if runs.smoke else None]:
         statement = f"µLO as local optimizer, 4 workers, {words}: loss minus that of one worker after equally many samples"
-        checked.check(
-            "U9", statement, (None, 0.1), final(runs[FREE], way, "loss") - final(runs[FREE], single, "loss")
-        )
+        checked.check("U9", statement, (None, 0.1), above(runs[FREE], way, single))
     if not runs.smoke:
         run = runs[LEARNED]
         words = "the same of ACCO where learned steps are charged, so that it makes fewer"
         note = f"{run.metric('acco', 'updates')[0, -1]:.0f} updates"
-        checked.check(
-            "U9", words, (None, 0.1), final(run, "acco", "loss") - final(run, "large", "loss"), note=note
-        )
+        checked.check("U9", words, (None, 0.1), above(run, "acco", "large"), note=note)
     return checked

@@ -4,8 +4,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, PURPLE, RED
-from decentral.analysis.statistics import mean_interval
-from decentral.experiment.figures import Experiment, canvas, curve, legend_above
+from decentral.experiment.figures import Experiment, above, canvas, curve, curves, legend_above, seeds, series
 
 SPEC, TRAINED_AT = "mulo/stale", 8  # workers
 LATE = {n: Experiment(SPEC, (f"topology.n={n}",), folder=f"mulo-stale-{n}") for n in (4, 8, 16)}
@@ -14,17 +13,12 @@ ON_TIME = Experiment(
 )  # fmt: skip
 EXPERIMENTS = (*LATE.values(), ON_TIME)
 SMOKE_EXPERIMENTS = (LATE[TRAINED_AT], ON_TIME)
-OPTIMIZERS = {  # words, colour, marker, line
-    "stale": ("meta-trained on late gradients", RED, "o", "-"),
-    "sync": ("meta-trained on the synchronous twin", BLUE, "D", "-"),
-    "alone": ("µLO of one worker", PURPLE, "^", "-"),
-    "adam": ("µAdam, five trials each", GREY, "s", "--"),
+OPTIMIZERS = {
+    "stale": series("meta-trained on late gradients", RED, marker="o"),
+    "sync": series("meta-trained on the synchronous twin", BLUE, marker="D"),
+    "alone": series("µLO of one worker", PURPLE, marker="^"),
+    "adam": series("µAdam, five trials each", GREY, "--", "s"),
 }
-
-
-def difference(run, other: str) -> np.ndarray:
-    """Loss at the end, meta-trained on late gradients minus another, per seed: both have seen the same events and batches."""
-    return (run.metric("stale", "loss") - run.metric(other, "loss"))[:, -1]
 
 
 def draw(runs):
@@ -33,7 +27,7 @@ def draw(runs):
         "A teacher's eight classes, three hidden layers of 32, in µP; gradients of 64 samples at a parameter server that "
         "takes each when it comes: with n workers it is about n - 1 updates old. The synchronous twin: an all-reduce of 8 "
         f"workers, 8 samples each. {late.metric('stale', 'updates')[0, -1]:.0f} updates, training loss of "
-        f"{len(late.manifest['seeds'])} seeds, mean with 95 % intervals (Student's t); none of the traces is the one of the "
+        f"{seeds(late)} seeds, mean with 95 % intervals (Student's t); none of the traces is the one of the "
         f"meta-training ({TRAINED_AT} workers). Both were meta-trained alike: 400 outer steps, episodes of 50 to 200 updates, "
         "one meta-training each, so the interval is over traces and starting points, not over meta-trainings. µAdam's rate: "
         "the best of five for each setting, on seeds of its own."
@@ -42,19 +36,16 @@ def draw(runs):
         middle.sharey(left)
         places = {f"{n} workers,\nlate": LATE[n] for n in ((TRAINED_AT,) if runs.smoke else LATE)}
         places["8 workers,\non time"] = ON_TIME
-        for shift, (name, (words, colour, marker, line)) in enumerate(OPTIMIZERS.items()):
-            look = {"color": colour, "marker": marker, "markersize": 4}
-            for axes, run in ((left, late), (middle, runs[ON_TIME])):
-                values = run.metric(name, "updates"), run.metric(name, "loss")
-                curve(axes, *values, "interval", linestyle=line, label=words, **look)
-            if name != "stale":
-                found = [mean_interval(difference(runs[run], name)) for run in places.values()]
-                x = np.arange(len(places)) + 0.18 * (shift - 2)
-                right.errorbar(x, *np.transpose(found), capsize=3, linestyle="none", **look)
+        for axes, run in ((left, late), (middle, runs[ON_TIME])):
+            curves(axes, run, "loss", OPTIMIZERS, against="updates", band="interval", markersize=4)
+        for shift, name in enumerate(("sync", "alone", "adam"), -1):
+            found = np.transpose([above(runs[run], "stale", name) for run in places.values()])
+            x = np.arange(len(places)) + 0.18 * shift
+            curve(right, x, found, "bars", **OPTIMIZERS[name] | {"linestyle": ""})
         right.axhline(0, color=INK, linewidth=0.8)
         right.set_xticks(range(len(places)), places)
-        left.set(xlabel="updates", ylabel="training loss", title=f"{TRAINED_AT} workers, late gradients")
-        middle.set(xlabel="updates", title="Synchronous")
+        left.set(ylabel="training loss", title=f"{TRAINED_AT} workers, late gradients")
+        middle.set_title("Synchronous")
         right.set(ylabel="loss minus that of the other", title="Meta-trained on late gradients, at the end")
         right.margins(x=0.1)
         legend_above(left, "What it is worth to meet late gradients in meta-training")
@@ -62,13 +53,12 @@ def draw(runs):
 
 
 CAUSES = {
-    "synchronous": (
+    "synchronous, same batches": (
         "Our expectation: late gradients in meta-training helped on time, too; one meta-training of each kind cannot say "
         "whether that is chance."
     ),
     "µAdam": "Our setting: µAdam was tuned for these very events, and eight seeds differ by more than the two.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
@@ -84,5 +74,5 @@ def claims(runs):
         (f"{TRAINED_AT} {server}: {ours} µAdam, loss after 200 updates", (None, 0), late, "adam"),
     ):
         if not runs.smoke or experiment in SMOKE_EXPERIMENTS:
-            checked.check("stale", words, accepted, difference(runs[experiment], other))
+            checked.check("stale", words, accepted, above(runs[experiment], "stale", other))
     return checked

@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims, ratio_over_seeds
 from decentral.analysis.plots import BLUE, RED
-from decentral.experiment.figures import Experiment, canvas, curve, legend_above, ticks
+from decentral.experiment.figures import Experiment, canvas, curve, legend_above, seeds, ticks
 
 WIDTHS = (16, 32, 64, 128, 256, 512)
 TUNED_AT = 32
@@ -62,7 +62,7 @@ def draw(runs):
     best = {of: name_of(runs, of, "adam", 200) for of in RATES}
     note = (
         "Three hidden layers of ReLU on a teacher's eight classes, 16 inputs, batches of 64: training loss, mean and range "
-        f"of {len(runs[RUNS['mup', TUNED_AT]].manifest['seeds'])} seeds. µLO and LO: 16 hidden units, meta-trained with one "
+        f"of {seeds(runs[RUNS['mup', TUNED_AT]])} seeds. µLO and LO: 16 hidden units, meta-trained with one "
         "recipe at widths 16, 32 and 64, for at most 200 steps; not tuned here. Hand-made: a network of four hidden units "
         "that says momentum / root mean square, no meta-training. Adam and µAdam: the best of five rates at width "
         f"{TUNED_AT} (after 200 steps {best['standard'][5:]} and {best['mup'][5:]}), kept at the others. Seconds: simulated "
@@ -104,9 +104,7 @@ def draw(runs):
 CAUSES = {
     "is flat in the width": "Our setting: another meta-training has another spread, and the accepted range is of one.",
     "Tab. 1": "Our setting: meta-trained for 400 steps and judged after 200; the paper's for 5,000, judged after 1,000 and more.",
-    "U3": "Our setting: five seeds differ by more than the widths.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

@@ -6,7 +6,7 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, RED
-from decentral.experiment.figures import Experiment, canvas, curve, dots, final, series, ticks
+from decentral.experiment.figures import Experiment, above, canvas, curve, dots, final, seeds, series, ticks
 
 DIGITS, PARITY = Experiment("optical/dfa_digits"), Experiment("optical/dfa_parity")
 FAMILIES = {  # run, metric, words, factor
@@ -74,7 +74,7 @@ def draw(runs):
 def _digits(runs):
     run = runs[DIGITS]
     note = (
-        f"Digits: 64-32-32-10 tanh, SGD 0.05 with momentum 0.9, 40 epochs of 39 batches of 32, {len(run.manifest['seeds'])} "
+        f"Digits: 64-32-32-10 tanh, SGD 0.05 with momentum 0.9, 40 epochs of 39 batches of 32, {seeds(run)} "
         "seeds (small marks; large ones: mean). The unit is a simulated one: four frames of light for a ternary error (two "
         "planes, anchor mode), 8-bit. The shallow control trains the last layer on random ones: what is above it is what "
         "feedback teaches. Alignment: cosine of DFA's slopes and the gradient, on 256 training samples; means and ranges. "
@@ -125,7 +125,7 @@ def _families(runs):
 def _ring(runs):
     note = (
         "Ring of 8, D-PSGD with Metropolis weights; digits, 64-32-32-10 tanh, SGD 0.05 with momentum 0.9, batches of 16, 390 "
-        f"rounds, {len(runs[RINGS['label']].manifest['seeds'])} seeds: mean and range. The averaged model. By label: each worker "
+        f"rounds, {seeds(runs[RINGS['label']])} seeds: mean and range. The averaged model. By label: each worker "
         "has one or two classes."
     )
     title = "On a ring: one unit for all is nearly backpropagation, a unit each costs accuracy"
@@ -148,7 +148,6 @@ CAUSES = {
         "differ by as much."
     ),
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
@@ -188,7 +187,7 @@ def claims(runs):
             statement = f"ring of 8, {kind}: test accuracy of DFA with private units minus {words}"
             checked.check("T19", statement, accepted, ring["dfa-private"] - ring[other])
     for family, (experiment, metric, _, _) in shown(runs, FAMILIES).items():
-        better = final(runs[experiment], "dfa", metric) - final(runs[experiment], "shallow", metric)
-        statement = f"{family}: DFA is better than its shallow control: {metric} of the one over the other's"
+        better = above(runs[experiment], "dfa", "shallow", metric)
+        statement = f"{family}: DFA is better than its shallow control: by how much, in {metric}"
         checked.check("DFA", statement, (0.0, None), -better if metric.endswith("loss") else better)
     return checked

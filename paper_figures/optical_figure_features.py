@@ -13,6 +13,7 @@ from scipy.spatial.distance import cdist, pdist
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE, RED, SILVER, YELLOW
+from decentral.analysis.statistics import slopes
 from decentral.experiment.figures import GUIDE, canvas, curve, series, ticks
 from decentral.optical import kernels
 from decentral.optical.camera import IDEAL, Camera
@@ -212,7 +213,7 @@ def claims(runs):
     (errors, theory), found, mnist = kernel_errors(), ridge("digits", runs.smoke), ridge("MNIST", runs.smoke)
     source = "targets (measured with an independent NumPy prototype)"
     checked = Claims("Optical features", source=source, tag="derived", tier="convex")
-    slope = np.polyfit(np.log(BLOCKS), np.log(errors["ideal"]), 1)[0]
+    slope = slopes(BLOCKS, errors["ideal"])
     words = "Relative Frobenius error of the kernel of 200 digits against m, slope of logs"
     checked.check("OF1", words, (-0.6, -0.4), slope)
     words = "The same error times √m over its closed form (3 + 14 c + 3 c²), m = 64, 1,024 blocks of rows"

@@ -125,7 +125,6 @@ CAUSES = {
         "time."
     ),
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

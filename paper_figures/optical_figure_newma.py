@@ -109,7 +109,6 @@ def draw(runs):
 CAUSES = {
     "N5": "The claim: the advantage comes from the code in front of the unit, which any random features gain from.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):

@@ -7,12 +7,12 @@ from functools import cache
 
 import numpy as np
 
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.pipeline import batch_ends_s
 from decentral.analysis.plots import BLUE, GREY, INK, PURPLE, RED
-from decentral.analysis.timeline import activity
+from decentral.analysis.timeline import activity, throughput
 from decentral.cost.pipeline import bubble_s, dfa_times
-from decentral.experiment.figures import GUIDE, canvas, near, pipeline_trace, ticks
+from decentral.experiment.figures import GUIDE, canvas, pipeline_trace, ticks
 from decentral.hardware import optical_unit
 from decentral.protocol import Gradients, Pipeline, Time
 
@@ -77,9 +77,7 @@ def without_flush(parameters: float) -> float:
     pass_s, feedback_s = times(parameters).values()
 
     def rate(protocol: Pipeline) -> float:
-        trace = pipeline_trace(protocol, DEVICES, Gradients(140))
-        times_s = trace.time_s[trace.gradients_of_events > 0]
-        return float(60 / (times_s[-1] - times_s[-61]))
+        return throughput(pipeline_trace(protocol, DEVICES, Gradients(140)), 2 * DEVICES - 1).gradients_per_s
 
     broadcast = Pipeline("dfa", forward=pass_s, backward=pass_s, feedback_s=feedback_s)
     backward = Pipeline(forward=pass_s, backward=2 * pass_s, reconstruct=0.0, streams=1)

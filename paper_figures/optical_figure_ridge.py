@@ -7,9 +7,9 @@ from functools import cache
 
 import numpy as np
 
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, INK, RED
-from decentral.experiment.figures import Experiment, canvas, curve, final, near, series, ticks
+from decentral.experiment.figures import Experiment, canvas, curve, final, seeds, series, ticks
 from decentral.optical.ridge import ridge_across_workers
 
 SHARED = Experiment("optical/ridge")
@@ -54,7 +54,7 @@ def draw(runs):
         "worker solves its ridge once (alpha 0.1), then something is averaged; 30 % held out, mean and range of 5 splits. "
         "Right: 512 features, ridge by asynchronous gossip with momentum on a ring, a full gradient and an exchange "
         "per worker and second; the mean model, scored with every unit (a worker alone: with its own, one unit); mean and range "
-        f"of {len(runs[SHARED].manifest['seeds'])} seeds. Weights agree in both runs; only behind one matrix do they mean the "
+        f"of {seeds(runs[SHARED])} seeds. Weights agree in both runs; only behind one matrix do they mean the "
         "same to all."
     )
     title = "Weights can be averaged behind one matrix, predictions behind any"

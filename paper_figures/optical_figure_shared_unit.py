@@ -6,6 +6,7 @@ Event simulation of ``decentral.protocol.Mailbox``; the unit is a model, none wa
 import numpy as np
 
 from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE
+from decentral.analysis.timeline import throughput
 from decentral.cost.optical import RandomProjection
 from decentral.experiment.figures import canvas, ticks
 from decentral.protocol import Demand, Mailbox, Time
@@ -30,12 +31,10 @@ def topology(n: int, unit: str):
 
 
 def simulated(n: int, unit: str, cluster: Cluster, gradients: int = 4000) -> float:
-    """Gradients per second of all workers, after the first tenth."""
+    """Gradients per second of all workers."""
     network = Mailbox().network(topology(n, unit), Demand(service=SERVICE), cluster)
     horizon_s = gradients / (n * network.gradients_per_s)
-    trace = Mailbox().timeline(network, Time(horizon_s), 0)
-    done = trace.time_s[trace.gradients_of_events > 0]
-    return float((done > horizon_s / 10).sum() / (0.9 * horizon_s))
+    return throughput(Mailbox().timeline(network, Time(horizon_s), 0)).gradients_per_s
 
 
 def draw(runs):

@@ -1,6 +1,6 @@
 """Optical units, sketches: what random projections are worth as compressors of gossip, and when they are none."""
 
-from functools import cache
+from functools import cache, partial
 
 import jax
 import numpy as np
@@ -8,21 +8,20 @@ import numpy as np
 from decentral.algorithm import COMPRESSORS
 from decentral.analysis.claims import Claims, over_seeds
 from decentral.analysis.plots import BLUE, BROWN, GREEN, GREY, INK, KHAKI, PURPLE, RED, SILVER, SKY, YELLOW
-from decentral.experiment.figures import Experiment, canvas, curve, relative, series, ticks
+from decentral.experiment.figures import Experiment, canvas, curve, relative, seeds, series, ticks
 
 GOSSIP, LIGHT = Experiment("optical/sketch_gossip"), Experiment("optical/sketch_light")
 EXPERIMENTS = (GOSSIP, LIGHT)
 D, DRAWS = 1000, 200
 SHARES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5)
-COMPRESSED = {  # words, colour, marker, arguments, δ of k numbers in closed form
-    "top-k": ("top-k", INK, "o", {"kind": "top_k"}, None),
-    "rand-k": ("rand-k", GREY, "s", {"kind": "random_k"}, lambda k: k / D),
-    "hadamard": ("Walsh–Hadamard", BLUE, "D", {"kind": "sketch", "projector": "hadamard"},
-                 lambda k: 1 / (1 + (D - 1) * (1024 - k) / (k * 1023))),
-    "count-sketch": ("count sketch", SILVER, "v", {"kind": "sketch", "projector": "count_sketch"},
-                     lambda k: 1 / (1 + (D - 1) / k)),
-    "gaussian": ("Gaussian", RED, "^", {"kind": "sketch", "projector": "gaussian"}, lambda k: k / (k + D + 1)),
-}  # fmt: skip
+COMPRESSED = {  # words, colour, marker, compressor of a fraction
+    "top-k": ("top-k", INK, "o", COMPRESSORS["top_k"]),
+    "rand-k": ("rand-k", GREY, "s", COMPRESSORS["random_k"]),
+    "hadamard": ("Walsh–Hadamard", BLUE, "D", partial(COMPRESSORS["sketch"], projector="hadamard")),
+    "count-sketch": ("count sketch", SILVER, "v", partial(COMPRESSORS["sketch"], projector="count_sketch")),
+    "gaussian": ("Gaussian", RED, "^", partial(COMPRESSORS["sketch"], projector="gaussian")),
+}
+RANDOM = [name for name in COMPRESSED if name != "top-k"]  # their δ is the same for every vector
 LINES = {  # run, name: look; those that share a line have marks, which stand apart
     (GOSSIP, "mismatch"): series("receiver has another matrix, γ = 0.01", KHAKI),
     (GOSSIP, "fixed"): series("one fixed matrix, γ = 0.2", SKY, linewidth=4),
@@ -38,11 +37,14 @@ LINES = {  # run, name: look; those that share a line have marks, which stand ap
 }
 
 
+def closed_delta(name: str, share: float) -> float:
+    return COMPRESSED[name][-1](fraction=share).delta(D)
+
+
 @cache
 def measured_delta(name: str, share: float) -> float:
     """1 - mean ||C(x) - x||^2 / ||x||^2 over draws, x Gaussian."""
-    arguments = dict(COMPRESSED[name][3], fraction=share)
-    compressor = COMPRESSORS[arguments.pop("kind")](**arguments)
+    compressor = COMPRESSED[name][-1](fraction=share)
     x = jax.random.normal(jax.random.key(0), (D,))
 
     def error(key):
@@ -52,21 +54,22 @@ def measured_delta(name: str, share: float) -> float:
 
 
 def draw(runs):
-    seeds = [len(runs[each].manifest["seeds"]) for each in EXPERIMENTS]
     note = (
         f"d = {D:,}. Left: mean of {DRAWS} draws on one Gaussian vector; lines: closed forms. Top-k depends on the vector: on "
         "heavy tails it keeps nearly everything. Right: CHOCO on a ring of 8 without gradients, k = d/10, γ = 0.06 where nothing "
-        f"else is said; seeds: {seeds[0]}, of simulated optical units {seeds[1]} (8-bit camera, 6 bits and a sign a number: 24 "
-        "frames a message, decoded with the calibrated matrix: d numbers for every pixel, to be stored). Random signs or a new "
-        "region make a fixed matrix a compressor, and not a better one than rand-k, which needs no matrix."
+        f"else is said; seeds: {seeds(runs[GOSSIP])}, of simulated optical units {seeds(runs[LIGHT])} (8-bit camera, 6 bits "
+        "and a sign a number: 24 frames a message, decoded with the calibrated matrix: d numbers for every pixel, to be "
+        "stored). Random signs or a new region make a fixed matrix a compressor, and not a better one than rand-k, which needs "
+        "no matrix."
     )
     with canvas("", columns=2, panel=(5.7, 3.9), note=note) as (figure, ((left, right),)):
-        shares, fine = SHARES[3:5] if runs.smoke else SHARES, np.geomspace(SHARES[0], SHARES[-1], 100)
-        for name, (words, colour, marker, _, theory) in COMPRESSED.items():
+        shares, fine = SHARES[3:5] if runs.smoke else SHARES, np.arange(10, 501, 10) / D
+        for name, (words, colour, marker, _) in COMPRESSED.items():
             values = [measured_delta(name, share) / share for share in shares]
             left.plot(shares, values, marker, color=colour, markersize=5.5, label=words)
-            if theory:
-                left.plot(fine, theory(fine * D) / fine, color=colour, linewidth=1)
+            if name in RANDOM:
+                closed = [closed_delta(name, share) / share for share in fine]
+                left.plot(fine, closed, color=colour, linewidth=1)
         left.set(xscale="log", yscale="log", xlabel="share of the numbers sent, k/d", ylabel="δ over k/d")
         left.set_title("A random projection is no better than rand-k")
         left.legend(loc="center left", fontsize=8, frameon=True)
@@ -85,11 +88,11 @@ def claims(runs):
     closed = "closed form, and measured with an independent implementation"
     source = "targets (measured with an independent implementation)"
     checked = Claims("Optical units", source=source, tag="derived", tier="convex")
-    delta = {name: measured_delta(name, 0.1) for name, (*_, theory) in COMPRESSED.items() if theory}
+    delta = {name: measured_delta(name, 0.1) for name in RANDOM}
     for name, value in delta.items():
-        words, *_, theory = COMPRESSED[name]
-        text = f"k/d = 0.1, d = 1,000: δ of {words}, mean of {DRAWS} draws, over {theory(100):.4f}"
-        checked.check("T17", text, (0.95, 1.05), value / theory(100), source=closed, tier="exact")
+        words, theory = COMPRESSED[name][0], closed_delta(name, 0.1)
+        text = f"k/d = 0.1, d = 1,000: δ of {words}, mean of {DRAWS} draws, over {theory:.4f}"
+        checked.check("T17", text, (0.95, 1.05), value / theory, source=closed, tier="exact")
     best = max(value for name, value in delta.items() if name != "rand-k") / delta["rand-k"]
     text = "k/d = 0.1: the best δ of a random projection over that of rand-k"
     checked.check("T17", text, (None, 1.05), best, source=closed, tier="exact")

@@ -4,7 +4,18 @@ import numpy as np
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, RED
-from decentral.experiment.figures import Experiment, canvas, curve, dots, final, legend_above, series, ticks
+from decentral.analysis.statistics import time_to_target
+from decentral.experiment.figures import (
+    Experiment,
+    canvas,
+    curves,
+    dots,
+    final,
+    legend_above,
+    seeds,
+    series,
+    ticks,
+)
 
 # Where all late gradients go wrong together a run may end at infinity; those stand last.
 TEN = Experiment("petra/accuracy", may_diverge=True)
@@ -35,7 +46,7 @@ def accuracy(run, variant: str, k: int, learning_rate: float) -> np.ndarray:
     """Test accuracy at the end, per seed; chance where a run went to infinity, NaN where it was cut off by one that did."""
     name = f"{variant}-{k}-{learning_rate}"
     if name not in run.algorithms:
-        return np.full(len(run.manifest["seeds"]), np.nan)
+        return np.full(seeds(run), np.nan)
     return np.nan_to_num(final(run, name, "test_accuracy"), nan=0.1)
 
 
@@ -49,7 +60,7 @@ def rates(runs):
     note = (
         "Reversible tanh network, width 32, 40 clusters in 10 classes, batches of 32, SGD with momentum 0.9 at a constant rate; "
         f"{batches[0]:,.0f} batches (10 stages) and {batches[1]:,.0f} (18 stages) in lock-step, the same for every method: with "
-        f"k the updates are k times fewer. Each point is one of {len(ten.manifest['seeds'])} seeds, large points are means. What "
+        f"k the updates are k times fewer. Each point is one of {seeds(ten)} seeds, large points are means. What "
         "lies far up is a collapse: delay bounds the rate, for all three late methods alike."
     )
     title = "Late gradients need a smaller rate, or accumulation"
@@ -71,20 +82,22 @@ def rates(runs):
     return figure
 
 
+def errors(run, name: str) -> np.ndarray:
+    return 100 * (1 - run.metric(name, "test_accuracy"))
+
+
 def times(runs):
     run = runs[TIME]
     note = (
         "The same network, 10 stages on 10 workers: forward 1 s, backward 2 s, PETRA's reconstruction 1 s, the last stage's turn "
-        f"3 s, instant links; one run, three axes. Mean of {len(run.manifest['seeds'])} seeds; bands: all of them. PETRA begins "
+        f"3 s, instant links; one run, three axes. Mean of {seeds(run)} seeds; bands: all of them. PETRA begins "
         "more batches in the same time (ten times as many as backprop vs non-pipelined model parallelism); per sample it gains "
         "nothing. 1F1B and PETRA with one stream do one pass at a time, two streams do two."
     )
     panels = {"time_s": "simulated time (s)", "samples": "samples", "updates": "updates of each stage"}
     with canvas("", columns=3, panel=(3.9, 3.5), note=note) as (figure, (row,)):
         for axes, (x, label) in zip(row, panels.items(), strict=True):
-            for name, look in METHODS.items():
-                error = 100 * (1 - run.metric(name, "test_accuracy"))
-                curve(axes, run.metric(name, x), error, linewidth=1.5, **look)
+            curves(axes, run, errors, METHODS, against=x, linewidth=1.5)
             axes.set_xscale("log", nonpositive="mask")
             axes.set(xlabel=label, yscale="log")
             ticks(axes, y=(1, 2, 5, 10, 20, 50, 100))
@@ -95,8 +108,8 @@ def times(runs):
 
 def reached(run, name: str, level: float) -> float:
     """Seconds until the mean over the seeds is at a test accuracy."""
-    there = np.flatnonzero(run.metric(name, "test_accuracy").mean(0) >= level)
-    return float(run.metric(name, "time_s").mean(0)[there[0]]) if there.size else np.inf
+    time_s, mean = (run.metric(name, metric).mean(0) for metric in ("time_s", "test_accuracy"))
+    return float(time_to_target(time_s, mean, level, "above"))
 
 
 CAUSES = {
@@ -105,7 +118,6 @@ CAUSES = {
         "here too."
     ),
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
@@ -149,6 +161,6 @@ def claims(runs):
         source = f"{most:g} where late gradients cost nothing (closed form), above 1: PETRA is faster; widened after a first run"
         ratio = reached(time, slow, 0.9) / reached(time, fast, 0.9)
         statement = f"J = 10, time to 90 % test accuracy: {words}"
-        note = "of the means over the seeds, at record times"
+        note = "of the means over the seeds"
         checked.check("P6", statement, (1, most), ratio, source=source, note=note)
     return checked

@@ -8,7 +8,7 @@ import numpy as np
 
 import decentral
 from decentral.algorithm import PETRA
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, PURPLE, RED, YELLOW
 from decentral.experiment.figures import GUIDE, LOCKSTEP, canvas, curve
 from decentral.problem import StagedProblem, mlp
@@ -145,7 +145,7 @@ def claims(runs):
     for rate, first, last in ((0.0025, 0.95, 0.99), (0.005, 0.90, 0.95), (0.01, 0.75, 0.92)):
         for block, listed in ((1, first), (J - 2, last)):
             statement = f"k = 1, rate {rate:g}: {now}, block {block} of {J - 2} ({listed:g} measured before)"
-            accepted = (listed - 0.08, listed + 0.08 if listed < 0.92 else None)
+            accepted = near(listed, 0.08) if listed < 0.92 else (listed - 0.08, None)
             checked.check("P7", statement, accepted, found[1, rate][:, 0, block], rule="meets")
     statement = f"k = 4, rate 0.01: {now}, smallest of the blocks"
     checked.check("P7", statement, (0.98, None), found[4, 0.01][:, 0, inner].min(1))

@@ -6,9 +6,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, PURPLE, RED
-from decentral.experiment.figures import GUIDE, canvas, curve, near, series, ticks
+from decentral.experiment.figures import GUIDE, canvas, curve, series, ticks
 from decentral.problem import residual
 from decentral.problem.layers import dense, layers
 

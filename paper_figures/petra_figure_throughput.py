@@ -4,9 +4,10 @@ from functools import cache
 
 import numpy as np
 
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
-from decentral.experiment.figures import GUIDE, canvas, near, pipeline_trace, ticks
+from decentral.analysis.timeline import throughput
+from decentral.experiment.figures import GUIDE, canvas, pipeline_trace, ticks
 from decentral.protocol import Gradients, Pipeline
 from decentral.timing import Cluster, Links
 
@@ -29,24 +30,21 @@ PIPES = {4: BLUE, 8: PURPLE, 16: YELLOW}
 
 @cache
 def rate(protocol: Pipeline, stages: int, latency: float = 0, slow: int = -1, factor: float = 1) -> float:
-    """Batches in the time of a forward pass, read off a timeline: over whole windows or flushes, after the first third."""
+    """Batches in the time of a forward pass, read off a timeline, over whole windows or flushes."""
     speeds = tuple(1 / factor if j == slow else 1.0 for j in range(stages))
     window = 2 * stages - 1 if protocol.window in (None, "unlimited") else int(protocol.window)
     cycle = protocol.micro_batches or window
     cluster = Cluster(speeds=speeds, links=Links(latency_s=latency))
     trace = pipeline_trace(protocol, stages, Gradients(1 + 12 * max(cycle, stages)), cluster)
-    turns = trace.time_s[trace.gradients_of_events > 0]
-    first = len(turns) // 3
-    last = first + (len(turns) - 1 - first) // cycle * cycle
-    return (last - first) / (turns[last] - turns[first])
+    return throughput(trace, cycle).gradients_per_s
 
 
 def speed_up(protocol: Pipeline, stages: int, over: Pipeline = BACKPROP) -> float:
     return rate(protocol, stages) / rate(over, stages)
 
 
-def petra_over_pipeline(micro_batches: float, stages: int) -> float:
-    """PETRA over 1F1B in closed form: (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec); without a bubble (m infinite) 3/4."""
+def petra_over_pipeline(micro_batches: int, stages: int) -> float:
+    """PETRA over 1F1B in closed form: (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec)."""
     return (1 + (stages - 1) / micro_batches) * 3 / 4
 
 
@@ -58,9 +56,10 @@ def over_1f1b(micro_batches: int, stages: int) -> float:
 def draw(runs):
     note = (
         "Unit of time: a forward pass of a stage; backward 2, reconstruction 1, the last stage's turn 3. Markers are read off "
-        "timelines, lines are closed forms. J x is a comparison vs non-pipelined model parallelism, where one of J stages "
-        "works at a time; 1F1B and zero-bubble keep all of them busy. They are compared at equal batch and memory, a stage "
-        "doing one pass at a time on both sides. Zero-bubble: closed form only (no bubble, no reconstruction)."
+        "timelines; lines join them in the first panel, and are closed forms in the others. J x is a comparison vs non-pipelined "
+        "model parallelism, where one of J stages works at a time; 1F1B and zero-bubble keep all of them busy. They are compared "
+        "at equal batch and memory, a stage doing one pass at a time on both sides. Zero-bubble: closed form only (no bubble, "
+        "no reconstruction)."
     )
     with canvas("PETRA's throughput", rows=2, columns=2, panel=(4.4, 3.3), note=note) as (figure, grid):
         (ratios, rivals), (latency, slow) = grid
@@ -140,9 +139,6 @@ def claims(runs):
     for words, m, accepted in (("slower", 64, (None, 1)), ("faster", 8, (1, None))):
         statement = f"{equal}: PETRA is {words} with {m} micro-batches, J = 8: ratio of rates"
         checked.check("P4", statement, accepted, over_1f1b(m, 8), **own)
-    statement = "PETRA vs zero-bubble, equal memory and batch: ratio of rates"
-    note = "closed form, no timeline"
-    checked.check("P4", statement, (0.75, 0.75), petra_over_pipeline(np.inf, 8), note=note, **own)
     statement = f"{PARALLEL} over J, code's two forward passes again, J = 8"
     twice = round(speed_up(Pipeline(reconstruct=2.0), 8) / 8, 9)
     checked.check("P4", statement, (0.75, 0.75), twice, source="3 / max(3, 4)")

@@ -6,9 +6,9 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.analysis import pipeline
-from decentral.analysis.claims import Claims
+from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, INK, RED, SILVER, YELLOW
-from decentral.experiment.figures import LOCKSTEP, bars, canvas, near, pipeline_trace
+from decentral.experiment.figures import LOCKSTEP, bars, canvas, pipeline_trace
 from decentral.protocol import Time
 
 EXPERIMENTS = ()

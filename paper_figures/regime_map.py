@@ -8,8 +8,8 @@ from matplotlib.colors import to_rgb
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import INK, colours
-from decentral.analysis.statistics import paired, time_to_target
-from decentral.experiment.figures import Experiment, canvas, final, legend_above
+from decentral.analysis.statistics import censored_ratio, missing_and_mean, paired, time_to_target
+from decentral.experiment.figures import Experiment, canvas, edge_of_tuning, final, legend_above
 from decentral.timing.cluster import on_network
 from decentral.topology import load_network
 
@@ -35,7 +35,7 @@ def cell(ratio: float, spread: int, partition: str, *, rescale: bool) -> Experim
     the graph are not neighbours in speed. AD-PSGD sends as many messages as the network cards carry, one per gradient at
     most. Local SGD computes for 8 mean gradients, or for as many as its all-reduce takes time (1.9 messages); faster workers
     take more steps in it. With ``rescale`` methods that count gradients of fast workers more often weigh them down for it.
-    Cells that claims compare have 20 seeds.
+    Cells that claims compare on fast links have 60 seeds.
     """
     speeds = float(spread) ** (np.arange(WORKERS) / (WORKERS - 1))
     speeds = (speeds / speeds.mean())[(7 * np.arange(WORKERS)) % WORKERS].round(9).tolist()
@@ -49,8 +49,8 @@ def cell(ratio: float, spread: int, partition: str, *, rescale: bool) -> Experim
     ]
     if not rescale:
         overrides += [f"algorithm.{name}.rescale=none" for name in SENDS_LESS]
-    if ratio == 0.01 and spread in (1, 8):
-        overrides.append("seeds=20")
+    if ratio == 0.01 and (spread == 8 or (spread, partition) == (1, "iid")):
+        overrides.append("seeds=60")
     plain = "-plain" if partition != "iid" and not rescale else ""
     folder = f"regime_map-{partition}-{ratio:g}-{spread:g}{plain}"
     return Experiment("regime_map", tuple(overrides), folder=folder)
@@ -74,20 +74,9 @@ def times(run, name: str) -> np.ndarray:
     return time_to_target(run.metric(name, "time_s"), run.metric(name, "loss"), TARGET)
 
 
-def on_edge(run, names) -> list[str]:
-    """Those of the methods whose best learning rate is the smallest or largest tried."""
-    return [name for name in names if run.tuning["algorithms"][name]["edge"]]
-
-
 def ranking(run, names) -> list[str]:
     """Best first: those that reached the target on more seeds, then by the mean time of these seeds."""
-
-    def rank(name):
-        found = times(run, name)
-        reached = found[np.isfinite(found)]
-        return len(found) - len(reached), reached.mean() if len(reached) else np.inf
-
-    return sorted(names, key=rank)
+    return sorted(names, key=lambda name: missing_and_mean(times(run, name)))
 
 
 def message_over_gradient(name: str) -> float:
@@ -122,7 +111,7 @@ def draw_cell(axes, x: float, y: float, run, look) -> None:
     left, right, bottom, top = x - 0.49, x + 0.49, y - 0.49, y + 0.49
     axes.fill([left, left, right, right], [bottom, top, top, bottom], color=look[names[-1]], linewidth=0)
     axes.fill([left, left, right], [bottom, top, top], color=look[first], linewidth=0)
-    edge = " *" if on_edge(run, (first, second)) else ""
+    edge = " *" if edge_of_tuning(run, first, second) else ""
     other = f"{camp} ×{margin:.3g}" if np.isfinite(margin) else f"{camp} not there"
     axes.text(x, y + 0.27, " ≈\n".join(names), fontweight="bold", **text)
     axes.text(x, y - 0.26, f"{best.mean():.2g} s{edge}\n{other}", **text)
@@ -163,27 +152,22 @@ def draw(runs):
     return figure
 
 
-def bound(sides, accepted) -> tuple[float, str, bool]:
-    """Where one did not get there on some seed: what the ratio is at least or at most, and whether that decides."""
-    low = -np.inf if accepted[0] is None else accepted[0]
-    high = np.inf if accepted[1] is None else accepted[1]
+def compared(sides, accepted) -> tuple[object, str, str]:
+    """Time to target of one method over another's, a note, and why it is undecided; a bound where one missed the target."""
     found = [times(run, name) for run, name in sides]
-    # Who was not there when the records end would have taken longer still.
-    first, second = (
-        np.log(np.where(np.isinf(time_s), final(run, name, "time_s"), time_s))
-        for time_s, (run, name) in zip(found, sides, strict=True)
+    note = " over ".join(name for _, name in sides)
+    if np.isfinite(found).all():
+        return paired(*found), note, ""
+    least, most = censored_ratio(*found, [final(run, name, "time_s") for run, name in sides])
+    words, ratio = (
+        ("at least", least) if least else ("at most", most) if most < np.inf else ("unknown", np.nan)
     )
-    ratio = float(np.exp(np.mean(first - second)))
-    missed = " and ".join(
-        f"the {which} did not reach the target on {np.isinf(time_s).sum()} of {len(time_s)} seeds"
-        for which, time_s in zip(("first", "second"), found, strict=True)
-        if np.isinf(time_s).any()
+    words += ": seeds that did not reach the target: " + " and ".join(
+        str(np.isinf(one).sum()) for one in found
     )
-    if np.isfinite(found[1]).all():
-        return ratio, f"at least: {missed}", ratio > high or low <= ratio < high == np.inf
-    if np.isfinite(found[0]).all():
-        return ratio, f"at most: {missed}", ratio < low or low == -np.inf < ratio <= high
-    return np.nan, f"unknown: {missed}", False
+    low, high = accepted[0] or 0, accepted[1] or np.inf
+    decided = least > high or most < low or low <= least <= most <= high
+    return ratio, f"{note}; {words}", "" if decided else words
 
 
 CAUSES = {
@@ -191,7 +175,6 @@ CAUSES = {
     "M7": "Our setting: the target comes before the missing data are felt; in the end all-reduce has the lower loss.",
     "M8": "Our expectation: uncorrected, fast workers step further, which gains more than their bias costs until the runs end.",
 }
-"""Why some do not hold or are undecided, as far as we know."""
 
 
 def claims(runs):
@@ -235,15 +218,10 @@ def claims(runs):
     ):  # fmt: skip
         sides = [(runs[experiment], names) for experiment, names in sides]
         best = [(run, ranking(run, names)[0]) for run, names in sides]
-        pair, bounded, decided = paired(*(times(run, name) for run, name in best)), "", True
-        measured, note = (pair.ratio, pair.ratio_interval), " over ".join(name for _, name in best)
-        if pair.ratio is None:
-            measured, bounded, decided = bound(best, accepted)
-            note += f"; {bounded}"
-        edges = [name for run, names in sides for name in on_edge(run, names)]
-        undecided = f"best learning rate on the edge of its grid: {', '.join(edges)}" if edges else ""
+        measured, note, undecided = compared(best, accepted)
+        edge = "; ".join(filter(None, (edge_of_tuning(run, *names) for run, names in sides)))
         checked.check(
             id, f"{words}, time to target", accepted, measured, source=source, rule="meets" if id == "M9" else "inside",
-            undecided=undecided or ("" if decided else bounded), note=note,
+            undecided=edge or undecided, note=note,
         )  # fmt: skip
     return checked

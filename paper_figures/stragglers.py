@@ -5,8 +5,8 @@ Two figures: 64 workers, and the 37 sites of a European network. Where a synchro
 
 import numpy as np
 
-from decentral.analysis.plots import styles
-from decentral.experiment.figures import GUIDE, Experiment, bars, canvas, curve, legend_above
+from decentral.analysis.plots import colours
+from decentral.experiment.figures import GUIDE, Experiment, bars, canvas, curves, legend_above, seeds
 
 PARTITIONS = {
     "label": "sorted by label: each worker sees one or two digits",
@@ -32,7 +32,7 @@ def target(run) -> float:
     return run.summary["algorithms"][run.algorithms[0]]["to_target"]["target"]
 
 
-def times_to_target(axes, run, looks) -> None:
+def times_to_target(axes, run) -> None:
     """Bars, the first at the target on top."""
     rows = {name: run.summary["algorithms"][name]["to_target"]["time_s"] for name in run.algorithms}
     order = sorted(rows, key=lambda name: rows[name]["mean"] or np.inf)
@@ -43,7 +43,7 @@ def times_to_target(axes, run, looks) -> None:
         else f"{row['seeds'] - row['reached']} of {row['seeds']} seeds not there"
         for row in (rows[name] for name in order)
     ]
-    bars(axes, order, means, [looks[name]["color"] for name in order], notes, errors=errors, room=0.2)
+    bars(axes, order, means, [colours(order)[name] for name in order], notes, errors=errors, room=0.2)
     axes.set(title=f"Time to suboptimality {target(run):g}", xlabel="simulated time (s)")
 
 
@@ -53,19 +53,15 @@ def compare(runs, name: str):
         partition: runs[e] for partition, e in CASES[name].items() if not runs.smoke or partition == "label"
     }
     note = (
-        f"Averaged model; mean of {len(cases['label'].manifest['seeds'])} seeds; bands: all of them; bars: 95 % intervals. "
+        f"Averaged model; mean of {seeds(cases['label'])} seeds; bands: all of them; bars: 95 % intervals. "
         "One learning rate per method, the same in both rows. All run on one cluster with the same compute times, gradient by "
         "gradient."
     )
     with canvas("", rows=len(cases), columns=2, panel=(4.7, 3.4), note=note) as (figure, grid):
-        for (curves, times), (partition, run) in zip(grid, cases.items(), strict=True):
-            looks = styles(run.algorithms)
-            for method in run.algorithms:
-                time_s, values = run.metric(method, "time_s"), run.metric(method, "suboptimality")
-                curve(curves, time_s, values, label=method, **looks[method])
-            curves.axhline(target(run), **GUIDE)
-            curves.set(title=f"Digits {PARTITIONS[partition]}", yscale="log")
-            curves.set(xlabel="simulated time (s)", ylabel=r"$f(\bar{x}) - f(x^{*})$")
-            times_to_target(times, run, looks)
+        for (left, right), (partition, run) in zip(grid, cases.items(), strict=True):
+            curves(left, run, "suboptimality")
+            left.axhline(target(run), **GUIDE)
+            left.set(title=f"Digits {PARTITIONS[partition]}", yscale="log", ylabel=r"$f(\bar{x}) - f(x^{*})$")
+            times_to_target(right, run)
         legend_above(grid[0, 0], TITLES[name], 8)
     return figure

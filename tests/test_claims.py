@@ -6,8 +6,8 @@ import math
 import numpy as np
 import pytest
 
-from decentral.analysis.claims import Claim, Claims, markdown_table, over_seeds, slopes
-from decentral.analysis.statistics import paired
+from decentral.analysis.claims import Claim, Claims, markdown_table, over_seeds
+from decentral.analysis.statistics import decay_rate, paired, slopes
 from decentral.errors import InvalidInput
 
 
@@ -98,6 +98,25 @@ def test_claims_take_a_number_seeds_an_interval_or_a_pair():
     assert [one.verdict for one in checked] == ["holds"] * 4 + ["does not hold"]
     assert [one.interval is None for one in checked] == [True, False, False, False, True]
     assert [(one.tag, one.tier) for one in checked[3:]] == [("read", "convex"), ("derived", "convex")]
+
+
+def test_decay_rates_of_the_records_that_count():
+    time_s = np.arange(6.0)
+    y = 3 * np.exp(-np.array([[0.5], [2.0]]) * time_s)
+    y[:, 0], y[1, -1] = 100, 0  # a transient, and rounding
+    np.testing.assert_allclose(decay_rate(time_s, y, (time_s > 0) & (y > 0)), [0.5, 2.0], rtol=1e-12)
+    assert np.isnan(decay_rate(time_s, y, time_s > 0)).tolist() == [False, True]
+    assert np.isnan(decay_rate(time_s, y, time_s == 2)).all()
+
+
+@pytest.mark.parametrize(
+    ("measured", "interval", "times"),
+    [(0.54, (0.49, 0.59), "about 7 times"), (0.40, (0.37, 0.43), "about 3 times"), (0.56, (0.5, 0.6), "over 100 times")],
+)  # fmt: skip
+def test_an_undecided_claim_says_how_many_seeds_would_decide_it(measured, interval, times):
+    """Half the interval over the distance to the nearest edge, squared: (0.05 / 0.02)^2 and (0.03 / 0.02)^2."""
+    assert times in claim(measured, interval).reason
+    assert Claim.from_dict(claim(measured, interval).as_dict()) == claim(measured, interval)
 
 
 def test_slopes_and_means_over_seeds():

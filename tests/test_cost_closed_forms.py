@@ -293,6 +293,15 @@ def test_routing_shares():
         moe.routing_shares(4, 5)
 
 
+def test_placement_of_four_experts_on_two_ranks_by_hand():
+    loads = [6.0, 3, 2, 1]  # the three ways to pair them leave 9, 8 and 7 on the busier rank
+    assert moe.scattered_imbalance(loads, 2) == pytest.approx(8 / 6, rel=0.05)
+    assert moe.packed_imbalance(loads, 2, 2) == pytest.approx(7 / 6)
+    assert moe.packed_imbalance(loads, 2, 3) == pytest.approx(6.5 / 6)  # copies of two: 3 + 1.5 + 2
+    with pytest.raises(InvalidInput, match="slots"):
+        moe.packed_imbalance(loads, 2, 1)
+
+
 def test_imbalance_by_chance_is_small():
     ranks, assignments = 64, 640_000
     loads = np.random.default_rng(1).multinomial(assignments, moe.routing_shares(256, 8), size=400)

@@ -8,16 +8,24 @@ import pytest
 
 from decentral import cli
 from decentral.analysis.claims import NOT_JUDGED, Claims
+from decentral.analysis.timeline import throughput
 from decentral.errors import InvalidInput, RunFailed
 from decentral.experiment import figures
 from decentral.experiment.figures import (
     Experiment,
+    all_reduce_trace,
+    canvas,
+    curves,
     experiments_of,
     load_script,
     make_figures,
+    pipeline_trace,
     publish,
+    series,
     write_table,
 )
+from decentral.protocol import AllReduce, Gradients, Pipeline, Time
+from decentral.timing import Cluster
 
 SCRIPTS = sorted((Path(__file__).parents[1] / "paper_figures").glob("*.py"))
 SPEC = """
@@ -139,6 +147,40 @@ def test_the_table_keeps_other_papers_claims_and_drops_those_of_scripts_that_are
     assert table.count("**does not hold**") == 1
     assert "| **all** | 2 | 1 | 1 |" in table
     assert "a.py" not in write_table(root, {}, [b]).read_text()
+
+
+def test_curves_are_means_of_the_algorithms_that_ran(root):
+    tiny(root).make(root)
+    run = tiny(root).open(root)
+    with canvas("Loss") as (_, ((axes,),)):
+        curves(axes, run, "loss", {"gossip": series("ours", "red"), "absent": {}}, against="gradients")
+        curves(axes, run, lambda *of: 2 * run.metric(of[1], "loss"))
+    ours, twice = axes.lines
+    assert (ours.get_label(), twice.get_label(), axes.get_xlabel()) == (
+        "ours",
+        "gossip",
+        "simulated time (s)",
+    )
+    assert ours.get_xdata().tolist() == run.metric("gossip", "gradients")[0].tolist()
+    assert twice.get_ydata().tolist() == (2 * ours.get_ydata()).tolist()
+
+
+def test_throughput_is_that_of_whole_cycles():
+    """Two micro-batches of a second on each of 4 workers, then 0.5 s of all-reduce; a pipeline with a flush every 3 (4 + 2) s."""
+    trace = all_reduce_trace(AllReduce(accumulate=2, collective_s=0.5), 4, Time(26.0), Cluster())
+    assert throughput(trace) == pytest.approx((8 / 2.5, 1 / 2.5))
+    with pytest.raises(InvalidInput, match="later stop"):
+        throughput(trace, cycle=10)
+    flushed = pipeline_trace(Pipeline("1f1b", micro_batches=4), 3, Gradients(23))
+    assert throughput(flushed, cycle=4).gradients_per_s == pytest.approx(4 / 18)
+
+
+def test_every_open_claim_has_a_cause_and_every_cause_an_open_claim():
+    table = json.loads((Path(__file__).parents[1] / "docs" / "claims.json").read_text())
+    for path in SCRIPTS:
+        checked = table.get(f"paper_figures/{path.name}", [])
+        given = {claim["cause"] for claim in checked if claim["verdict"] != "holds"}
+        assert given == set(getattr(load_script(path), "CAUSES", {}).values()), path.name
 
 
 def test_command_line_refuses(root, monkeypatch, capsys):

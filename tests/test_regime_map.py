@@ -89,12 +89,12 @@ def test_a_home_sends_no_faster_than_its_neighbour_receives():
 )
 def test_a_claim_takes_the_bound_where_the_target_was_never_reached(above, accepted, says, decides):
     run = Run(everyone(above, gossip=[20.0] * 5))
-    ratio, words, decided = MAP.bound([(run, "all-reduce"), (run, "gossip")], accepted)
-    assert (ratio, decided) == (pytest.approx(5.0), decides)
-    assert words == f"{says}: the first did not reach the target on 5 of 5 seeds"
-    ratio, words, _ = MAP.bound([(run, "gossip"), (run, "all-reduce")], accepted)
-    assert (ratio, words.partition(":")[0]) == (pytest.approx(1 / 5), "at most")
-    assert MAP.bound([(run, "all-reduce"), (run, "d-psgd")], accepted)[1].startswith("unknown: ")
+    ratio, words, undecided = MAP.compared([(run, "all-reduce"), (run, "gossip")], accepted)
+    assert (ratio, not undecided) == (pytest.approx(5.0), decides)
+    assert words == f"all-reduce over gossip; {says}: seeds that did not reach the target: 5 and 0"
+    ratio, words, _ = MAP.compared([(run, "gossip"), (run, "all-reduce")], accepted)
+    assert (ratio, "at most" in words) == (pytest.approx(1 / 5), True)
+    assert MAP.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].startswith("unknown: ")
 
 
 def test_the_map_is_drawn_and_every_claim_checked():

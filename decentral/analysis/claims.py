@@ -35,7 +35,7 @@ VERDICTS = ("holds", "does not hold", "undecided")
 _SHOWN = {"holds": "mechanism shown", "does not hold": "mechanism not shown"}
 RULES = ("inside", "meets")
 NOT_JUDGED = "smoke test: not judged"
-_ACROSS = "the interval lies across the edge of the accepted range: more seeds are needed"
+_ACROSS = "the interval lies across an edge of the accepted range"
 
 Interval = tuple[float, float]
 
@@ -111,8 +111,20 @@ class Claim:
     def reason(self) -> str:
         """Why it is undecided, or holds nothing."""
         if self.verdict == "undecided":
-            return self.undecided or _ACROSS
+            return self.undecided or f"{_ACROSS}: more seeds are needed, {self._more_seeds}"
         return "" if math.isfinite(self.measured) else "no finite value was measured"
+
+    @property
+    def _more_seeds(self) -> str:
+        """Until the interval is off the edges, if the value stays: its width falls as the root of the seeds."""
+        middle, (least, most) = self.measured, self.interval or (self.measured, self.measured)
+        with np.errstate(divide="ignore"):
+            times = max(
+                np.divide((most if edge > middle else least) - middle, edge - middle) ** 2
+                for edge in self._range
+                if least <= edge <= most
+            )
+        return f"about {math.ceil(times)} times as many" if times < 100 else "over 100 times as many"
 
     @property
     def words(self) -> str:
@@ -150,7 +162,7 @@ class Claim:
     def from_dict(cls, plain: Mapping[str, Any]) -> Claim:
         """What :meth:`as_dict` wrote."""
         fields = {field.name: plain[field.name] for field in dataclasses.fields(cls) if field.name in plain}
-        given = plain["verdict"] == "undecided" and plain["reason"] != _ACROSS
+        given = plain["verdict"] == "undecided" and not plain["reason"].startswith(_ACROSS)
         return cls(
             **fields
             | {
@@ -215,6 +227,11 @@ def number(value: float, digits: int = 4) -> str:
     return f"{value:.{digits}g}"
 
 
+def near(value: float, by: float = 0, *, share: float = 0) -> Interval:
+    """The accepted range around a value: so far to each side, or so large a share of a positive one."""
+    return (1 - share) * value - by, (1 + share) * value + by
+
+
 def range_words(accepted: tuple[float | None, float | None]) -> str:
     """The accepted range in words."""
     low, high = accepted
@@ -252,22 +269,6 @@ def ratio_over_seeds(above: ArrayLike, below: ArrayLike) -> tuple[float, Interva
     without = np.log((above.sum() - above) / (below.sum() - below))
     mean, half = mean_interval(seeds * whole - (seeds - 1) * without)
     return float(np.exp(whole)), (float(np.exp(mean - half)), float(np.exp(mean + half)))
-
-
-def slopes(x: ArrayLike, y: ArrayLike) -> np.ndarray:
-    """Slope of log y over log x of each seed, by least squares; NaN where a value is not positive and finite.
-
-    Args:
-        x: ``(points,)``, or ``(points, seeds)``.
-        y: ``(points, seeds)``.
-    """
-    y = np.asarray(y, float)
-    x = np.broadcast_to(np.asarray(x, float).reshape(len(y), -1), y.shape)
-    with np.errstate(invalid="ignore", divide="ignore"):
-        log_x, log_y = np.log(x), np.log(y)
-        away = log_x - log_x.mean(0)
-        found = (away * log_y).sum(0) / (away**2).sum(0)
-    return np.where(np.isfinite(found), found, np.nan)
 
 
 def markdown_table(checked: Mapping[str, Sequence[Claim]]) -> str:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from decentral.analysis.plots import STYLE, save_figure
-from decentral.analysis.statistics import mean_interval
+from decentral.analysis.statistics import mean_interval, slopes
 from decentral.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -50,12 +50,7 @@ class CoordinateCheck:
         step = self.steps[-1] if step is None else step
         if step not in self.steps:
             raise InvalidInput("step", step, f"one of {list(self.steps)}")
-        x = np.log(self.widths)
-        x = x - x.mean()
-        with np.errstate(divide="ignore", invalid="ignore"):
-            y = np.log(self.change[:, self.steps.index(step)])
-            slopes = np.tensordot(x, y, 1) / (x @ x)  # (seeds, layers)
-        mean, half = mean_interval(np.where(np.isfinite(slopes), slopes, np.nan))
+        mean, half = mean_interval(slopes(self.widths, self.change[:, self.steps.index(step)]))
         return {layer: (float(mean[k]), float(half[k])) for k, layer in enumerate(self.layers)}
 
 
@@ -98,11 +93,11 @@ def coordinate_figure(
         panels = figure.subplots(rows, columns, sharey=True, squeeze=False)
         colour = matplotlib.colormaps["viridis"]
         for axes, (name, check) in zip(panels.flat, checks.items(), strict=False):
-            slopes, values = check.slopes(), check.change[:, -1]
+            found, values = check.slopes(), check.change[:, -1]
             values = np.where(np.isfinite(values) & (values > 0), values, np.nan)
             for k, layer in enumerate(check.layers):
                 look = {"color": colour(0.9 * k / max(len(check.layers) - 1, 1))}
-                slope, half = slopes[layer]
+                slope, half = found[layer]
                 label = f"{layer}: " + (f"{slope:+.2f}" if np.isfinite(slope) else "not known")
                 label += f" ± {half:.2f}" if np.isfinite(half) else ""
                 axes.plot(check.widths, np.median(values[..., k], axis=1), label=label, **look)

@@ -1,4 +1,4 @@
-"""Means with intervals over seeds, paired comparisons on common seeds, and the time a curve takes to reach a target."""
+"""Means with intervals over seeds, paired comparisons on common seeds, slopes, and the time a curve takes to reach a target."""
 
 from __future__ import annotations
 
@@ -122,6 +122,31 @@ def final_metrics(metrics: Mapping[str, ArrayLike]) -> dict[str, dict[str, float
     return final
 
 
+def slopes(x: ArrayLike, y: ArrayLike) -> np.ndarray:
+    """Slope of log y over log x, by least squares: ``(...)``, NaN where a value is not positive and finite.
+
+    Args:
+        x: ``(points,)``.
+        y: ``(points, ...)``, such as a column for each seed.
+    """
+    return -decay_rate(np.log(np.asarray(x, np.float64)), np.moveaxis(np.asarray(y), 0, -1))
+
+
+def decay_rate(x: ArrayLike, y: ArrayLike, where: ArrayLike = True) -> np.ndarray:
+    """The r of y = c exp(-r x), by least squares on log y: ``(...)``.
+
+    Args:
+        x: ``(..., records)``, such as seconds; all three arguments broadcast.
+        y: ``(..., records)``, such as a row for each seed.
+        where: the records that count. NaN where they are fewer than two, or one is not positive and finite.
+    """
+    x, y, where = np.broadcast_arrays(np.asarray(x, np.float64), np.asarray(y, np.float64), where)
+    with np.errstate(invalid="ignore", divide="ignore"):
+        away = x - x.sum(-1, where=where, keepdims=True) / where.sum(-1, keepdims=True)
+        rate = -(away * np.log(y)).sum(-1, where=where) / (away**2).sum(-1, where=where)
+    return np.where(np.isfinite(rate), rate, np.nan)
+
+
 AXES = ("time_s", "samples", "updates", "gradients", "exchanges", "bytes")
 """What a target takes is reported against each of them."""
 
@@ -167,6 +192,33 @@ def time_to_target(
     if goal > 0 and (ends > 0).all():
         ends, goal = np.log(ends), np.log(goal)
     return x[last - 1] + (x[last] - x[last - 1]) * (goal - ends[0]) / (ends[1] - ends[0])
+
+
+def missing_and_mean(values: ArrayLike, sign: int = 1) -> tuple[int, float]:
+    """A key to sort by, best first: how many seeds have no finite value (or None), then ``sign`` times the mean of the others."""
+    values = np.asarray(values, np.float64)
+    known = values[np.isfinite(values)]
+    return values.size - known.size, sign * float(known.mean()) if known.size else math.inf
+
+
+def censored_ratio(
+    first: ArrayLike, second: ArrayLike, ends: tuple[ArrayLike, ArrayLike]
+) -> tuple[float, float]:
+    """``(least, most)`` that the geometric mean of first over second can be, of times to a target that some seeds missed.
+
+    Who was not there when the records end would have taken longer still. The spread over the seeds is not in it.
+
+    Args:
+        first: ``(seeds,)``, ``inf`` where the target was not reached.
+        second: the same, of the same seeds.
+        ends: when the records of the two end.
+    """
+    first, second = in_pairs(first, second)
+    with np.errstate(divide="ignore"):
+        least, most = np.log([np.minimum(first, ends[0]) / second, first / np.minimum(second, ends[1])]).mean(
+            1
+        )
+    return math.exp(least), math.exp(most)
 
 
 def time_to_target_summary(times: ArrayLike) -> dict[str, float | None]:

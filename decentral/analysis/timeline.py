@@ -20,7 +20,7 @@ from decentral.analysis.tables import comparison_table
 from decentral.compiling import njit
 from decentral.engine.ops import GRADIENT_START, MIX, REQUEST, SERVE, SERVER, SYNC, UNKNOWN
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, check_integer
 
 MOST_INSTANTANEOUS = 1_000_000
 """Messages of mixing steps beyond which those that take no time are not looked at one by one."""
@@ -335,6 +335,35 @@ def utilisation(trace: Trace, done: Activity | None = None) -> Utilisation:
     busy = covered_s(done.compute, done.communication) / (trace.horizon_s or 1.0)
     idle_share = np.round(np.maximum(1 - busy, 0), 12)
     return Utilisation(covered_s(done.compute), covered_s(done.communication), idle_share, trace.horizon_s)
+
+
+class Throughput(NamedTuple):
+    """Of all workers: gradients that are applied in a second, and the events that apply them (steps, collectives, turns)."""
+
+    gradients_per_s: float
+    events_per_s: float
+
+
+def throughput(trace: Trace, cycle: int = 1) -> Throughput:
+    """In the steady state of one replica: from one event that applies gradients to a later one, the first third left out.
+
+    Args:
+        trace: with one replica.
+        cycle: such events after which the schedule repeats itself; whole cycles count.
+
+    Raises:
+        InvalidInput: the trace is too short for one cycle, or takes no time.
+    """
+    require_one_replica(trace)
+    events = np.flatnonzero(trace.gradients_of_events)
+    events = events[len(events) // 3 :]
+    events = events[: (len(events) - 1) // check_integer("cycle", cycle) * cycle + 1]
+    span_s = float(np.ptp(trace.time_s[events])) if events.size else 0.0
+    if not span_s:
+        raise InvalidInput(
+            "trace", "no time between its later gradients", "a steady state", "Take a later stop."
+        )
+    return Throughput(float(trace.gradients_of_events[events[1:]].sum()) / span_s, (len(events) - 1) / span_s)
 
 
 @njit

@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.claims import Claim, markdown_table
-from decentral.analysis.plots import INK, STYLE, save_figure
+from decentral.analysis.plots import AXES, INK, STYLE, save_figure, styles
 from decentral.analysis.statistics import mean_interval, time_to_target
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunFailed, suggest
@@ -31,8 +31,9 @@ from decentral.experiment import folder as folders
 from decentral.experiment.executors import carry_out, executor_from
 from decentral.experiment.interruption import interruptible
 from decentral.experiment.result import RunFolder
-from decentral.protocol import Pipeline, Stop
+from decentral.protocol import AllReduce, Demand, Overlapped, Pipeline, Stop
 from decentral.timing import Cluster
+from decentral.topology import named
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -223,6 +224,32 @@ def curve(
         axes.fill_between(x, low, high, color=line.get_color(), alpha=shade, linewidth=0)
 
 
+def curves(
+    axes: Axes,
+    run: RunFolder,
+    metric: str | Callable[[RunFolder, str], np.ndarray],
+    looks: Mapping[str, Mapping[str, Any]] | None = None,
+    *,
+    against: str = "time_s",
+    **common: Any,
+) -> None:
+    """A :func:`curve` for each algorithm of a run, and the label of the horizontal axis.
+
+    Args:
+        axes: where they are drawn.
+        run: its folder.
+        metric: its name, or ``(run, algorithm) -> (seeds, records)``, such as :func:`relative`.
+        looks: algorithm -> :func:`series`; one that a small or diverged run lacks is left out. By default all, by their names.
+        against: a key of ``decentral.analysis.plots.AXES``.
+        common: arguments of :func:`curve` for all of them, such as ``band``.
+    """
+    for name, look in (styles(run.algorithms) if looks is None else looks).items():
+        if name in run.algorithms:
+            values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
+            curve(axes, run.metric(name, against), values, **{"label": name, **common, **look})
+    axes.set_xlabel(AXES[against])
+
+
 def dots(axes: Axes, x: float, values: ArrayLike, marker: str = "o", **look: Any) -> None:
     """A small mark for each seed, and a large one for their mean; ``look`` as of :func:`curve`."""
     values = np.asarray(values)
@@ -269,14 +296,19 @@ def legend_above(axes: Axes, title: str, columns: int = 4) -> None:
     )  # fmt: skip
 
 
-def near(value: float, by: float = 0, *, share: float = 0) -> tuple[float, float]:
-    """The accepted range around a value: so far to each side, or so large a share of a positive one."""
-    return (1 - share) * value - by, (1 + share) * value + by
-
-
 def final(run: RunFolder, algorithm: str, metric: str) -> np.ndarray:
     """A metric at the last record, ``(seeds,)``."""
     return run.metric(algorithm, metric)[:, -1]
+
+
+def above(run: RunFolder, algorithm: str, other: str, metric: str = "loss") -> np.ndarray:
+    """A metric at the last record minus that of another algorithm on the same seed, ``(seeds,)``."""
+    return final(run, algorithm, metric) - final(run, other, metric)
+
+
+def seeds(run: RunFolder) -> int:
+    """How many a run has."""
+    return len(run.manifest["seeds"])
 
 
 def relative(run: RunFolder, algorithm: str, metric: str = "distance_to_optimum") -> np.ndarray:
@@ -299,8 +331,6 @@ def edge_of_tuning(run: RunFolder, *algorithms: str) -> str:
 def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster | None = None) -> Trace:
     """What equal stages do, one on a worker, without a network that is trained."""
     from decentral.engine.ops import StageShape
-    from decentral.protocol import Demand
-    from decentral.topology import named
 
     dfa = protocol.schedule == "dfa"
     inner = [StageShape("block", "x", "x")] * (stages - 2)
@@ -311,6 +341,15 @@ def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster
     )
     graph = named("pipelines", n=stages, stages=stages, broadcast=dfa)
     return protocol.timeline(protocol.network(graph, demand, cluster), stop, seed=0)
+
+
+def all_reduce_trace(
+    protocol: AllReduce | Overlapped, n: int, stop: Stop, cluster: Cluster, model_bytes: float = 0
+) -> Trace:
+    """What n workers do that all reduce their gradients together, without a model that is trained."""
+    meeting = "batches" if isinstance(protocol, Overlapped) else "gradient"
+    demand = Demand(meetings=(meeting,), model_bytes=int(model_bytes))
+    return protocol.timeline(protocol.network(named("complete", n=n), demand, cluster), stop, seed=1)
 
 
 def load_script(path: Path) -> ModuleType:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from decentral.analysis.plots import STYLE, save_figure, styles
-from decentral.analysis.statistics import time_to_target
+from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.engine.metrics import DECIDING, require_direction, require_recorded
 from decentral.errors import InvalidInput, RunFailed, check_choice, check_integer
 from decentral.experiment.axes import on_edge
@@ -238,13 +238,17 @@ def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = Fal
                 ]
                 for key, values in found.items()
             }
-            missing, mean = _rank(list(entry.values())[-1])
+            missing, mean = missing_and_mean(list(entry.values())[-1])
             measured[title] = entry | {"score": None if missing else mean}
     grid = spec.grids()[name]
     trials = [{"values": point, **measured[_title(name, point)]} for point in points(grid)]
     sign = 1 if side == "below" else -1
     best = min(
-        trials, key=lambda trial: _rank(trial.get("time_to_target_s", ())) + _rank(trial["final"], sign)
+        trials,
+        key=lambda trial: (
+            missing_and_mean(trial.get("time_to_target_s", ())),
+            missing_and_mean(trial["final"], sign),
+        ),
     )
     if all(value is None for value in best["final"]):
         raise RunFailed(f"{name}: all {len(trials)} points of its grid diverged. Try smaller step sizes.")
@@ -263,12 +267,6 @@ def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = Fal
         "metric": metric, "direction": side, "trials": trials, "chosen": chosen, "edge": bool(edges), "edges": list(edges),
         "wall_s": time.perf_counter() - began,
     }  # fmt: skip
-
-
-def _rank(values: Sequence[float | None], sign: int = 1) -> tuple[int, float]:
-    """How many are not known, and the mean of the others: the smallest is best."""
-    known = [value for value in values if value is not None]
-    return len(values) - len(known), sign * float(np.mean(known)) if known else math.inf
 
 
 # -- drawing -----------------------------------------------------------------------------------------------------------
