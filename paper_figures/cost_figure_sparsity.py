@@ -213,7 +213,8 @@ def draw_projected():
         "micro-batches, ZeRO-1, dropless. Across nodes ep is the number of experts up to 64: left of the dotted line, where it "
         "still grows, sparsity is not all that changes; without a limit each copy of a token is sent for itself. Areas: nothing "
         "overlaps; hatched: does not fit into memory. Attention, logits and router stay in 16 bits; in 8 bits one of the four "
-        f"all-to-alls (the dispatch, forward) is in 8 bits too. Router (areas): Zipf's law, exponent {SKEW} (assumed), experts "
+        f"all-to-alls (the dispatch, forward) is in 8 bits too, and the host launches three times the kernels for each expert. "
+        f"Router (areas): Zipf's law, exponent {SKEW} (assumed), experts "
         "on ranks in no order; it delays products alone, but for the dashed lines at the bottom right, where the all-to-alls "
         "last until the busiest rank has its tokens, too (an upper bound). Compute: padding included. "
         f"Placement knows the loads; traffic for copies is not counted. 80 % of {known.rows} published trainings of such models "
@@ -309,7 +310,8 @@ def draw_toy(runs):
 PAPER = "Co-design of sparse training"
 CAUSES = {
     "8 bits halve the time of a step": (
-        "Our expectation: products are a part of the step; exchanges, attention and casts do not get faster."
+        "Our expectation: only products get faster; and in 8 bits the host launches three times the kernels for each expert, so "
+        "that with many experts on a GPU the step is slower."
     ),
     "1.5 to 1.7 times": "Our expectation: small experts gain less, because a cast costs the same for each number.",
     "casts take back": "Our expectation: it holds for dense layers; with many experts more weights are cast than used.",
