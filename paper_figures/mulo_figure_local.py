@@ -42,10 +42,8 @@ def draw(runs):
         )
     title = "Learned steps among asynchronous workers: fine by samples, dear by seconds"
     with canvas(title, columns=3, panel=(4.2, 3.6), note=note) as (figure, ((left, middle, right),)):
-        looks = {
-            way: series(*look) for way, look in (("large", ("one worker, batches of 128", SILVER)), *ways)
-        }
-        curves(left, run, "loss", looks, against="samples")
+        large = {} if runs.smoke else {"large": series("one worker, batches of 128", SILVER)}
+        curves(left, run, "loss", large | {way: series(*look) for way, look in ways}, against="samples")
         # A gradient of one of the four workers that take a step of Adam together.
         gradient_s = 4 * adam.metric("single", "time_s")[0, -1] / adam.metric("single", "gradients")[0, -1]
         for shift, (words, free, paid, colour, marker, line) in enumerate(OPTIMIZERS):

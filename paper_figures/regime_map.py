@@ -159,12 +159,12 @@ def compared(sides, accepted) -> tuple[object, str, str]:
     if np.isfinite(found).all():
         return paired(*found), note, ""
     least, most = censored_ratio(*found, [final(run, name, "time_s") for run, name in sides])
-    words, ratio = (
-        ("at least", least) if least else ("at most", most) if most < np.inf else ("unknown", np.nan)
-    )
-    words += ": seeds that did not reach the target: " + " and ".join(
-        str(np.isinf(one).sum()) for one in found
-    )
+    words, ratio = "unknown", np.nan
+    if least > 0:
+        words, ratio = "at least", least
+    elif most < np.inf:
+        words, ratio = "at most", most
+    words += ": seeds that did not reach the target: {} and {}".format(*np.isinf(found).sum(1))
     low, high = accepted[0] or 0, accepted[1] or np.inf
     decided = least > high or most < low or low <= least <= most <= high
     return ratio, f"{note}; {words}", "" if decided else words

@@ -111,7 +111,7 @@ def test_decay_rates_of_the_records_that_count():
 
 @pytest.mark.parametrize(
     ("measured", "interval", "times"),
-    [(0.54, (0.49, 0.59), "about 7 times"), (0.40, (0.37, 0.43), "about 3 times"), (0.56, (0.5, 0.6), "over 100 times")],
+    [(0.54, (0.49, 0.59), "up to 7 times"), (0.40, (0.37, 0.43), "up to 3 times"), (0.56, (0.5, 0.6), "over 100 times")],
 )  # fmt: skip
 def test_an_undecided_claim_says_how_many_seeds_would_decide_it(measured, interval, times):
     """Half the interval over the distance to the nearest edge, squared: (0.05 / 0.02)^2 and (0.03 / 0.02)^2."""

@@ -149,12 +149,14 @@ def test_the_table_keeps_other_papers_claims_and_drops_those_of_scripts_that_are
     assert "a.py" not in write_table(root, {}, [b]).read_text()
 
 
-def test_curves_are_means_of_the_algorithms_that_ran(root):
+def test_curves_are_those_of_a_run_and_refuse_other_names(root):
     tiny(root).make(root)
     run = tiny(root).open(root)
     with canvas("Loss") as (_, ((axes,),)):
-        curves(axes, run, "loss", {"gossip": series("ours", "red"), "absent": {}}, against="gradients")
+        curves(axes, run, "loss", {"gossip": series("ours", "red")}, against="gradients")
         curves(axes, run, lambda *of: 2 * run.metric(of[1], "loss"))
+        with pytest.raises(InvalidInput, match="gosip"):
+            curves(axes, run, "loss", {"gosip": {}})
     ours, twice = axes.lines
     assert (ours.get_label(), twice.get_label(), axes.get_xlabel()) == (
         "ours",

@@ -116,7 +116,7 @@ class Claim:
 
     @property
     def _more_seeds(self) -> str:
-        """Until the interval is off the edges, if the value stays: its width falls as the root of the seeds."""
+        """Until the interval is off the edges, if the value stays: it shrinks as the root of the seeds, of few faster."""
         middle, (least, most) = self.measured, self.interval or (self.measured, self.measured)
         with np.errstate(divide="ignore"):
             times = max(
@@ -124,7 +124,7 @@ class Claim:
                 for edge in self._range
                 if least <= edge <= most
             )
-        return f"about {math.ceil(times)} times as many" if times < 100 else "over 100 times as many"
+        return f"up to {math.ceil(times)} times as many" if times < 100 else "perhaps over 100 times as many"
 
     @property
     def words(self) -> str:

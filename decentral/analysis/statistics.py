@@ -215,9 +215,8 @@ def censored_ratio(
     """
     first, second = in_pairs(first, second)
     with np.errstate(divide="ignore"):
-        least, most = np.log([np.minimum(first, ends[0]) / second, first / np.minimum(second, ends[1])]).mean(
-            1
-        )
+        least = np.log(np.minimum(first, ends[0]) / second).mean()
+    most = np.log(first / np.minimum(second, ends[1])).mean()
     return math.exp(least), math.exp(most)
 
 

@@ -25,6 +25,7 @@ from numpy.typing import ArrayLike
 from decentral.analysis.claims import Claim, markdown_table
 from decentral.analysis.plots import AXES, INK, STYLE, save_figure, styles
 from decentral.analysis.statistics import mean_interval, time_to_target
+from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunFailed, suggest
 from decentral.experiment import folder as folders
@@ -239,12 +240,12 @@ def curves(
         axes: where they are drawn.
         run: its folder.
         metric: its name, or ``(run, algorithm) -> (seeds, records)``, such as :func:`relative`.
-        looks: algorithm -> :func:`series`; one that a small or diverged run lacks is left out. By default all, by their names.
+        looks: algorithm -> :func:`series`; one that a diverged run did not come to is left out. By default all, by their names.
         against: a key of ``decentral.analysis.plots.AXES``.
         common: arguments of :func:`curve` for all of them, such as ``band``.
     """
     for name, look in (styles(run.algorithms) if looks is None else looks).items():
-        if name in run.algorithms:
+        if name in run.algorithms or not run.diverged:
             values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
             curve(axes, run.metric(name, against), values, **{"label": name, **common, **look})
     axes.set_xlabel(AXES[against])
@@ -330,8 +331,6 @@ def edge_of_tuning(run: RunFolder, *algorithms: str) -> str:
 
 def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster | None = None) -> Trace:
     """What equal stages do, one on a worker, without a network that is trained."""
-    from decentral.engine.ops import StageShape
-
     dfa = protocol.schedule == "dfa"
     inner = [StageShape("block", "x", "x")] * (stages - 2)
     demand = Demand(

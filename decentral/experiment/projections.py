@@ -293,7 +293,7 @@ def _measured(table: Any, notes: list[str]) -> Workload:
             raise InvalidInput("problem.pipeline", True, "false in a projection, which takes the whole model")
         numbers, samples = measure(problem), computed_samples(problem)
     notes.append(
-        f"problem {kind}: products of {numbers.flops * samples:.4g} FLOPs in one worker's gradient of {samples:g} samples "
+        f"problem {kind}: {numbers.flops * samples:.4g} FLOPs in one worker's gradient of {samples:g} samples "
         f'(in a run: cluster.compute = {{ kind = "device", name = "...", flops = {numbers.flops * samples:.4g} }})'
     )
     return Measured(numbers.parameters, numbers.flops / 3, numbers.bytes / 3, str(kind))

@@ -18,7 +18,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from decentral.errors import InvalidInput, RunFailed, check_integer, check_number
 from decentral.learned.meta_parameters import MetaParameters
-from decentral.learned.pes import pes_gradient
+from decentral.learned.pes import by_pair, pes_gradient
 from decentral.learned.tasks import Task
 
 PyTree = Any
@@ -332,7 +332,7 @@ class MetaTraining:
 
         def one(carry: tuple, _: None) -> tuple[tuple, tuple]:
             over = carry[1] >= carry[2]
-            ends, age, length = jax.tree.map(partial(_where, over), following, carry)
+            ends, age, length = jax.tree.map(partial(by_pair, over), following, carry)
             ends, losses = advance(both, ends)
             return (ends, age + 1, length), (losses, over)
 
@@ -384,8 +384,3 @@ def _blank(lead: tuple[int, ...], leaf: Any) -> jax.Array:
     if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
         return jnp.broadcast_to(jax.random.key(0), (*lead, *leaf.shape))
     return jnp.zeros((*lead, *leaf.shape), leaf.dtype)
-
-
-def _where(pairs: jax.Array, chosen: jax.Array, other: jax.Array) -> jax.Array:
-    """One leaf, by pair."""
-    return jnp.where(pairs.reshape(-1, *(1,) * (other.ndim - 1)), chosen, other)

@@ -6,6 +6,7 @@ strategies" (ICML 2021); the estimator as the code of learned_optimization compu
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import jax
@@ -46,7 +47,10 @@ def pes_gradient(
     def mean(total: jax.Array, own: jax.Array) -> jax.Array:
         return (jnp.tensordot(old_part, total, 1) + jnp.tensordot(new_part, own, 1)) / len(old_part)
 
-    def carried(total: jax.Array, own: jax.Array) -> jax.Array:
-        return jnp.where(new[-1].reshape(-1, *(1,) * (own.ndim - 1)), own, total)
+    carried = jax.tree.map(partial(by_pair, new[-1]), perturbation, total)
+    return jax.tree.map(mean, total, perturbation), carried
 
-    return jax.tree.map(mean, total, perturbation), jax.tree.map(carried, total, perturbation)
+
+def by_pair(pairs: jax.Array, chosen: jax.Array, other: jax.Array) -> jax.Array:
+    """Of two arrays ``(pairs, ...)``: ``chosen`` for the pairs that are True, else ``other``."""
+    return jnp.where(pairs.reshape(-1, *(1,) * (other.ndim - 1)), chosen, other)

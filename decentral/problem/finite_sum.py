@@ -278,7 +278,7 @@ def from_loss(
         sharing: n, if ``data`` is one worker's, and all n workers have the same.
         held_out: test samples, like ``data`` without the worker axis.
         accuracy: (params, sample) -> whether the prediction is right (or any score to be averaged).
-        scores: (params, sample) -> {name: score}, to measure several things, or others.
+        scores: (params, sample) -> {name: score}, to measure several things, or others; ``accuracy`` is added to them.
         is_deep: a sample's activations take more room than the sample: many are then looked at some at a time, the models of
             single workers recorded one after the other, and on the held-out samples only where there are some.
         roles: where your model is in µP: a pytree like ``params`` with a ``decentral.problem.parametrization.Role`` for each
