@@ -36,8 +36,8 @@ LOSSES = (  # method, its rival, accepted ratio of their losses, the paper
 CAUSES = {
     "delayed-nesterov": "Our setting: without the paper's grace period 7 of 8 workers start again before the momentum's step; "
     "where they wait for each other it is DiLoCo exactly.",
-    "sparse-loco": "Our setting: smaller learning rates were not tried, and it is still falling after these 60 outer steps.",
-    "muloco": "Our setting: the two end within 3 % of each other on this toy, and Muon takes its embeddings too.",
+    "sparse-loco": "Our setting: it is still falling after these 60 outer steps; smaller learning rates do not help.",
+    "muloco": "Our setting: the two end within 1 % of each other on this toy, and Muon takes its embeddings too.",
 }
 
 

@@ -14,7 +14,8 @@ SOONER = (  # method, its rival, in what, the paper, how that is known
     ("fedavg", "fedsgd", "messages", "McMahan et al. 2017: 10 to 100 times", "recalled"),
 )
 CAUSES = {
-    "diloco over async-local-sgd": "Our setting: no grace period, and an outer momentum of 0.9 with which the loss swings."
+    "diloco over async-local-sgd": "Our setting: the target is first touched by a swing of the outer momentum, which DiLoCo "
+    "survives at ten times the inner rate; asynchronous local SGD, with its grace period, comes later but ends lower."
 }
 
 
@@ -27,7 +28,7 @@ def goodput(run, name):
 def draw(runs):
     note = (
         "Left: an MLP on 16 workers of speeds 0.1 to 0.9 in four regions, between which a model takes 10 s; learning rates tuned "
-        "for first touching the dashed loss, above which three methods rise again. "
+        "for first touching the dashed loss, above which DiLoCo and HALoS rise again. "
         "Right: 8 workers, each down for 12 % of the time. Means with 95 % intervals."
     )
     title = "Servers that wait for nobody"

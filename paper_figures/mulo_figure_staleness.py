@@ -57,7 +57,6 @@ CAUSES = {
         "Our expectation: late gradients in meta-training helped on time, too; one meta-training of each kind cannot say "
         "whether that is chance."
     ),
-    "µAdam": "Our setting: µAdam was tuned for these very events, and eight seeds differ by more than the two.",
 }
 
 

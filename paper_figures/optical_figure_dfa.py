@@ -77,7 +77,7 @@ def _digits(runs):
         f"Digits: 64-32-32-10 tanh, SGD 0.05 with momentum 0.9, 40 epochs of 39 batches of 32, {seeds(run)} "
         "seeds (small marks; large ones: mean). The unit is a simulated one: four frames of light for a ternary error (two "
         "planes, anchor mode), 8-bit. The shallow control trains the last layer on random ones: what is above it is what "
-        "feedback teaches. Alignment: cosine of DFA's slopes and the gradient, on 256 training samples; means and ranges. "
+        "feedback teaches. Alignment: cosine of DFA's slopes and the gradient, on 256 training samples; 95 % intervals. "
         "Parity of 3 of 20 signs, 128 tanh units: chance is 50 %."
     )
     title = "Fixed random matrices teach, as long as the error keeps its sign"
@@ -90,16 +90,16 @@ def _digits(runs):
         left.set_yticks(range(len(rows)), [FEEDBACK[name][0] for name in rows])
         left.invert_yaxis()
         left.set(xscale="log", xlabel="test error (%)", title="Digits")
-        ticks(left, (2, 3, 5, 10, 20, 50, 90))
+        ticks(left, (1, 2, 5, 10, 20, 50, 90))
         for name, colour in (("dfa", BLUE), ("snr-1", ORANGE), ("snr-0.1", RED)):
             for layer, line in enumerate(("-", "--") if name in run.algorithms else ()):
                 epochs, cosine = run.metric(name, "gradients") / 78, run.metric(name, f"alignment_{layer}")
                 label = f"{FEEDBACK[name][0]}, layer {layer + 1}"
-                curve(middle, epochs, cosine, shade=0.08, linestyle=line, color=colour, label=label)
+                curve(middle, epochs, cosine, "interval", linestyle=line, color=colour, label=label)
         middle.set(
-            xlabel="epochs", ylabel="cosine to the gradient", title="Alignment, digits", ylim=(-1, 1.7)
+            xlabel="epochs", ylabel="cosine to the gradient", title="Alignment, digits", ylim=(-0.4, 1.3)
         )
-        ticks(middle, y=(-1, -0.5, 0, 0.5, 1))
+        ticks(middle, y=(0, 0.5, 1))
         middle.legend(loc="upper left", fontsize=7.5)
         compare(right, runs[PARITY], METHODS)
         right.set(ylabel="test accuracy (%)", title="Parity")
@@ -142,10 +142,9 @@ def _ring(runs):
 
 
 CAUSES = {
-    "T12": "Our expectation: the accepted range begins where our mean lies; its spread over seeds is larger than its distance.",
-    "T19": (
-        "Our expectation: workers with matrices of their own lose somewhat more here than in the reference study, and seeds "
-        "differ by as much."
+    "label: test accuracy of DFA with private units minus one": (
+        "Our expectation: the range is of one reference study; with one or two classes each, workers with matrices of their own "
+        "lose three times as much here."
     ),
 }
 
