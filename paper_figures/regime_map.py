@@ -8,7 +8,7 @@ from matplotlib.colors import to_rgb
 
 from decentral.analysis.claims import Claims
 from decentral.analysis.plots import INK, colours
-from decentral.analysis.statistics import censored_ratio, missing_and_mean, paired, time_to_target
+from decentral.analysis.statistics import Paired, censored_ratio, missing_and_mean, paired, time_to_target
 from decentral.experiment.figures import Experiment, canvas, edge_of_tuning, final, legend_above
 from decentral.timing.cluster import on_network
 from decentral.topology import load_network
@@ -152,27 +152,24 @@ def draw(runs):
     return figure
 
 
-def compared(sides, accepted) -> tuple[object, str, str]:
+def compared(sides, accepted) -> tuple[Paired, str, str]:
     """Time to target of one method over another's, a note, and why it is undecided; a bound where one missed the target."""
     found = [times(run, name) for run, name in sides]
     note = " over ".join(name for _, name in sides)
+    pair, (least, most) = censored_ratio(*found, [final(run, name, "time_s") for run, name in sides])
     if np.isfinite(found).all():
-        return paired(*found), note, ""
-    least, most = censored_ratio(*found, [final(run, name, "time_s") for run, name in sides])
-    words, ratio = "unknown", np.nan
-    if least > 0:
-        words, ratio = "at least", least
-    elif most < np.inf:
-        words, ratio = "at most", most
-    words += ": seeds that did not reach the target: {} and {}".format(*np.isinf(found).sum(1))
+        return pair, note, ""
+    missed = "seeds that missed the target, counted until the runs end: {} and {}".format(
+        *np.isinf(found).sum(1)
+    )
     low, high = accepted[0] or 0, accepted[1] or np.inf
     decided = least > high or most < low or low <= least <= most <= high
-    return ratio, f"{note}; {words}", "" if decided else words
+    return pair, f"{note}; {missed}", "" if decided else f"the ratio may be from {least:.3g} to {most:.3g}"
 
 
 CAUSES = {
-    "M1": "Our expectation: Ringmaster steps after each gradient, all-reduce once for 16; 20 seeds cannot tell which is quicker.",
-    "M7": "Our setting: the target comes before the missing data are felt; in the end all-reduce has the lower loss.",
+    "M1": "Our expectation: Ringmaster steps after each gradient, all-reduce once for 16, which is worth a few per cent.",
+    "M7": "Our setting: on most seeds the target comes before the missing data are felt; on a few it never comes.",
     "M8": "Our expectation: uncorrected, fast workers step further, which gains more than their bias costs until the runs end.",
 }
 

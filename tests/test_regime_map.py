@@ -80,21 +80,24 @@ def test_a_home_sends_no_faster_than_its_neighbour_receives():
 
 
 @pytest.mark.parametrize(
-    ("above", "accepted", "says", "decides"),
+    ("above", "accepted", "decides"),
     [
-        (NEVER, (1.5, None), "at least", True),  # 100 s, when the records end, over 20
-        (NEVER, (6.0, None), "at least", False),
-        (NEVER, (None, 3.0), "at least", True),
+        ([NEVER] * 5, (1.5, None), True),  # 100 s, when the records end, over 20
+        ([NEVER] * 5, (6.0, None), False),
+        ([NEVER] * 5, (None, 3.0), True),
+        ([NEVER] * 5, (None, 6.0), False),
+        ([NEVER, 15, 15, 15, 15], (1.0, None), False),  # 1.1 in the mean, by one seed
     ],
 )
-def test_a_claim_takes_the_bound_where_the_target_was_never_reached(above, accepted, says, decides):
-    run = Run(everyone(above, gossip=[20.0] * 5))
-    ratio, words, undecided = MAP.compared([(run, "all-reduce"), (run, "gossip")], accepted)
-    assert (ratio, not undecided) == (pytest.approx(5.0), decides)
-    assert words == f"all-reduce over gossip; {says}: seeds that did not reach the target: 5 and 0"
-    ratio, words, _ = MAP.compared([(run, "gossip"), (run, "all-reduce")], accepted)
-    assert (ratio, "at most" in words) == (pytest.approx(1 / 5), True)
-    assert MAP.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].startswith("unknown: ")
+def test_a_claim_takes_the_bound_where_the_target_was_never_reached(above, accepted, decides):
+    run = Run(everyone(NEVER, all_reduce=above, gossip=[20.0] * 5))
+    pair, words, undecided = MAP.compared([(run, "all-reduce"), (run, "gossip")], accepted)
+    assert pair.ratio == pytest.approx(np.prod(np.minimum(above, 100) / 20) ** (1 / 5))
+    assert (not undecided) == decides
+    assert words.endswith(f"{above.count(NEVER)} and 0")
+    inverse = tuple(end and 1 / end for end in reversed(accepted))
+    assert (not MAP.compared([(run, "gossip"), (run, "all-reduce")], inverse)[2]) == decides
+    assert MAP.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].endswith("from 0 to inf")
 
 
 def test_the_map_is_drawn_and_every_claim_checked():

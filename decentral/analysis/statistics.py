@@ -203,21 +203,21 @@ def missing_and_mean(values: ArrayLike, sign: int = 1) -> tuple[int, float]:
 
 def censored_ratio(
     first: ArrayLike, second: ArrayLike, ends: tuple[ArrayLike, ArrayLike]
-) -> tuple[float, float]:
-    """``(least, most)`` that the geometric mean of first over second can be, of times to a target that some seeds missed.
-
-    Who was not there when the records end would have taken longer still. The spread over the seeds is not in it.
+) -> tuple[Paired, tuple[float, float]]:
+    """Compare times to a target that some seeds missed: those count as the end of their records, and would be longer still.
 
     Args:
         first: ``(seeds,)``, ``inf`` where the target was not reached.
         second: the same, of the same seeds.
         ends: when the records of the two end.
+
+    Returns:
+        The comparison, and the least and the most that its ratio can be: its interval, open towards the side that missed.
     """
     first, second = in_pairs(first, second)
-    with np.errstate(divide="ignore"):
-        least = np.log(np.minimum(first, ends[0]) / second).mean()
-    most = np.log(first / np.minimum(second, ends[1])).mean()
-    return math.exp(least), math.exp(most)
+    pair = paired(np.minimum(first, ends[0]), np.minimum(second, ends[1]))
+    low, high = pair.ratio_interval or (0.0, math.inf)
+    return pair, (low if np.isfinite(second).all() else 0.0, high if np.isfinite(first).all() else math.inf)
 
 
 def time_to_target_summary(times: ArrayLike) -> dict[str, float | None]:
