@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -194,7 +194,7 @@ def time_to_target(
     return x[last - 1] + (x[last] - x[last - 1]) * (goal - ends[0]) / (ends[1] - ends[0])
 
 
-def missing_and_mean(values: ArrayLike, sign: int = 1) -> tuple[int, float]:
+def missing_and_mean(values: ArrayLike | Sequence[float | None], sign: int = 1) -> tuple[int, float]:
     """A key to sort by, best first: how many seeds have no finite value (or None), then ``sign`` times the mean of the others."""
     values = np.asarray(values, np.float64)
     known = values[np.isfinite(values)]
