@@ -104,7 +104,7 @@ def draw(runs):
 CAUSES = {
     "is flat in the width": "Our setting: another meta-training has another spread, and the accepted range is of one.",
     "Tab. 1": "Our setting: meta-trained for 400 steps and judged after 200; the paper's for 5,000, judged after 1,000 and more.",
-    "hand-made, µP": "Our setting: five seeds differ by more than the widths, and the verdict changes with the processor.",
+    "hand-made, µP": "Our setting: five seeds differ by more than the widths, and another machine found it to hold narrowly.",
 }
 
 
