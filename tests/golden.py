@@ -69,6 +69,7 @@ from decentral.algorithm import (
     SparseLoCo,
     StreamingDiLoCo,
 )
+from decentral.cost.optical import RandomProjection
 from decentral.engine.ops import StageShape
 from decentral.experiment.entry import prepare
 from decentral.problem import Quadratic
@@ -87,8 +88,9 @@ from decentral.protocol import (
     SpanningTree,
     Time,
 )
-from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, LogNormal
+from decentral.protocol.service import Service
+from decentral.timing import Cluster, Faults, Links, NodeLinks, TableLinks
+from decentral.timing.compute import Constant, LogNormal, Markov
 from decentral.topology import named, named_directed
 
 DATA = Path(__file__).parent / "data"
@@ -110,6 +112,25 @@ CLUSTERS = {
     "crashes, reset": Cluster(COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="reset")),
     "crashes, copy": Cluster(COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="copy")),
     "partition": Cluster(COMPUTE, Links(**LINKS), Faults(partitions=((3.0, 5.0, 2),))),
+    "asymmetric": Cluster(
+        LogNormal(0.7, 0.4),
+        Links(0.03, 2e4, up_bytes_per_s=(3e3, 9e3), down_bytes_per_s=(1.5e4, 5e3, 7e3), jitter="log_normal", jitter_sigma=0.6),
+        speed_sigma=0.4,
+    ),
+    "sites": Cluster(
+        Markov(0.4, 1.7, 0.2, 0.4),
+        TableLinks(((0, 0.11, 0.4), (0.07, 0, 0.2), (0.9, 0.3, 0)), 6e3, same_latency_s=0.002, same_bytes_per_s=5e4),
+    ),
+    # Round numbers make gradients, arrivals, crashes and partitions coincide, so these cells check the tie-breaking rules.
+    "ties": Cluster(Constant(0.5), Links(latency_s=0.25), speeds=(1.0, 2.0, 0.5)),
+    "ties, outages": Cluster(
+        Constant(0.5), Links(latency_s=0.25), Faults(down=((2, 0.0, 1.0), (0, 3.0, 4.5), (4, 4.0, 7.25), (5, 4.0, 4.5)))
+    ),
+    "ties, partitions": Cluster(Constant(0.5), Links(), Faults(0.2, partitions=((2.0, 4.0, 2), (3.0, 6.5, 5)))),
+    "all faults": Cluster(
+        LogNormal(0.6, 0.5), Links(jitter="exponential", **LINKS),
+        Faults(0.15, crash_every_s=9.0, down_s=0.7, partitions=((6.0, 8.0, 4),), on_return="copy"),
+    ),
 }  # fmt: skip
 PROTOCOLS: dict[str, tuple[Any, str]] = {
     "poisson": (Poisson(), "exchange"),
@@ -152,8 +173,54 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "pipeline, backprop": (Pipeline("backprop"), "stages"),
     "pipeline, dfa": (Pipeline("dfa", gossip_every=3, feedback_s=0.1), "feedback"),
     "recorded": (LOG, "exchange"),
-}
+    "poisson, rates": (Poisson(exchanges_per_s=2.3, schedule="matchings", switch_s=1.7), "exchange"),
+    "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
+    "rendezvous, rarely": (Rendezvous(0.4, count="fixed", messages="atomic"), "exchange"),
+    "rendezvous, optical": (Rendezvous(0.7), "exchange"),
+    "mailbox, push-sum": (Mailbox(0.6), "push"),
+    "mailbox, optical": (Mailbox(2.4), "push"),
+    "rounds, several mixings": (Rounds("matchings"), "mix"),
+    "rounds, common state": (Rounds(), "average"),
+    "rounds, gathered and delayed": (Rounds(local_steps=2), "average"),
+    "all-reduce, given times": (AllReduce(first=5, overlap=0.3, accumulate=3, collective_s=0.37, optimizer_s=0.06), "gradient"),
+    "overlapped, given times": (Overlapped(group=3, warm_up=1, collective_s=2.3, optimizer_s=0.2), "batches"),
+    "overlapped, tree": (Overlapped(collective="tree"), "batches"),
+    "server, slow optimizer": (Server(max_delay=5), "gradient"),
+    "server, batch and slow optimizer": (Server(batch=3), "gradient"),
+    "federated, restarts": (Federated(overlap=True), "sync"),
+    "federated, three regions": (Federated(local_steps=3, steps="speed", overlap=True, regions=3), "sync"),
+    "federated, lockstep": (Federated(local_steps=2, quorum=N), "sync quorum"),
+    "federated, optical": (Federated(local_steps=2, quorum=2, grace_s=0.13, overlap=True), "sync quorum"),
+    "spanning tree, given root": (SpanningTree(batch=3, root=5), "gradient"),
+    "spanning tree, everyone at a given root": (SpanningTree(batch=15, everyone=True, root=2), "gradient"),
+    "pipeline, given costs": (
+        Pipeline(window=3, forward=0.3, backward=0.5, reconstruct=0.2, turn=0.9, streams=1, gossip_every=3), "stages"
+    ),
+    "pipeline, gpipe with two streams": (Pipeline("gpipe", micro_batches=3, forward=0.4, streams=2), "stages"),
+    "pipeline, dfa with flushes": (Pipeline("dfa", micro_batches=3, forward=0.4, backward=0.7, streams=2), "feedback"),
+    "pipeline, dfa with a slow unit": (Pipeline("dfa", window=2, forward=0.3, feedback_s=0.9), "feedback"),
+}  # fmt: skip
 """Name -> protocol, and how workers meet."""
+SIZES = {"message_bytes": 700, "reply_bytes": 1900, "model_bytes": 1300}
+OPTICAL = {"service": Service(RandomProjection(inputs=100, outputs=400, batch=60), before=0.3, after=0.45)}
+DEMANDS: dict[str, dict[str, Any]] = {
+    "rendezvous, rate of the algorithm": SIZES | {"exchanges_per_s": 1.7},
+    "rendezvous, optical": OPTICAL,
+    "mailbox, push-sum": SIZES | {"returns_lost": True, "reply": True},
+    "mailbox, optical": OPTICAL,
+    "rounds, several mixings": SIZES | {"mixings": 3, "local_steps": 2},
+    "rounds, common state": SIZES | {"common_state": True, "local_steps": 3, "optimizer_s": 0.17},
+    "rounds, gathered and delayed": SIZES | {"gathered": True, "sent_before": True},
+    "overlapped, tree": SIZES,
+    "server, slow optimizer": SIZES | {"optimizer_s": 0.25},
+    "server, batch and slow optimizer": SIZES | {"optimizer_s": 0.4},
+    "federated, restarts": SIZES | {"restarts": True, "local_steps": 2},
+    "federated, three regions": SIZES | {"restarts": True},
+    "federated, optical": SIZES | OPTICAL,
+    "spanning tree, given root": SIZES | {"optimizer_s": 0.3},
+    "pipeline, given costs": {"token_bytes": ((300, 900), (1700, 500)), "optimizer_share": 0.1},
+}
+"""Protocol name -> the algorithm's requirements, where they differ from those that :func:`asked` sets."""
 
 
 def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
@@ -176,6 +243,10 @@ def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
             meetings=(meeting,), local_steps=kind.micro_batches or 1, stages=stages,
             token_bytes=((1000, 1000),) * 2, error_bytes=100,
         )  # fmt: skip
+    demand = dataclasses.replace(demand, **DEMANDS.get(protocol, {}))
+    if demand.service is not None:
+        units = {"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.02, "bandwidth_bytes_per_s": 4e5}
+        graph = named("grid", n=N, units=units)
     return kind, kind.network(graph, demand, cluster)
 
 
@@ -221,6 +292,14 @@ def digest(trace: Trace) -> str:
     return hashlib.sha256(json.dumps(lives, sort_keys=True).encode()).hexdigest()[:12]
 
 
+def durations_digest(trace: Trace) -> str:
+    """Return a hash of the events' durations, which the timelines and the idle times are computed from."""
+    took_s = np.zeros(len(trace)) if trace.duration_s is None else trace.duration_s
+    lines = [f"{line} {seconds:.9f}" for (line, _), seconds in zip(told(trace), took_s, strict=True)]
+    in_groups = [f"{seconds:.9f}" for seconds in trace.groups.duration_s]
+    return hashlib.sha256(json.dumps([sorted(lines), in_groups]).encode()).hexdigest()[:12]
+
+
 def traces() -> dict[str, Any]:
     """``"protocol | cluster"`` -> for both seeds the number of events, of each op, and the hash; or ``"refused"``."""
     found = {}
@@ -236,6 +315,7 @@ def traces() -> dict[str, Any]:
             op: two for op, two in counts.items() if any(two)
         }
         found[name]["hash"] = [digest(trace) for trace in cell]
+        found[name]["durations"] = [durations_digest(trace) for trace in cell]
     return found
 
 
