@@ -27,10 +27,7 @@ the events of a run can be drawn piece by piece, and a timeline is those pieces,
 
 from __future__ import annotations
 
-import dataclasses
-import warnings
-from collections.abc import Callable, Generator, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import ClassVar, NamedTuple
 
@@ -51,12 +48,13 @@ from decentral.engine.ops import (
     SERVE,
     Op,
 )
-from decentral.engine.trace import Replica, Trace, joined
+from decentral.engine.trace import Trace
 from decentral.errors import RunFailed
-from decentral.protocol.base import Demand, Network, Stop, kind_of, until
-from decentral.protocol.service import Service, gradient_rate, turn_of
+from decentral.protocol.base import Network
+from decentral.protocol.cluster_protocol import ClusterProtocol, horizon_of
+from decentral.protocol.service import Service, turn_of
 from decentral.timing.cluster import Cluster
-from decentral.timing.compute import LONGEST_NS, check_draws, check_surprise, duration_ns, to_ns
+from decentral.timing.compute import LONGEST_NS, check_surprise, duration_ns, to_ns
 from decentral.timing.faults import ON_RETURN, lost, separated
 from decentral.timing.links import jitter_factor
 from decentral.topology import DirectedTopology, Topology, neighbours
@@ -788,12 +786,6 @@ def _units(topology: Topology | DirectedTopology, service: Service, request: int
     return units
 
 
-def horizon_of(horizon_s: float) -> int:
-    """A horizon in whole nanoseconds, no later than the horizon itself."""
-    horizon_ns = to_ns("stop", horizon_s)
-    return horizon_ns - (horizon_ns / 1e9 > horizon_s)
-
-
 def _wanted(cluster: Cluster, speeds: np.ndarray, left_s: float) -> np.ndarray:
     """(n,) durations that mostly fill the time that is left without a break."""
     mean = max(left_s, 0.0) * speeds / cluster.compute.mean_s
@@ -906,7 +898,7 @@ def read_log(
     )
 
 
-class LoopProtocol:
+class LoopProtocol(ClusterProtocol):
     """What protocols on this loop have in common. A frozen dataclass that derives from it says the rest.
 
     Attributes:
@@ -926,20 +918,6 @@ class LoopProtocol:
     def ops(self) -> tuple[Op, ...]:
         """Those of its traces, ``GRADIENT_OPS`` first (of which a protocol without gradients of its own needs the third)."""
         return PUSH_OPS
-
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
-        """The clocks: gradients at the rate of workers that never wait for messages, and of which none is thrown away.
-
-        Raises:
-            InvalidInput: the algorithm's workers do not meet in this way.
-        """
-        name, cluster = kind_of(type(self).__name__), Cluster() if cluster is None else cluster
-        demand.choose(name, (self.meets,))
-        demand.check_sum(cluster, name if self.meets == "push" else "")
-        rate = gradient_rate(topology, demand.service, cluster)
-        return Network(topology, rate, 1 / rate, demand, cluster)
 
     def events_per_gradient(self, network: Network) -> float:
         """For the estimate of memory: a start and a commit; a message that is sent and received."""
@@ -972,25 +950,6 @@ class LoopProtocol:
         ops = self.ops if network.demand.service is None else (*self.ops, REQUEST, SERVE)
         return partial(read_log, ops=ops, n=network.topology.n)
 
-    def timeline(self, network: Network, stop: Stop, seed: int) -> Trace:
-        """The events of one run up to the stop."""
-        return self._source(network, stop, seed, keeps=True).whole()
-
-    def stream(self, network: Network, stop: Stop, seed: int) -> Pieces:
-        """The same events piece by piece. Which gradient is the last to count is found here, by running the loop once."""
-        return self._source(network, stop, seed, keeps=False)
-
-    def _source(self, network: Network, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
-        source = Pieces(partial(self.run, network, seed), int(seed), keeps)
-
-        def to(horizon_s: float) -> Pieces:
-            if keeps and not self.waits:
-                draws = horizon_s * network.gradients_per_s * network.topology.n
-                check_draws("stop", stop, draws, "Or do not keep the events: record.trace = false.")
-            return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
-
-        return until(stop, network, to)
-
     def run(
         self, network: Network, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
@@ -1002,72 +961,3 @@ class LoopProtocol:
         draw = partial(draw_durations, cluster=network.cluster or Cluster())
         why = yield from traced(self.events, loop, rules, read, draw)
         return self.end(network, loop, why == STUCK)
-
-
-@dataclass(frozen=True)
-class Pieces:
-    """A :class:`~decentral.protocol.base.Source`: what a loop does, from the beginning, as often as asked.
-
-    Outages are all drawn first, 16 bytes each; what else is in memory does not grow with the events, unless messages pile up.
-
-    Args:
-        run: ``run(horizon_s, events)`` runs the loop up to a horizon, see :meth:`LoopProtocol.run`.
-        seed: of the replica.
-        keeps: all events will be there at once anyway, so none is drawn twice.
-        until_s: the horizon that the loop runs to.
-        horizon_s: end of the trace, which may be before that.
-        events: until then; None: all.
-        held: all of them, where they are kept and drawn already.
-        warned: what was warned of, so that nobody hears it twice.
-    """
-
-    run: Callable[[float, int], Generator[Trace, None, str | None]]
-    seed: int
-    keeps: bool
-    until_s: float = 0.0
-    horizon_s: float = 0.0
-    events: int | None = None
-    held: Trace | None = None
-    warned: set[str] = field(default_factory=set)
-
-    def whole(self) -> Trace:
-        """All events."""
-        return joined(list(self.pieces(MOST_LOGGED))) if self.held is None else self.held
-
-    def up_to(self, gradients: int) -> tuple[int, Pieces]:
-        """As :meth:`Trace.up_to`. The loop runs to the horizon all the same: it may fail on the way."""
-        taken, events, held, found = 0, 0, [], self
-        for piece in self.pieces(MOST_LOGGED):
-            if taken >= gradients:
-                continue
-            number, first = piece.up_to(gradients - taken)
-            taken, events = taken + number, events + len(first)
-            held += [first] if self.keeps else []
-            if taken >= gradients:
-                found = dataclasses.replace(self, horizon_s=first.horizon_s, events=events)
-                if self.keeps:
-                    found = dataclasses.replace(found, held=found.named(joined(held)))
-        return taken, found
-
-    def named(self, trace: Trace) -> Trace:
-        """With the replica's seed and end."""
-        return dataclasses.replace(trace, replicas=(Replica(self.seed, self.horizon_s),))
-
-    def pieces(self, events: int) -> Iterator[Trace]:
-        """From the beginning: at least one piece, of about so many events each."""
-        if self.held is not None:
-            yield from self.held.pieces(events)
-            return
-        left = self.events
-        for piece in self._run(events):
-            yield self.named(piece.part(0, left))
-            if left is not None:
-                left -= min(left, len(piece))
-                if not left:
-                    return
-
-    def _run(self, events: int) -> Iterator[Trace]:
-        warning = yield from self.run(self.until_s, events)
-        if warning is not None and warning not in self.warned:
-            self.warned.add(warning)
-            warnings.warn(warning, stacklevel=7)

@@ -15,6 +15,7 @@ from decentral.engine.ops import LOAD, REDUCE, Op
 from decentral.engine.trace import Replica, Trace
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer
 from decentral.protocol.base import Gradients, Network, Stop
+from decentral.protocol.cluster_protocol import Pieces
 from decentral.protocol.collectives import (
     COLLECTIVES,
     LINKS_TIME,
@@ -34,7 +35,6 @@ from decentral.protocol.loop import (
     NOW,
     START,
     Loop,
-    Pieces,
     at,
     emit,
     may_start,

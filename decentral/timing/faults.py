@@ -175,6 +175,24 @@ class Faults:
         """``loss``, ``burst_start``, ``burst_end`` and ``burst_loss``."""
         return float(self.loss), float(self.burst_start), float(self.burst_end), float(self.burst_loss)
 
+    def step_losses(self, uniforms, is_first, in_burst):
+        """Advance the Gilbert-Elliott chain of a link by one message.
+
+        The arguments are either scalars for one link or arrays with one entry per link.
+
+        Args:
+            uniforms: The message's block of the stream ``Purpose.LOSS``. Its first two draws are used.
+            is_first: Whether this is the link's first message. The chain starts in its stationary distribution.
+            in_burst: State of the chain after the previous message, and False for the first message.
+
+        Returns:
+            ``(lost, in_burst)``: whether the message is lost, and the new state of the chain.
+        """
+        stationary = self.burst_start / (self.burst_start + self.burst_end)
+        starts = uniforms[0] < is_first * stationary + (1 - is_first) * self.burst_start
+        in_burst = (in_burst & (uniforms[0] >= self.burst_end)) | ((in_burst ^ True) & starts)
+        return uniforms[1] < in_burst * self.burst_loss + (1 - in_burst) * self.loss, in_burst
+
     @property
     def outage(self) -> bool:
         """Workers may be down."""
@@ -254,3 +272,34 @@ class Faults:
         table = [(_ns(from_s), _ns(until_s), k) for from_s, until_s, k in self.partitions]
         from_ns, until_ns, first = np.array(table, np.int64).reshape(-1, 3).T.copy()
         return from_ns, until_ns, first
+
+
+class Partitions:
+    """The network partitions of a run.
+
+    Args:
+        faults: Faults of the cluster.
+        n: Number of workers.
+
+    Attributes:
+        intervals: One tuple ``(from_ns, until_ns, k)`` per partition. From ``from_ns`` until just before ``until_ns``, the
+            workers below ``k`` cannot reach the others.
+
+    Raises:
+        InvalidInput: A partition leaves one side without a worker.
+    """
+
+    def __init__(self, faults: Faults, n: int) -> None:
+        self.intervals = [
+            (_ns(from_s), _ns(until_s), check_integer("cluster.faults.partitions", k, 1, n - 1))
+            for from_s, until_s, k in faults.partitions
+        ]
+
+    def healed_ns(self, time_ns: int, *workers: int) -> int:
+        """Return the first time, from ``time_ns`` on, at which no partition separates any two of the workers."""
+        if self.intervals:
+            low, high = min(workers), max(workers)
+            for from_ns, until_ns, k in sorted(self.intervals):
+                if from_ns <= time_ns < until_ns and low < k <= high:
+                    time_ns = until_ns
+        return time_ns

@@ -103,6 +103,21 @@ class LinkModel:
         """``kind`` of :func:`jitter_factor`."""
         return JITTERS[self.jitter]
 
+    def jitter_factor(self, uniforms):
+        """Return the factor, of mean 1, on the transmission time of a message.
+
+        Args:
+            uniforms: The message's block of the stream ``Purpose.LINK_JITTER``. Its first two draws are used. They are
+                scalars for one message, or arrays for several.
+        """
+        if self.jitter == "none":
+            return 1.0
+        exponential = -np.log1p(-uniforms[0])
+        if self.jitter == "exponential":
+            return exponential
+        normal = np.sqrt(2 * exponential) * np.cos(2 * np.pi * uniforms[1])  # Box-Muller transform
+        return np.exp(self.jitter_sigma * normal - self.jitter_sigma**2 / 2)
+
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """``(latency_s, bytes_per_s)`` of each link before any draw, shapes (A,)."""
         raise NotImplementedError

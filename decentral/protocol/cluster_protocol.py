@@ -1,0 +1,167 @@
+"""The base class of protocols that run on a cluster model, and the streaming of their traces."""
+
+from __future__ import annotations
+
+import dataclasses
+import warnings
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import ClassVar
+
+from decentral.engine.trace import Replica, Trace, joined
+from decentral.protocol.base import Demand, Network, Stop, kind_of, until
+from decentral.protocol.service import gradient_rate
+from decentral.timing.cluster import Cluster
+from decentral.timing.compute import check_draws, to_ns
+from decentral.topology import DirectedTopology, Topology
+
+PIECE_EVENTS = 2**18
+"""The number of events per piece when a whole trace is generated."""
+
+
+def horizon_of(horizon_s: float) -> int:
+    """Return a horizon in whole nanoseconds, rounded so that it is not later than ``horizon_s``."""
+    horizon_ns = to_ns("stop", horizon_s)
+    return horizon_ns - (horizon_ns / 1e9 > horizon_s)
+
+
+class ClusterProtocol:
+    """Base class of protocols whose timing follows from a :class:`~decentral.Cluster`.
+
+    A subclass is a frozen dataclass of settings that implements :meth:`run`. This class derives whole traces, streamed
+    traces and stops by gradient count from it.
+
+    Attributes:
+        meets: The communication pattern that the protocol offers to algorithms, a key of
+            :data:`~decentral.protocol.MEETINGS`.
+        waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
+        serves_units: Whether gradients can queue for the optical units of a topology.
+    """
+
+    meets: ClassVar[str] = "push"
+    waits: ClassVar[bool] = False
+    serves_units: ClassVar[bool] = False
+
+    def network(
+        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
+    ) -> Network:
+        """Return the rates of a run, assuming that workers never wait for messages and discard no gradient.
+
+        Raises:
+            InvalidInput: The algorithm does not support this protocol's communication pattern.
+        """
+        name, cluster = kind_of(type(self).__name__), Cluster() if cluster is None else cluster
+        demand.choose(name, (self.meets,))
+        demand.check_sum(cluster, name if self.meets == "push" else "")
+        rate = gradient_rate(topology, demand.service, cluster)
+        return Network(topology, rate, 1 / rate, demand, cluster)
+
+    def run(
+        self, network: Network, seed: int, horizon_s: float, events: int
+    ) -> Generator[Trace, None, str | None]:
+        """Simulate one run up to a horizon.
+
+        Args:
+            network: Topology, cluster and the algorithm's requirements.
+            seed: Seed of all random streams.
+            horizon_s: End of the run in simulated seconds. A later horizon only appends events.
+            events: Approximate number of events per piece.
+
+        Yields:
+            Consecutive pieces of the trace, at least one. The generator returns the text of a warning, or None.
+        """
+        raise NotImplementedError
+
+    def timeline(self, network: Network, stop: Stop, seed: int) -> Trace:
+        """Return the trace of one run up to the stop."""
+        return self._source(network, stop, seed, keeps=True).whole()
+
+    def stream(self, network: Network, stop: Stop, seed: int) -> Pieces:
+        """Return the same events as :meth:`timeline`, as a source that generates them piece by piece.
+
+        A stop by gradient count needs one extra simulation to find the last event.
+        """
+        return self._source(network, stop, seed, keeps=False)
+
+    def _source(self, network: Network, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
+        source = Pieces(partial(self.run, network, int(seed)), int(seed), keeps)
+
+        def up_to(horizon_s: float) -> Pieces:
+            if keeps and not self.waits:
+                draws = horizon_s * network.gradients_per_s * network.topology.n
+                check_draws("stop", stop, draws, "Or do not keep the events: record.trace = false.")
+            return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
+
+        return until(stop, network, up_to)
+
+
+@dataclass(frozen=True)
+class Pieces:
+    """A :class:`~decentral.protocol.base.Source` that simulates a run again each time its events are read.
+
+    Memory does not grow with the number of events, except for the outages (16 bytes each) and messages that pile up.
+
+    Args:
+        run: ``run(horizon_s, events)`` simulates up to a horizon, see :meth:`ClusterProtocol.run`.
+        seed: Seed of the run.
+        keeps: Whether the caller keeps all events, in which case they are simulated only once.
+        until_s: Horizon of the simulation.
+        horizon_s: End of the trace, which is earlier than ``until_s`` after a stop by gradient count.
+        events: Number of events up to ``horizon_s``, or None for all events.
+        held: The whole trace, if it is kept and has been simulated already.
+        warned: Warnings that have been issued, so that none is repeated.
+    """
+
+    run: Callable[[float, int], Generator[Trace, None, str | None]]
+    seed: int
+    keeps: bool
+    until_s: float = 0.0
+    horizon_s: float = 0.0
+    events: int | None = None
+    held: Trace | None = None
+    warned: set[str] = field(default_factory=set)
+
+    def whole(self) -> Trace:
+        """Return all events as one trace."""
+        return joined(list(self.pieces(PIECE_EVENTS))) if self.held is None else self.held
+
+    def up_to(self, gradients: int) -> tuple[int, Pieces]:
+        """Return the number of gradients and the source up to that many, like :meth:`Trace.up_to <decentral.Trace.up_to>`.
+
+        The simulation continues to the horizon, because the protocol reports its warnings there.
+        """
+        taken, events, held, found = 0, 0, [], self
+        for piece in self.pieces(PIECE_EVENTS):
+            if taken >= gradients:
+                continue
+            number, first = piece.up_to(gradients - taken)
+            taken, events = taken + number, events + len(first)
+            held += [first] if self.keeps else []
+            if taken >= gradients:
+                found = dataclasses.replace(self, horizon_s=first.horizon_s, events=events)
+                if self.keeps:
+                    found = dataclasses.replace(found, held=found._labeled(joined(held)))
+        return taken, found
+
+    def pieces(self, events: int) -> Iterator[Trace]:
+        """Yield the trace from its beginning, in at least one piece of about ``events`` events each."""
+        if self.held is not None:
+            yield from self.held.pieces(events)
+            return
+        left = self.events
+        for piece in self._run(events):
+            yield self._labeled(piece.part(0, left))
+            if left is not None:
+                left -= min(left, len(piece))
+                if not left:
+                    return
+
+    def _labeled(self, trace: Trace) -> Trace:
+        return dataclasses.replace(trace, replicas=(Replica(self.seed, self.horizon_s),))
+
+    def _run(self, events: int) -> Iterator[Trace]:
+        warning = yield from self.run(self.until_s, events)
+        if warning is not None and warning not in self.warned:
+            self.warned.add(warning)
+            warnings.warn(warning, stacklevel=7)

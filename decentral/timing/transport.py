@@ -1,0 +1,157 @@
+"""The directed links of one run and the queues of their NICs.
+
+The simulator and live runs both take the delay and the loss of each message from the classes in this module.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+
+import numpy as np
+
+from decentral.timing.cluster import Cluster
+from decentral.timing.compute import LONGEST_NS
+from decentral.timing.links import LinkModel
+from decentral.timing.tapes import Purpose, four_uniforms
+from decentral.topology import DirectedTopology, Topology, neighbours
+
+NO_NIC = -1
+"""The NIC number of a link end at which messages never queue."""
+_LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
+
+
+@dataclass(frozen=True, eq=False)
+class LinkTable:
+    """A set of directed links, stored as arrays of shape ``(links,)``.
+
+    Attributes:
+        source: Rank of the sender. Together with ``target`` it keys the link's random streams.
+        target: Rank of the receiver.
+        latency_ns: One-way latency, int64.
+        transmission_ns: Mean time that one message occupies the link, float64.
+        out_nic: Number of the NIC queue at the sender, or :data:`NO_NIC`.
+        in_nic: Number of the NIC queue at the receiver, or :data:`NO_NIC`. A half-duplex NIC has the same number in both
+            columns, and a full-duplex NIC has two different numbers.
+    """
+
+    source: np.ndarray
+    target: np.ndarray
+    latency_ns: np.ndarray
+    transmission_ns: np.ndarray
+    out_nic: np.ndarray
+    in_nic: np.ndarray
+
+    def __len__(self) -> int:
+        return len(self.source)
+
+    @classmethod
+    def between(
+        cls,
+        links: LinkModel,
+        source: np.ndarray,
+        target: np.ndarray,
+        message_bytes: float | np.ndarray,
+        seed: int,
+    ) -> LinkTable:
+        """Return the links from each worker in ``source`` to the corresponding worker in ``target``.
+
+        Args:
+            links: Link model of the cluster.
+            source: Senders, shape ``(links,)``.
+            target: Receivers, shape ``(links,)``.
+            message_bytes: Size of a message, either one number or one for each link.
+            seed: Seed of the random latencies.
+        """
+        source, target = np.asarray(source, np.int64), np.asarray(target, np.int64)
+        latency_ns, ns_per_byte = links.arc_arrays(source, target, seed)
+        out_nic, in_nic = links.ports(source, target)
+        if links.duplex == "full":
+            nics = int(max(out_nic.max(initial=NO_NIC), in_nic.max(initial=NO_NIC))) + 1
+            in_nic = np.where(in_nic == NO_NIC, NO_NIC, in_nic + nics)
+        return cls(source, target, latency_ns, ns_per_byte * message_bytes, out_nic, in_nic)
+
+    @classmethod
+    def of_graph(
+        cls, links: LinkModel, topology: Topology | DirectedTopology, message_bytes: float, seed: int
+    ) -> LinkTable:
+        """Return the links of a graph, sorted by sender and receiver. An undirected edge gives two links."""
+        start, target = neighbours(topology)
+        source = np.repeat(np.arange(topology.n), np.diff(start))
+        return cls.between(links, source, target, message_bytes, seed)
+
+    @property
+    def n_nics(self) -> int:
+        """The number of NIC queues, which is one more than the largest NIC number."""
+        return int(max(self.out_nic.max(initial=NO_NIC), self.in_nic.max(initial=NO_NIC))) + 1
+
+    def without_queues(self) -> LinkTable:
+        """Return the same links with NICs at which no message ever waits."""
+        none = np.full(len(self), NO_NIC)
+        return dataclasses.replace(self, out_nic=none, in_nic=none)
+
+
+class Link:
+    """One directed link during a run. Its attributes are the columns of :class:`LinkTable`."""
+
+    __slots__ = (
+        "_cluster", "_in_burst", "_messages", "_seed", "_steady_ns",
+        "in_nic", "latency_ns", "out_nic", "source", "target", "transmission_ns",
+    )  # fmt: skip
+
+    def __init__(self, table: LinkTable, row: int, cluster: Cluster, seed: int) -> None:
+        self.source, self.target = int(table.source[row]), int(table.target[row])
+        self.latency_ns, self.transmission_ns = int(table.latency_ns[row]), float(table.transmission_ns[row])
+        self.out_nic, self.in_nic = int(table.out_nic[row]), int(table.in_nic[row])
+        self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), 0, False
+        random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
+        self._steady_ns = None if random else round(min(self.transmission_ns, LONGEST_NS))
+
+    def draw(self) -> tuple[int, bool]:
+        """Return the transmission time of the next message in nanoseconds, and whether the message is lost."""
+        if self._steady_ns is not None:
+            return self._steady_ns, False
+        links, count, transmission_ns = self._cluster.links, self._messages, self.transmission_ns
+        self._messages += 1
+        uniforms = four_uniforms(self._seed, _LOSS, self.source, self.target, count)
+        lost, self._in_burst = self._cluster.faults.step_losses(uniforms, count == 0, self._in_burst)
+        if links.jitter != "none":
+            uniforms = four_uniforms(self._seed, _JITTER, self.source, self.target, count)
+            transmission_ns *= float(links.jitter_factor(uniforms))
+        return round(min(transmission_ns, LONGEST_NS)), lost
+
+
+class Transport:
+    """The links and NIC queues of a run. Links are created on first use, so that dense graphs stay cheap."""
+
+    def __init__(self, table: LinkTable, cluster: Cluster, seed: int) -> None:
+        # Messages that take no time to transmit never wait, so their NICs need no events.
+        self.table = table if table.transmission_ns.any() else table.without_queues()
+        self._cluster, self._seed = cluster, seed
+        keys = table.source << 32 | table.target
+        self._rows = np.argsort(keys, kind="stable")
+        self._keys = keys[self._rows]
+        self._nic_free_ns = [0] * table.n_nics
+
+    def open(self, source: int, target: int, channel: int = 0) -> Link | None:
+        """Return a new :class:`Link`, or None if the table has no such link.
+
+        Args:
+            source: Rank of the sender.
+            target: Rank of the receiver.
+            channel: Index among the table's links between these two nodes, in the order of the table.
+        """
+        key = source << 32 | target
+        place = int(self._keys.searchsorted(key)) + channel
+        if place >= len(self._keys) or self._keys[place] != key:
+            return None
+        return Link(self.table, int(self._rows[place]), self._cluster, self._seed)
+
+    def reserve(self, nic: int, arrival_ns: int, transmission_ns: int) -> int:
+        """Queue a message at a NIC, first come first served, and return the time at which its transmission begins."""
+        if nic == NO_NIC:
+            return arrival_ns
+        free_ns = self._nic_free_ns[nic]
+        begin_ns = free_ns if free_ns > arrival_ns else arrival_ns
+        self._nic_free_ns[nic] = begin_ns + transmission_ns
+        return begin_ns
