@@ -11,10 +11,12 @@ missed (full mode), or a check failed.
 from __future__ import annotations
 
 import argparse
+import heapq
 import json
 import math
 import os
 import platform
+import random
 import resource
 import subprocess
 import sys
@@ -483,6 +485,18 @@ def gossip(table: Table, quick: bool) -> None:
     table.add("gossip / copyto", moved / copied, "x", at_least=0.5)
 
 
+def bare_heap(n: int, events: int) -> Callable[[], None]:
+    """Return the least that a simulator of n workers does per event: pop it, draw a duration, and push its successor."""
+
+    def loop() -> None:
+        draw, heap = random.Random(0).expovariate, [(0.0, worker) for worker in range(n)]
+        for _ in range(events):
+            now, worker = heapq.heappop(heap)
+            heapq.heappush(heap, (now + draw(1.0), worker))
+
+    return loop
+
+
 def timelines(table: Table, quick: bool) -> None:
     """Protocols alone: how fast they make events, and what they need for them."""
     table.section(
@@ -499,13 +513,22 @@ def timelines(table: Table, quick: bool) -> None:
             sides[name, n] = clock(lambda timeline=timeline, time_s=time_s: timeline(time_s))
             # A round of all-reduce is one event.
             events[name, n] = int(trace.gradients_of_events.sum()) if name == "all-reduce" else len(trace)
-    best = take_turns(sides, 1 if quick else 5)
+    for n, _ in sizes:
+        events["bare heapq loop", n] = 1_000_000
+        sides["bare heapq loop", n] = clock(bare_heap(n, 1_000_000))
+    best = take_turns(sides, 1 if quick else 3)
     rates = {key: events[key] / seconds for key, seconds in best.items()}
-    required = dict.fromkeys(("poisson", "rendezvous, paired", "rendezvous, atomic", "mailbox"), 1e6)
     for name, n in sides:
         unit = "gradients/s" if name == "all-reduce" else "events/s"
-        at_least = required.get(name) if n == 1024 else None
-        table.add(f"{name}, n={n:,}", rates[name, n], unit, at_least=at_least)
+        table.add(
+            f"{name}, n={n:,}", rates[name, n], unit, at_least=1e6 if (name, n) == ("poisson", 1024) else None
+        )
+    for name in ("rendezvous, paired", "rendezvous, atomic", "mailbox", "server", "rounds"):
+        for n, at_least in ((64, 1 / 8), (1024, 1 / 12)):
+            ratio = rates[name, n] / rates["bare heapq loop", n]
+            table.add(
+                f"{name}, n={n:,}: events/s / those of the bare heapq loop", ratio, "x", at_least=at_least
+            )
     small, large = (
         sizes[-2][0],
         sizes[-1][0],

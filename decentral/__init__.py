@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     )
     from decentral.engine.ops import Op, Operand
     from decentral.engine.trace import Trace
-    from decentral.errors import DecentralError, InvalidInput, RunFailed
+    from decentral.errors import DecentralError, InvalidInput, ProtocolError, RunFailed
     from decentral.experiment import (
         Comparison,
         Diverged,
@@ -117,6 +117,8 @@ if TYPE_CHECKING:
         Gradients,
         Mailbox,
         Network,
+        Node,
+        NodeProtocol,
         Overlapped,
         Pipeline,
         Poisson,
@@ -140,7 +142,7 @@ _HOMES = {
     ),
     "decentral.engine.ops": "Op Operand",
     "decentral.engine.trace": "Trace",
-    "decentral.errors": "DecentralError InvalidInput RunFailed",
+    "decentral.errors": "DecentralError InvalidInput ProtocolError RunFailed",
     "decentral.experiment": (
         "Comparison Diverged ProblemTask Record Result Simulation Sweep cite "
         "load meta_train register replay simulate sweep tune_by_gradient"
@@ -155,7 +157,7 @@ _HOMES = {
     "decentral.problem": "Problem",
     "decentral.protocol": (
         "AllReduce Federated Gradients Mailbox Network Overlapped Pipeline Poisson Recorded Rendezvous Rounds Server "
-        "SpanningTree Time"
+        "Node NodeProtocol SpanningTree Time"
     ),
     "decentral.timing": "Cluster Faults Links",
     "decentral.topology": "DirectedTopology Topology",
@@ -172,9 +174,9 @@ __all__ = [
     "WP", "A2CiD2", "Algorithm", "AllReduce", "AsyncLocalSGD", "Cluster", "Comparison", "Continuized", "DeMo",
     "DecentralError", "DecoupledDiLoCo", "Devices", "DiLoCo", "DirectedTopology", "Diverged", "EventTriggered", "Faults",
     "FedBuff", "Federated", "GASLoC", "Gossip", "GradientTracking", "Gradients", "HALoS", "InvalidInput", "Links", "LocalSGD",
-    "Mailbox", "MetaTrained", "MetaTrainingFailed", "MomentumLookAhead", "Network", "NoLoCo", "Op", "Operand", "Optimizer",
-    "Overlapped", "Pipeline", "Poisson", "Problem", "ProblemTask", "Processes", "Record", "Recorded", "Rendezvous", "Result",
-    "Ringleader",
+    "Mailbox", "MetaTrained", "MetaTrainingFailed", "MomentumLookAhead", "Network", "NoLoCo", "Node", "NodeProtocol", "Op",
+    "Operand", "Optimizer", "Overlapped", "Pipeline", "Poisson", "Problem", "ProblemTask", "Processes", "ProtocolError",
+    "Record", "Recorded", "Rendezvous", "Result", "Ringleader",
     "Rounds", "RunFailed", "Server", "Simulation", "SpanningTree", "SparseLoCo", "StreamingDiLoCo", "Sweep", "Time",
     "Topology", "Trace", "algorithm", "analysis", "cite", "coordinate_check", "cost", "engine", "errors", "experiment",
     "hardware", "learned", "live", "load", "meta_train", "optical", "plan",

@@ -135,6 +135,10 @@ class RunFailed(DecentralError, RuntimeError):
         super().__init__(message)
 
 
+class ProtocolError(RunFailed):
+    """A handler of a protocol raised an exception or misused its context. The message names the node and the time."""
+
+
 class Interrupted(RunFailed, KeyboardInterrupt):
     """Ctrl-C ended it (exit status 130). What was done is kept; the message says how to go on."""
 

@@ -43,6 +43,7 @@ NOT_RUN = {
     "docs/live.md": 1,
     "docs/paper_figures.md": 1,
     "docs/plan.md": 1,
+    "docs/write_a_protocol.md": 2,
 }
 """Page -> how many of its blocks are marked as not run: one more is a decision."""
 PAGES = pages()

@@ -177,7 +177,7 @@ def test_nothing_is_faster_than_a_card():
         if kind == "star":
             # 8 messages of 0.25 s each second for the hub
             with pytest.warns(
-                UserWarning, match="card of worker 0 is offered 2 s of transmission per second"
+                UserWarning, match="NIC of worker 0 is offered 2 s of transmission per second"
             ):
                 trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)
         else:

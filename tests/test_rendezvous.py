@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 from decentral.engine.plan import make_plan
 from decentral.errors import InvalidInput, RunFailed
 from decentral.protocol.base import Demand, Gradients, Time
-from decentral.protocol.loop import pop, push
-from decentral.protocol.rendezvous import Rendezvous, Rules, newly_owed
+from decentral.protocol.rendezvous import Rendezvous, poisson_counts
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, Recorded
 from decentral.topology import Topology, named, named_directed
@@ -123,16 +122,6 @@ def check(trace, horizon_s):
 
 
 # -- schedules computed by hand ----------------------------------------------------------------------------------------
-
-
-def test_the_heap_sorts():
-    heap, tally = np.empty((2000, 3), np.int64), np.zeros(3, np.int64)
-    rng = np.random.default_rng(0)
-    things = [tuple(map(int, row)) for row in rng.integers(0, 12, (1000, 2))]
-    for k, (time_ns, kind) in enumerate(things):
-        push(heap, tally, time_ns, kind, k, -k)
-    popped = [pop(heap, tally) for _ in things]
-    assert popped == sorted((time_ns, kind, k, -k) for k, (time_ns, kind) in enumerate(things))
 
 
 def test_two_workers_of_unequal_speed():
@@ -308,8 +297,8 @@ def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
 @pytest.mark.parametrize("mean", [0.4, 2.0, 30.0, 1200.0])
 def test_the_numbers_owed_are_poisson(mean):
     """Chi-squared over the sum and the squares of 4,000 draws, 4.5 standard errors each: false alarms below 2e-5."""
-    rules = Rules(mean, True, 0, False)
-    drawn = np.array([newly_owed(rules, 7, worker, k) for worker in range(4) for k in range(1, 1001)])
+    counts = poisson_counts(mean, iter(np.random.default_rng(7).random, None))
+    drawn = np.array([next(counts) for _ in range(4000)])
     assert drawn.mean() == pytest.approx(mean, abs=4.5 * np.sqrt(mean / 4000))
     # The variance of (k - mean)^2 is mean + 2 mean^2.
     assert ((drawn - mean) ** 2).mean() == pytest.approx(mean, abs=4.5 * np.sqrt((mean + 2 * mean**2) / 4000))
@@ -318,7 +307,7 @@ def test_the_numbers_owed_are_poisson(mean):
 # -- what goes wrong ---------------------------------------------------------------------------------------------------
 
 
-def test_a_crash_loses_the_gradient_and_cancels_the_exchange_at_both_ends():
+def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
     cluster = Cluster(links=QUARTER, faults=Faults(down=((1, 1.125, 2.5),), on_return="copy"))
     trace = timeline(Rendezvous(count="fixed"), named("path", n=2), cluster, 3.6)
     assert rows(trace)[7:] == [
@@ -326,8 +315,8 @@ def test_a_crash_loses_the_gradient_and_cancels_the_exchange_at_both_ends():
         (1.0, "gradient_start", 0, 2),
         (1.0, "gradient_start", 1, 3),
         (1.125, "abandon", 1, 3),
-        (1.125, "cancel", 1, 3),
-        (1.125, "cancel", 0, 2),
+        (1.25, "exchange_commit", 0, 2),
+        (1.25, "exchange_commit", 1, 3),
         (2.0, "gradient_commit", 0, 2),
         (2.0, "gradient_start", 0, 4),
         (2.5, "copy", 1, 0),

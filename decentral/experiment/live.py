@@ -44,6 +44,7 @@ from decentral.runtime.replay import Elements, place_of
 from decentral.runtime.roles import check_protocol, roles_of
 from decentral.runtime.wire import Wire, new_key
 from decentral.timing import Cluster
+from decentral.timing.faults import Partitions
 from decentral.timing.links import NodeLinks
 from decentral.topology import Topology
 
@@ -79,7 +80,8 @@ def live(
         problem: the objective, or one per seed.
         topology: the graph, or one per seed.
         algorithm: any, also one that a notebook defines.
-        protocol: ``Rendezvous`` (the default), ``Mailbox``, ``Server``, ``Federated``, ``Rounds`` or ``AllReduce``.
+        protocol: ``Rendezvous`` (the default), ``Mailbox``, ``Server``, ``Federated``, ``Rounds``, ``AllReduce``, or
+            your own :class:`~decentral.NodeProtocol`.
         cluster: gradients and messages are slept out to what it draws, and its faults happen. None: as fast as the machines are.
         stop: real seconds, :class:`Time` or :class:`Gradients`.
         record: when to record what.
@@ -246,7 +248,7 @@ def _check(name: str, run: Conditions, problem: Problem, algorithm: Algorithm, n
         advice = "Real workers send before they know when the meeting will end. Let them meet in pairs."
         raise InvalidInput("algorithm", name, "one without flow, where all meet at once", advice)
     cluster, n = network.cluster or Cluster(), problem.n_workers
-    cluster.faults.partition_arrays(n)
+    Partitions(cluster.faults, n)
     if isinstance(run.stop, Time):
         cluster.faults.outages(0, n, run.stop.time_s)
         if run.record.events is None:

@@ -18,7 +18,7 @@ from decentral.experiment.projected import TooLarge
 from decentral.experiment.shapes import bytes_per_parameter
 from decentral.planning.question import Question
 from decentral.protocol.collectives import all_reduce_ns
-from decentral.protocol.loop import links_of
+from decentral.timing.transport import LinkTable
 from decentral.topology import Topology, named
 
 GRAPHS = {
@@ -231,9 +231,9 @@ def estimate(question: Question, one: Candidate) -> Estimate:
     gradient_s = times_s.max() if one.waits else 1 / (1 / times_s).mean()
     apart = one.proxy_steps(question.stride) * one.batch
     if one.method.gossips:
-        links = links_of(graph, cluster, size, 0)
-        each_s = (links["latency_ns"] + links["transmission_ns"]) / 1e9
-        card_s = np.bincount(links["out"] + 1, each_s / graph.degrees[links["source"]])[1:].max(initial=0)
+        links = LinkTable.of_graph(cluster.links, graph, size, 0)
+        each_s = (links.latency_ns + links.transmission_ns) / 1e9
+        card_s = np.bincount(links.out_nic + 1, each_s / graph.degrees[links.source])[1:].max(initial=0)
         message_s = max(card_s, each_s.max() if one.waits else each_s.mean())
         apart *= math.sqrt(graph.chi_1 * graph.chi_2) if one.name == "a2cid2" else graph.chi_1
     else:

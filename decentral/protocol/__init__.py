@@ -2,8 +2,10 @@
 
 from decentral.protocol.all_reduce import AllReduce
 from decentral.protocol.base import MEETINGS, STOPS, Demand, Gradients, Network, Protocol, Stop, Time
+from decentral.protocol.context import Context, Message, Timer
 from decentral.protocol.federated import Federated
 from decentral.protocol.mailbox import Mailbox
+from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.overlapped import Overlapped, rounds_of_counts
 from decentral.protocol.pipeline import Pipeline
 from decentral.protocol.poisson import Poisson
@@ -33,11 +35,15 @@ __all__ = [
     "PROTOCOLS",
     "STOPS",
     "AllReduce",
+    "Context",
     "Demand",
     "Federated",
     "Gradients",
     "Mailbox",
+    "Message",
     "Network",
+    "Node",
+    "NodeProtocol",
     "Overlapped",
     "Pipeline",
     "Poisson",
@@ -49,5 +55,6 @@ __all__ = [
     "SpanningTree",
     "Stop",
     "Time",
+    "Timer",
     "rounds_of_counts",
 ]

@@ -199,6 +199,11 @@ class Network:
     worst: tuple[float, float] | None = None
     schedule: Schedule | None = None
 
+    @property
+    def cluster_or_default(self) -> Cluster:
+        """The cluster, or if there is none, one with gradients of one second, instant messages and no faults."""
+        return self.cluster or Cluster()
+
     def marked(self, replica: Replica) -> Replica:
         """A replica of events on these clocks, with their unit of time and what workers are called."""
         labels = tuple(map(str, self.topology.labels))

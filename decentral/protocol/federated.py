@@ -1,15 +1,14 @@
-"""Workers with parameters of their own and a server: each of them takes some local steps, and then meets it, whenever that is."""
+"""The federated protocol: workers take local steps on their own models and synchronize with a server asynchronously."""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from functools import partial
+from typing import ClassVar
 
 import numpy as np
 
-from decentral.compiling import njit
 from decentral.engine.ops import (
     ABANDON,
     ACCEPT,
@@ -26,39 +25,14 @@ from decentral.engine.ops import (
     UPLOAD_AGAIN,
     Op,
 )
-from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
 from decentral.protocol.base import Demand, Network
-from decentral.protocol.loop import (
-    COMPUTED,
-    DELIVERED,
-    DOWN,
-    END,
-    FIRST,
-    LATER,
-    NOW,
-    OWN,
-    START,
-    STUCK,
-    UP,
-    Loop,
-    LoopProtocol,
-    at,
-    commit_gradient,
-    compiled,
-    emit,
-    is_over,
-    is_up,
-    lose_gradient,
-    may_start,
-    reunited_ns,
-    send,
-    start_gradient,
-    upcoming,
-)
-from decentral.protocol.server import links_to_server
+from decentral.protocol.context import Context, Message, Slot
+from decentral.protocol.node import Node, NodeProtocol
+from decentral.protocol.server import star_links
 from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
+from decentral.timing.transport import LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 STEPS = ("equal", "speed")
@@ -66,211 +40,230 @@ _OPS = (
     *(GRADIENT_START, GRADIENT_COMMIT, ABANDON, UPLOAD, ANSWER, ACCEPT),
     *(UPLOAD_AGAIN, ANSWER_AGAIN, SYNC, RELAY, ADOPT),
 )
-_UPLOAD, _ANSWER, _ACCEPT, _UPLOAD_AGAIN, _ANSWER_AGAIN, _SYNC, _RELAY, _ADOPT = range(3, len(_OPS))
-_COLLECT, _RESPOND = len(_OPS), len(_OPS) + 1
-_SLOTS, _HELD, _ANSWERED, _QUORUMS = range(OWN, OWN + 4)
-"""Counters: messages so far; those that wait for a quorum, and how many of them are answered; quorums that are over."""
 
 
-CLIENT = np.dtype(
-    [
-        ("place", "i8"),  # the worker itself, or that at whose place a region's server is
-        ("server", "i8"),  # that it meets: 0 for all, or a region's
-        ("there", "i8"),  # the worker at whose place that is
-        ("steps", "i8"),  # between two messages: gradients, or messages that a region's server has answered
-        ("done", "i8"),  # of these
-        ("waits", "?"),  # for an answer
-        ("slot", "i8"),  # of the message, and of its answer
-        ("sent_ns", "i8"),  # when the last of the two was
-        ("missed", "?"),  # the answer came while it was down
-    ]
-)
-"""Whoever meets a server: worker i is number i, the server of region r = 1, 2, ... is number n + r - 1."""
+class Endpoint(Node):
+    """A node whose messages are retransmitted until they arrive.
 
-
-class Rules(NamedTuple):
-    """What the loop needs to know of a :class:`Federated`; ``instant``: messages take no time, and none is lost or held up.
-
-    ``quorum``: 0 where answers do not wait; ``held``: (n,), the workers whose answers do, in the order in which they came.
+    The tag of a message is ``(client, since_ns)``: the rank of the client that the message or its reply belongs to, and the
+    time at which it was ready to be sent.
     """
 
-    clients: np.ndarray
-    overlap: bool
-    instant: bool
-    restarts: bool
-    quorum: int
-    grace_ns: int
-    held: np.ndarray
+    def place_of(self, rank: int) -> int:
+        """Return the worker to which the trace attributes a client's events."""
+        return self.ctx.environment.places[rank]
 
-
-@compiled
-def _send(loop, clients, link):
-    """A message or an answer leaves, as soon as no partition is between its two ends."""
-    client = clients[link % clients.size]
-    together = reunited_ns(loop, client.place, client.there)
-    if together > loop.counters[NOW]:
-        at(loop, together, LATER, link, link)
-    else:
-        send(loop, link)
-
-
-@compiled
-def _go_on(loop, rules, number):
-    """Who has done its steps sends its message, unless one is on its way."""
-    client = rules.clients[number]
-    if client.done < client.steps or client.waits:
-        return
-    client.done = 0
-    if rules.instant:
-        emit(loop, _SYNC, number, 0)
-        return
-    client.slot, client.waits, client.sent_ns = loop.counters[_SLOTS], True, loop.counters[NOW]
-    loop.counters[_SLOTS] += 1
-    if number < loop.workers.size:
-        emit(loop, _UPLOAD, number, client.slot)
-    else:
-        emit(loop, _RELAY, client.place, number - loop.workers.size + 1, client.slot)
-    _send(loop, rules.clients, number)
-
-
-@compiled
-def _hold(loop, rules, worker):
-    """Its answer waits until there is a quorum and the grace window is over, or everyone has come."""
-    counters, n = loop.counters, loop.workers.size
-    rules.held[counters[_HELD]] = worker
-    counters[_HELD] += 1
-    if counters[_HELD] in (rules.quorum, n):
-        at(loop, counters[NOW] + rules.grace_ns * (counters[_HELD] < n), LATER, 2 * n, counters[_QUORUMS])
-
-
-@compiled
-def _respond(loop, rules):
-    """The next worker of a quorum is answered: a turn has no room for all."""
-    counters, n = loop.counters, loop.workers.size
-    worker = rules.held[counters[_ANSWERED]]
-    client = rules.clients[worker]
-    emit(loop, _RESPOND, worker, 0, client.slot, client.slot, counters[NOW] - client.sent_ns)
-    client.sent_ns = counters[NOW]
-    _send(loop, rules.clients, n + worker)
-    counters[_ANSWERED] += 1
-    if counters[_ANSWERED] < counters[_HELD]:
-        at(loop, counters[NOW], FIRST, 2 * n, counters[_QUORUMS])
-    else:
-        counters[_HELD], counters[_ANSWERED], counters[_QUORUMS] = 0, 0, counters[_QUORUMS] + 1
-
-
-@compiled
-def _deliver(loop, rules, row):
-    """A message is at the server, or its answer at who sent it; what was lost is sent again."""
-    clients, n = rules.clients, loop.workers.size
-    link, lost = loop.messages[row].link, loop.messages[row].lost
-    number, answers = link % clients.size, link >= clients.size
-    client = clients[number]
-    took_ns, client.sent_ns = loop.counters[NOW] - client.sent_ns, loop.counters[NOW]
-    if lost:
-        emit(loop, _ANSWER_AGAIN if answers else _UPLOAD_AGAIN, client.place, client.slot, -1, -1, took_ns)
-        _send(loop, clients, link)
-    elif not answers and rules.quorum:
-        emit(loop, _COLLECT, number, 0, client.slot, client.slot, took_ns)
-        _hold(loop, rules, number)
-    elif not answers:
-        emit(loop, _ANSWER, client.place, client.server, client.slot, client.slot, took_ns)
-        _send(loop, clients, clients.size + number)
-        if client.server > 0:
-            clients[n + client.server - 1].done += 1
-            _go_on(loop, rules, n + client.server - 1)
-    elif number < n and not is_up(loop, number):
-        client.missed = True
-    else:
-        if number < n:
-            emit(loop, _ACCEPT, number, client.slot, -1, -1, took_ns)
-            may_start(loop, number)
+    def send_reliably(self, to: int, slot: Slot | None, client: int) -> None:
+        """Send the content of a slot as soon as no partition is in the way."""
+        ctx, flight = self.ctx, (to, slot, (client, self.ctx.now_ns))
+        healed_ns = ctx.healed_ns(ctx.rank, to)
+        if healed_ns > ctx.now_ns:
+            # When the partition ends, all uploads go first and then all replies, each in the order of the clients.
+            ctx.call_at(
+                healed_ns, self._transmit, flight, order=client + (client == to) * 2 * (ctx.n_workers + 1)
+            )
         else:
-            emit(loop, _ADOPT, client.place, number - n + 1, client.slot, -1, took_ns)
-        client.waits = False
-        if rules.restarts:
-            client.done = 0
-        _go_on(loop, rules, number)
+            self._transmit(flight)
+
+    def _transmit(self, flight: tuple) -> None:
+        to, slot, tag = flight
+        self.ctx.transmit(self.ctx.link(to), slot, tag)
+
+    def retransmit(self, message: Message, to: int, op: Op) -> None:
+        """Send a message again that was lost or found its receiver down, and record that as ``op``."""
+        client, since_ns = message.tag
+        took_ns = self.ctx.now_ns - since_ns if message.lost else 0
+        self.ctx.execute(op, self.place_of(client), message.slot, took_ns=took_ns)
+        self.send_reliably(to, message.slot, client)
 
 
-@njit(_nrt=False)
-def _events(loop, rules):
-    """All events up to the horizon, or why it cannot go on."""
-    clients = rules.clients
-    while True:
-        kind, worker, number = upcoming(loop)
-        if kind == END and is_over(loop):
-            return STUCK
-        if kind < 0:
-            return kind
-        if kind == DELIVERED:
-            _deliver(loop, rules, number)
-        elif kind == LATER and worker < loop.links.size:
-            send(loop, number)
-        elif kind in (FIRST, LATER):
-            if number == loop.counters[_QUORUMS]:  # else everyone came before this grace window was over
-                _respond(loop, rules)
-        elif kind == START:
-            mine, client = loop.workers[worker], clients[worker]
-            waits = client.waits and not rules.overlap
-            if mine.up and mine.gradient < 0 and client.done < client.steps and not waits:
-                start_gradient(loop, worker)
-        elif kind == COMPUTED:
-            commit_gradient(loop, worker)
-            clients[worker].done += 1
-            _go_on(loop, rules, worker)
-            may_start(loop, worker)
-        elif kind == DOWN:
-            lose_gradient(loop, worker)
-        elif kind == UP:
-            client = clients[worker]
-            if client.missed:
-                client.missed, client.sent_ns = False, loop.counters[NOW]
-                emit(loop, _ANSWER_AGAIN, worker, client.slot)
-                _send(loop, clients, clients.size + worker)
-            may_start(loop, worker)
+class Client(Endpoint):
+    """A node that sends its message to a server after a number of steps, and has one message in flight at a time.
+
+    Attributes:
+        server: Rank of its server.
+        steps: Steps between two messages: gradients of a worker, or replies of a regional server.
+        done: Steps since the last message.
+        slot: Slot of the message whose reply is awaited, or None.
+    """
+
+    def __init__(self, ctx: Context, server: int, steps: int) -> None:
+        super().__init__(ctx)
+        self.server, self.steps, self.done = server, steps, 0
+        self.slot: Slot | None = None
+
+    def upload_if_due(self, op: Op, *operands: int) -> None:
+        """Compute and send the message by ``op``, if all steps are done and no reply is awaited."""
+        if self.done >= self.steps and self.slot is None:
+            self.done, self.slot = 0, self.ctx.new_slot("message")
+            self.ctx.execute(op, *operands, self.slot)
+            self.send_reliably(self.server, self.slot, self.ctx.rank)
+
+    def take_reply(self, message: Message, op: Op, *operands: int) -> None:
+        """Apply the server's reply by ``op``."""
+        self.ctx.execute(op, *operands, self.slot, took_ns=self.ctx.now_ns - message.tag[1])
+        self.slot = None
+        if self.ctx.network.demand.restarts:
+            self.done = 0
+
+
+class FederatedWorker(Client):
+    """A worker of :class:`Federated`. If ``instant`` is true, a simulation merges each round trip into one event."""
+
+    def __init__(self, ctx: Context, server: int, steps: int, instant: bool) -> None:
+        super().__init__(ctx, server, steps)
+        self._instant = instant and not ctx.is_live
+        self._missed: Message | None = None
+
+    def on_gradient_done(self) -> None:
+        """Count a local step."""
+        self.done += 1
+        self._advance()
+
+    def _advance(self) -> None:
+        if self._instant and self.done >= self.steps:
+            self.done = 0
+            self.ctx.execute(SYNC, self.ctx.rank, 0)
+        self.upload_if_due(UPLOAD, self.ctx.rank)
+        if self.done < self.steps and (self.slot is None or self.protocol.overlap):
+            self.ctx.compute()
+
+    def on_arrival(self, message: Message) -> None:
+        """Apply the server's reply, or have it sent again."""
+        ctx = self.ctx
+        if message.slot != self.slot:  # The reply is for a process that this one has replaced.
+            return
+        if message.lost:
+            ctx.return_to_sender(message)
+        elif ctx.recovery_ns(ctx.rank) > ctx.now_ns:
+            self._missed = message
+        else:
+            self.take_reply(message, ACCEPT, ctx.rank)
+            self._advance()
+
+    def on_returned(self, message: Message) -> None:
+        """Upload a lost message again."""
+        if message.slot == self.slot:
+            self.retransmit(message, self.server, UPLOAD_AGAIN)
+
+    def on_recovery(self) -> None:
+        """Ask again for a reply that arrived during the outage."""
+        if self._missed is not None:
+            self.ctx.return_to_sender(self._missed)
+            self._missed = None
+
+
+class FederatedServer(Endpoint):
+    """A server of :class:`Federated` that replies to each message at once."""
+
+    def on_start(self) -> None:
+        """Do nothing, because a server computes no gradients."""
+
+    def on_arrival(self, message: Message) -> None:
+        """Process a client's message, or have it sent again."""
+        if message.lost:
+            self.ctx.return_to_sender(message)
+        else:
+            self.serve(message.sender, message.slot, self.ctx.now_ns - message.tag[1])
+
+    def serve(self, client: int, slot: Slot | None, took_ns: int) -> None:
+        """Update the server's state with a client's message, and reply."""
+        ctx = self.ctx
+        ctx.execute(ANSWER, self.place_of(client), ctx.rank - ctx.n_workers, slot, slot, took_ns=took_ns)
+        self.send_reliably(client, slot, client)
+
+    def on_returned(self, message: Message) -> None:
+        """Send a reply again."""
+        self.retransmit(message, message.tag[0], ANSWER_AGAIN)
+
+
+class QuorumServer(FederatedServer):
+    """A server that holds its replies until it has a quorum and the grace window is over, or all workers have reported."""
+
+    def __init__(self, ctx: Context) -> None:
+        super().__init__(ctx)
+        self._held: list[tuple[int, Slot | None, int]] = []
+        self._present: set[int] = set()
+
+    def serve(self, client: int, slot: Slot | None, took_ns: int) -> None:
+        """Collect a worker's message."""
+        ctx, n = self.ctx, self.ctx.n_workers
+        ctx.execute(COLLECT, client, 0, slot, slot, took_ns=took_ns)
+        self._held.append((client, slot, ctx.now_ns))
+        self._present.add(client)  # A dead process and its replacement count as one worker.
+        if len(self._present) in (self.protocol.quorum, n):
+            grace_ns = round(self.protocol.grace_s * 1e9) if len(self._present) < n else 0
+            ctx.call_at(ctx.now_ns + grace_ns, self._respond, self._held, order=4 * (n + 1))
+
+    def _respond(self, held: list[tuple[int, Slot | None, int]]) -> None:
+        if held is not self._held:  # All workers reported before this grace window was over.
+            return
+        self._held, self._present = [], set()
+        for worker, slot, since_ns in held:
+            self.ctx.execute(RESPOND, worker, 0, slot, slot, took_ns=self.ctx.now_ns - since_ns)
+            self.send_reliably(worker, slot, worker)
+
+
+class RegionalServer(FederatedServer, Client):
+    """The server of one region, which is also a client of the global server."""
+
+    def on_arrival(self, message: Message) -> None:
+        """Serve a worker of the region, or apply the global server's reply."""
+        ctx = self.ctx
+        operands = self.place_of(ctx.rank), ctx.rank - ctx.n_workers
+        if message.sender == self.server and not message.lost:
+            self.take_reply(message, ADOPT, *operands)
+        else:
+            super().on_arrival(message)
+            self.done += not message.lost
+        self.upload_if_due(RELAY, *operands)
+
+    def on_returned(self, message: Message) -> None:
+        """Send a message to the global server, or a reply to a worker, again."""
+        if message.tag[0] == self.ctx.rank:
+            self.retransmit(message, self.server, UPLOAD_AGAIN)
+        else:
+            super().on_returned(message)
 
 
 @dataclass(frozen=True)
-class Federated(LoopProtocol):
-    """Local steps on every worker's own parameters, then a message to a server, which answers at once or with a quorum.
+class Federated(NodeProtocol):
+    """Local steps on each worker's own model, followed by a message to a server, which replies at once or after a quorum.
 
-    The server is a node of its own, at worker 0's place, as that of :class:`~decentral.protocol.server.Server`; only the
-    number of workers of the topology counts. A message is taken when the last local step is done, queues for the server's
-    network card, and meets the server's state when it is there (``stale``). The answer is made at that instant, queues for the
-    card on its way back, and meets the worker's state. Where messages take no time all that is one event (``sync``).
+    The server is a separate node with the links and the NIC of worker 0. Only the topology's number of workers matters. A
+    worker computes its message after its last local step. The server applies it to the state that it has on arrival, and
+    the worker does the same with the reply. Both queue at the server's NIC. If messages take no time, the round trip is a
+    single event (``sync``).
 
-    By default a worker waits for the answer, as in asynchronous local SGD, where its next steps begin at the server's parameters.
-    With ``overlap`` it goes on computing and the answer meets what it has by then; it has one message on the way at a time, and
-    waits when the next steps are done before the answer comes.
+    By default a worker waits for the reply, as in asynchronous local SGD. With ``overlap`` it continues computing, and waits
+    only if it finishes the next local steps before the reply has arrived.
 
-    *Faults.* What is lost, a message or an answer, is sent again when it should have come. Behind a partition, on the side
-    without worker 0, a worker holds its message, and the server its answer, until the partition ends. A worker that crashes
-    loses its gradient under way and has its parameters when it is back; a message it has sent counts, and an answer that found
-    it down is sent again then.
+    *Faults.* A lost message or reply is retransmitted at the time when it was due. Messages across a partition wait until it
+    ends, and the server is on the side of worker 0. A crash loses the gradient in progress, but the worker keeps its model.
+    A reply that arrives during an outage is sent again when the worker recovers.
 
-    *Quorum.* With ``quorum`` or ``grace_s`` the server holds its answers until so many workers' messages are there, waits for
-    more during the grace window (no longer, once all have come), and then answers them all. A quorum of all is training in
-    lockstep: everyone waits for a worker that is down.
+    *Quorum.* With ``quorum`` or ``grace_s``, the server holds its replies until that many workers have reported and the grace
+    window is over, or until all have reported. A quorum of all workers trains in lockstep, so everyone waits for a worker
+    that is down.
 
-    *Regions.* With several, workers in as many blocks of equal size have a server each, at the place of the first of them,
-    which answers them at once, and has after ``region_steps`` of its answers a message of its own for the server above. It goes
-    on answering meanwhile. All servers are of one kind; the model that counts is that of the server above.
+    *Regions.* With several regions, the workers are split into contiguous blocks of equal size. Each block has a server at
+    the place of its first worker. After ``region_steps`` replies, that server sends its own message to the global server,
+    and it continues to serve its workers meanwhile. Metrics are computed on the global server's model.
 
     Args:
-        local_steps: gradients between two messages; by default what the algorithm asks for.
-        steps: "equal"; "speed": so many for the fastest worker, and for the others as many as they take in the same time,
-            rounded down, at least one (dynamic local updates).
-        overlap: compute while a message and its answer are on the way.
-        regions: blocks of workers with a server of their own; 1: all meet the same.
-        region_steps: messages that a region's server answers between two of its own; by default as many as it has workers.
-        quorum: workers that the server waits for; not with regions.
-        grace_s: seconds that it then waits for more.
+        local_steps: Gradients between two messages. None takes the algorithm's number.
+        steps: ``"equal"`` gives all workers the same number of steps. ``"speed"`` gives it to the fastest worker, and the
+            others take as many as fit into the same time, but at least one (dynamic local updates).
+        overlap: Whether a worker computes while its message and the reply are in flight.
+        regions: Number of regional servers. With 1, all workers use the global server.
+        region_steps: Replies of a regional server between two of its own messages. None takes its number of workers.
+        quorum: Number of workers that the server waits for. It cannot be combined with regions.
+        grace_s: Seconds that the server waits for further workers after it has a quorum.
 
     References:
-        Liu et al.: Asynchronous local-SGD training for language modeling, 2024, arXiv:2401.09135; Kim et al.: HALoS: Hierarchical
-        asynchronous local SGD over slow networks, ICML 2025, arXiv:2506.04531, for regions; Douillard et al.: Decoupled DiLoCo,
-        2026, arXiv:2604.21428, for the quorum (all read, of HALoS the code).
+        Liu et al.: Asynchronous local-SGD training for language modeling, 2024, arXiv:2401.09135. For regions, Kim et al.:
+        HALoS: Hierarchical asynchronous local SGD over slow networks, ICML 2025, arXiv:2506.04531, and its code. For the
+        quorum, Douillard et al.: Decoupled DiLoCo, 2026, arXiv:2604.21428.
     """
 
     needs: ClassVar[Needs] = {
@@ -281,12 +274,11 @@ class Federated(LoopProtocol):
         "steps": ("workers are equally fast", lambda self, network: network.cluster.unequal),
         "overlap": (
             "messages take no time",
-            lambda self, network: self._holds or not _instant(self.links(network, 0), network.cluster),
+            lambda self, network: not self._is_instant(network, 0),
         ),
         "region_steps": ("it needs regions", lambda self, network: self.regions > 1),
     }
     meets: ClassVar = "sync"
-    events: ClassVar = staticmethod(_events)
     local_steps: int | None = None
     steps: str = "equal"
     overlap: bool = False
@@ -313,15 +305,10 @@ class Federated(LoopProtocol):
     def _steps(self, demand: Demand) -> int:
         return demand.local_steps if self.local_steps is None else self.local_steps
 
-    @property
-    def ops(self) -> tuple[Op, ...]:
-        """Of gradients on workers' own parameters, and of messages to servers."""
-        return (*_OPS, COLLECT, RESPOND) if self._holds else _OPS
-
     def network(
         self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
     ) -> Network:
-        """As of every protocol on this loop; there is a worker at least in every region."""
+        """Return the rates of a run, after checking that the regions and the quorum suit the topology and the algorithm."""
         check_integer("protocol.regions", self.regions, 1, topology.n)
         check_integer("protocol.quorum", self.quorum, 1, topology.n)
         network = super().network(topology, demand, cluster)
@@ -336,51 +323,53 @@ class Federated(LoopProtocol):
         """A start and a commit; a message that is sent, answered, and whose answer is taken."""
         return 2 + 2 * (network.demand.service is not None) + (3 + self._holds) / self._steps(network.demand)
 
-    def reader(self, network: Network) -> Callable[[np.ndarray, np.ndarray], Trace]:
-        """As of every protocol on this loop; a trace with several servers says how many."""
-        read, banks = super().reader(network), (("server", self.regions + 1),) if self.regions > 1 else ()
-        return lambda log, batch: dataclasses.replace(read(log, batch), banks=banks)
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops of local gradients and of messages to and from servers."""
+        return (*_OPS, COLLECT, RESPOND) if self._holds else _OPS
 
-    def links(self, network: Network, seed: int) -> np.ndarray:
-        """Link i leads from client i to the server it meets, and as many further on back."""
-        clients, demand = self.clients(network, seed), network.demand
-        links = links_to_server(
-            network, clients["place"], clients["there"], (demand.message_bytes, demand.reply_bytes), seed
+    def banks(self, network: Network) -> tuple[tuple[str, int], ...]:
+        """Return the number of servers, if there are several."""
+        return (("server", self.regions + 1),) if self.regions > 1 else ()
+
+    def _region_of(self, n: int) -> np.ndarray:
+        """Return each worker's server, where 0 is the global one and regions count from 1."""
+        return np.arange(n) * self.regions // n + (self.regions > 1)
+
+    def server_places(self, network: Network) -> Sequence[int]:
+        """Return the places of the global server, whose rank is n, and of the regional servers, which follow."""
+        return np.searchsorted(
+            self._region_of(network.topology.n), np.arange(self.regions + (self.regions > 1))
+        ).tolist()
+
+    def links(self, network: Network, seed: int) -> LinkTable:
+        """Return the links between each worker or regional server and the server above it."""
+        n, demand, places = network.topology.n, network.demand, self.server_places(network)
+        clients = [*range(n), *range(n + 1, n + len(places))]
+        servers = [*(n + self._region_of(n)).tolist(), *[n] * (len(places) - 1)]
+        return star_links(network, clients, servers, places, (demand.message_bytes, demand.reply_bytes), seed)
+
+    def _is_instant(self, network: Network, seed: int) -> bool:
+        """Return whether every message gets its reply at the instant at which it is sent."""
+        links, faults = self.links(network, seed), network.cluster_or_default.faults
+        delayed = (
+            links.latency_ns.any() or links.transmission_ns.any() or faults.mean_loss or faults.partitions
         )
-        # Draws tell servers from the workers at their places.
-        n, up, down = network.topology.n, links[: len(clients)], links[len(clients) :]
-        up["target"] = down["source"] = n + clients["server"]
-        up["source"] = down["target"] = np.arange(len(clients)) + (np.arange(len(clients)) >= n)
-        return links
+        return not (delayed or self._holds)
 
-    def clients(self, network: Network, seed: int) -> np.ndarray:
-        """All workers, and the servers of regions, ``CLIENT``."""
-        n, k = network.topology.n, self.regions if self.regions > 1 else 0
-        clients = np.zeros(n + k, CLIENT)
-        clients["place"][:n] = np.arange(n)
-        most, speeds = self._steps(network.demand), (network.cluster or Cluster()).speed_of(n, seed)
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return the workers, the global server and the regional servers."""
+        n = network.topology.n
+        speeds, region = network.cluster_or_default.speed_of(n, seed), self._region_of(n)
         shares = speeds / speeds.max() if self.steps == "speed" else np.ones(n)
-        clients["steps"][:n] = np.maximum(np.floor(most * shares + 1e-9), 1)
-        if k:
-            region = np.arange(n) * k // n
-            first, workers = np.searchsorted(region, np.arange(k)), np.bincount(region)
-            clients["server"][:n], clients["there"][:n] = region + 1, first[region]
-            clients["place"][n:] = first
-            clients["steps"][n:] = workers if self.region_steps is None else self.region_steps
-        return clients
-
-    def begin(self, network: Network, loop: Loop) -> Rules:
-        """Everyone starts a gradient."""
-        super().begin(network, loop)
-        instant = self.regions == 1 and not self._holds and _instant(loop.links, network.cluster or Cluster())
-        quorum = self.quorum * self._holds, round(self.grace_s * 1e9), np.zeros(len(loop.workers), np.int64)
-        clients = self.clients(network, loop.chances.seed)
-        return Rules(clients, self.overlap, instant, network.demand.restarts, *quorum)
-
-
-def _instant(links: np.ndarray, cluster: Cluster) -> bool:
-    """Messages take no time, and nothing holds them up."""
-    faults = cluster.faults
-    return not (
-        links["latency_ns"].any() or links["transmission_ns"].any() or faults.mean_loss or faults.partitions
-    )
+        steps = np.maximum(np.floor(self._steps(network.demand) * shares + 1e-9), 1)
+        instant = self.regions == 1 and self._is_instant(network, seed)
+        nodes: dict[int, Callable[[Context], Node]] = {
+            worker: partial(
+                FederatedWorker, server=n + int(region[worker]), steps=int(steps[worker]), instant=instant
+            )
+            for worker in range(n)
+        }
+        nodes[n] = QuorumServer if self._holds else FederatedServer
+        for number, size in enumerate(np.bincount(region).tolist()[1:], 1):
+            nodes[n + number] = partial(RegionalServer, server=n, steps=self.region_steps or size)
+        return nodes

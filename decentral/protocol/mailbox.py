@@ -1,162 +1,94 @@
-"""Mailbox: workers compute without ever waiting and push messages, which are applied whenever they arrive."""
+"""The mailbox protocol: workers compute without waiting and push messages, which are applied on arrival."""
 
 from __future__ import annotations
 
+import itertools
 import math
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import numpy as np
 
-from decentral.compiling import njit
 from decentral.errors import InvalidInput, check_number, suggest
 from decentral.protocol.base import Demand, Network
-from decentral.protocol.loop import (
-    COMPUTED,
-    DELIVERED,
-    DOWN,
-    MEET,
-    START,
-    UP,
-    Loop,
-    LoopProtocol,
-    accumulated,
-    commit_gradient,
-    compiled,
-    has_failed,
-    lose_gradient,
-    may_meet,
-    may_start,
-    meet_again,
-    push_message,
-    receive_message,
-    start_gradient,
-    upcoming,
-)
+from decentral.protocol.context import Context, Message
+from decentral.protocol.node import Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
 from decentral.timing import Cluster, Purpose
-from decentral.timing.tapes import _uniform, philox
+from decentral.timing.transport import NO_NIC
 from decentral.topology import DirectedTopology, Topology
 
 PEERS = ("random", "cyclic")
-_MESSAGE_PEER = int(Purpose.MESSAGE_PEER)
 
 
-class Rules(NamedTuple):
-    """What the loop needs to know of a :class:`Mailbox`."""
+class MailboxWorker(Node):
+    """A worker of :class:`Mailbox`."""
 
-    mean: float
-    random: bool
-    reply: bool
+    def __init__(self, ctx: Context) -> None:
+        super().__init__(ctx)
+        self.rate = self.protocol.messages_per_gradient if ctx.neighbors else 0.0
+        self.tag = "request" if self.protocol.replies(ctx.network.demand) else None
+        self.gradients = 0
+        self.peers = self._peers()
 
+    def _peers(self) -> Iterator[int]:
+        neighbors = self.ctx.neighbors
+        if self.protocol.peer == "random":
+            return (neighbors[int(draw * len(neighbors))] for draw in self.ctx.uniforms(Purpose.MESSAGE_PEER))
+        # Each worker begins above its own rank, so that not all first messages go to worker 0.
+        return itertools.cycle(sorted(neighbors, key=lambda neighbor: neighbor < self.ctx.rank))
 
-SENDER = [
-    ("done", "i8"),  # gradients
-    ("due", "i8"),  # messages to send at this instant
-    ("chosen", "i8"),  # peers so far, those behind a partition too
-    ("place", "i8"),  # next peer
-]
-"""Fields of a worker that sends."""
-_ANSWER = 1
-"""Tag of a reply."""
+    def on_gradient_done(self) -> None:
+        """Send the messages that are due, once all gradients of this instant have been applied."""
+        self.gradients += 1
+        self.ctx.defer(self._push, accumulated(self.rate, self.gradients))
 
+    def _push(self, due: int) -> None:
+        if due and self.ctx.is_up:
+            self.ctx.send(next(self.peers), self.tag)
+            if (
+                due > 1
+            ):  # Over an instant link, the reply to this message arrives before the next one is computed.
+                self.ctx.defer(self._push, due - 1, first=True)
+                return
+        self.ctx.compute()
 
-@njit(_nrt=False)
-def random_peer(seed, worker, count, degree):
-    """Which of its ``degree`` neighbours gets a worker's message number ``count``."""
-    block = philox(
-        np.uint64(seed), np.uint64(_MESSAGE_PEER), np.uint64(count // 4), np.uint64(worker), np.uint64(worker), np.uint64(0)
-    )  # fmt: skip
-    return np.int64(_uniform(block[count % 4]) * degree)
-
-
-@compiled
-def _choose(loop, rules, worker):
-    """The link of a worker's next message."""
-    mine = loop.workers[worker]
-    degree, count, place = mine.last_link - mine.first_link, mine.chosen, mine.place
-    mine.chosen += 1
-    if rules.random:
-        return mine.first_link + random_peer(loop.chances.seed, worker, count, degree)
-    mine.place = place + 1 if place + 1 < degree else 0
-    return mine.first_link + place
-
-
-@njit(_nrt=False)
-def _events(loop, rules):
-    """All events up to the horizon, or why it cannot go on."""
-    while True:
-        kind, worker, number = upcoming(loop)
-        if kind < 0:
-            return kind
-        mine = loop.workers[worker]
-        if kind == DELIVERED:
-            message = loop.messages[number]
-            # It is answered before it changes anything.
-            if rules.reply and message.tag != _ANSWER and not has_failed(loop, number):
-                push_message(loop, loop.links[message.link].reverse, _ANSWER)
-            receive_message(loop, number)
-        elif kind == COMPUTED:
-            commit_gradient(loop, worker)
-            mine.done += 1
-            mine.due = accumulated(rules.mean, mine.done)
-            may_meet(loop, worker)
-        elif kind == MEET:
-            if mine.up and mine.due > 0:
-                mine.due -= 1
-                push_message(loop, _choose(loop, rules, worker))
-                meet_again(loop, worker)
-            else:
-                may_start(loop, worker)
-        elif kind == START:
-            if mine.up and mine.gradient < 0:
-                start_gradient(loop, worker)
-        elif kind == DOWN:
-            lose_gradient(loop, worker)
-        elif kind == UP:
-            may_start(loop, worker)
+    def on_message(self, message: Message) -> None:
+        """Reply, if a reply is requested, before the message changes the model."""
+        if message.tag == "request":
+            self.ctx.send(message.sender)
+        self.ctx.apply(message)
 
 
 @dataclass(frozen=True)
-class Mailbox(LoopProtocol):
-    """After a gradient a worker sends its message to one neighbour and computes on; one-sided gossip, push-sum, AD-PSGD.
+class Mailbox(NodeProtocol):
+    """One-sided gossip: after each gradient a worker sends its message to one neighbor and continues computing.
 
-    Messages are *stale*: each is taken when it is sent, before it waits at the sender's network card, and meets the
-    receiver's state at its arrival, whatever the receiver has done in between. Sums over the workers are not conserved;
-    what an algorithm moves with its messages (push-sum's numerators and weights) is, together with what is on the way, as
-    long as nothing is lost. With ``reply`` the receiver answers at once with its own message as it was before receiving:
-    the two ends average what they held at different times (AD-PSGD's pairs without their locks).
+    This is the protocol of gossip learning, push-sum and AD-PSGD. Messages are *stale*: each is computed when it is sent and
+    is applied to the state that the receiver has on arrival. Sums over the workers are therefore not conserved. Quantities
+    that travel in the messages, such as the weights of push-sum, are conserved if those in flight are included. With
+    ``reply``, the receiver first sends back its own message, which gives AD-PSGD's pairwise averaging without its locks.
 
-    Network cards (NICs) carry one message at a time, first come first served. A message waits for the sender's card,
-    passes it in bytes x ns_per_byte x jitter, needs the latency, and from its first byte on waits for and passes the
-    receiver's card: alone it takes latency + transmission once. With half-duplex cards, and on cards that several workers
-    share, all that leaves or enters waits in one line each. A worker that sends faster than its card can has a line that
-    grows for ever: a warning says so.
+    *Network.* A NIC carries one message at a time, first come, first served. A message waits for the sender's NIC, takes the
+    link's latency, and waits for the receiver's NIC. Without contention it takes the latency plus one transmission time.
+    A warning is issued if a NIC is offered more traffic than it can carry.
 
-    At one instant what arrives comes first, then gradients end, then messages are sent, then gradients start.
-
-    Faults. A crash loses the gradient under way, but not the messages already sent; the worker begins another after the
-    return, which takes the next draw of its durations. A lost message, and one that finds its receiver down, is dropped
-    when it arrives; of push-sum it then comes back to its sender, who has heard of no arrival. A message that would have to
-    cross a partition is not sent.
-
-    Optical units. Where gradients ask one, a worker's first part of a gradient ends with a request that crosses the unit's link,
-    waits for the requests before it and takes its frames; with the reply, that crosses the link too, the second part
-    begins. Of a worker that crashes meanwhile the request is served all the same, and the reply is lost.
+    *Faults.* A crash loses the gradient in progress, but not the messages in flight. A message is dropped if the link loses
+    it or its receiver is down, except that push-sum returns it to the sender. No message is sent across a partition.
 
     Args:
-        messages_per_gradient: sent by each worker, as whole numbers accumulate (0.5: one after every second gradient); above 0.
-        peer: "random": an out-neighbour drawn anew for each message; "cyclic": one after the other, in the order of numbers
-            above its own and around.
-        reply: whether a message is answered; None for what the algorithm asks for.
+        messages_per_gradient: Mean number of messages after each gradient, above 0. Fractions accumulate, so 0.5 sends one
+            message after every second gradient.
+        peer: ``"random"`` draws an out-neighbor for each message. ``"cyclic"`` takes them in turn.
+        reply: Whether the receiver replies. None leaves the choice to the algorithm.
 
     References:
-        Ormándi, Hegedűs, Jelasity: Gossip learning with linear models on fully distributed data (2013); Lian, Zhang, Zhang,
-        Liu: Asynchronous decentralized parallel stochastic gradient descent (ICML 2018); both recalled.
+        Ormándi, Hegedűs, Jelasity: Gossip learning with linear models on fully distributed data (2013). Lian, Zhang, Zhang,
+        Liu: Asynchronous decentralized parallel stochastic gradient descent (ICML 2018). Both are cited from memory.
     """
 
-    fields: ClassVar = SENDER
-    events: ClassVar = staticmethod(_events)
+    Worker: ClassVar = MailboxWorker
     messages_per_gradient: float = 1.0
     peer: str = "random"
     reply: bool | None = None
@@ -169,7 +101,8 @@ class Mailbox(LoopProtocol):
         if self.reply is not None and not isinstance(self.reply, bool):
             raise InvalidInput("protocol.reply", self.reply, "true, false or none")
 
-    def _replies(self, demand: Demand) -> bool:
+    def replies(self, demand: Demand) -> bool:
+        """Return whether messages get a reply under an algorithm with these requirements."""
         return demand.reply if self.reply is None else self.reply
 
     def network(
@@ -189,9 +122,9 @@ class Mailbox(LoopProtocol):
             sends = 1 / np.maximum(topology.degrees, 1)  # one worker has none
             used = topology.edge_rates > 0
             rates = np.where(used, sends[topology.edges[:, 0]] + sends[topology.edges[:, 1]], 0.0)
-            exchanges = self.messages_per_gradient / 2 * (1 + self._replies(demand))
+            exchanges = self.messages_per_gradient / 2 * (1 + self.replies(demand))
             clocked = topology.with_edge_rates(rates).with_total_rate(exchanges * topology.n)
-        elif self._replies(demand):
+        elif self.replies(demand):
             arcs = {tuple(arc) for arc in topology.arcs.tolist()}
             for i, j in topology.arcs.tolist():
                 if (j, i) not in arcs:
@@ -202,48 +135,29 @@ class Mailbox(LoopProtocol):
     def events_per_gradient(self, network: Network) -> float:
         """A start and a commit; a send and a receive for each message; where a unit is asked request and service."""
         asks = network.demand.service is not None
-        return 2 + 2 * asks + 2 * self.messages_per_gradient * (1 + self._replies(network.demand))
+        return 2 + 2 * asks + 2 * self.messages_per_gradient * (1 + self.replies(network.demand))
 
-    def links(self, network: Network, seed: int) -> np.ndarray:
-        """Those of the graph; where messages take a card no time, it is no card."""
-        links = super().links(network, seed)
-        if not links["transmission_ns"].any():
-            links["out"] = links["into"] = -1
-        return links
-
-    def begin(self, network: Network, loop: Loop) -> Rules:
-        """Everyone starts a gradient, and writes first to the neighbour above itself: not all begin with worker 0."""
-        super().begin(network, loop)
-        links, workers, n = loop.links, loop.workers, network.topology.n
-        below = np.bincount(links["source"][links["target"] < links["source"]], minlength=n)
-        workers["place"] = below % np.maximum(workers["last_link"] - workers["first_link"], 1)
-        return self.rules(network)
-
-    def rules(self, network: Network) -> Rules:
-        """Its settings, with nothing left open."""
-        mean = float(self.messages_per_gradient) if network.topology.n > 1 else 0.0
-        return Rules(mean, self.peer == "random", self._replies(network.demand))
-
-    def end(self, network: Network, loop: Loop, stuck: bool) -> str | None:
-        """Says where more is offered to a card than it can carry."""
-        cluster, n = network.cluster or Cluster(), network.topology.n
-        links, degrees = loop.links, loop.workers["last_link"] - loop.workers["first_link"]
-        slower = network.gradients_per_s / cluster.gradient_rate(n)  # 1 where no unit is asked
-        rates = slower * cluster.speed_of(n, loop.chances.seed) / cluster.compute.mean_s
-        rates = rates * self.messages_per_gradient / np.maximum(degrees, 1)
-        messages_per_s = np.repeat(rates, degrees)
-        if self._replies(network.demand):
-            messages_per_s = messages_per_s + messages_per_s[links["reverse"]]
-        load = np.zeros(len(loop.cards_ns))
-        for queue in (links["out"], links["into"]):
-            np.add.at(load, queue[queue >= 0], (messages_per_s * links["transmission_ns"] / 1e9)[queue >= 0])
-        if not (load.size and load.max() > 1):
+    def diagnose(
+        self, network: Network, nodes: Mapping[int, Any], horizon_ns: int, stalled: bool
+    ) -> str | None:
+        """Return a warning if a NIC is offered more traffic than it can carry."""
+        cluster, n, environment = network.cluster_or_default, network.topology.n, nodes[0].ctx.environment
+        links = environment.transport.table
+        slowdown = network.gradients_per_s / cluster.gradient_rate(n)  # This is 1 without optical units.
+        sends_per_s = self.messages_per_gradient * slowdown / cluster.gradient_s(n, environment.seed)
+        per_neighbor = sends_per_s / np.maximum(np.bincount(links.source, minlength=n), 1)
+        messages_per_s = (
+            per_neighbor[links.source] + self.replies(network.demand) * per_neighbor[links.target]
+        )
+        load = np.zeros(links.n_nics)
+        for nic in (links.out_nic, links.in_nic):
+            np.add.at(load, nic[nic != NO_NIC], (messages_per_s * links.transmission_ns / 1e9)[nic != NO_NIC])
+        if not (load > 1).any():
             return None
         worst = int(load.argmax())
-        worker = np.repeat(np.arange(n), degrees)[links["out"] == worst]
-        whom = np.append(worker, links["target"][links["into"] == worst])[0]
+        worker = np.append(links.source[links.out_nic == worst], links.target[links.in_nic == worst])[0]
         return (
-            f"mailbox: the network card of worker {whom} is offered {load[worst]:.3g} s of transmission per second"
+            f"mailbox: the NIC of worker {worker} is offered {load[worst]:.3g} s of transmission per second"
             f" ({np.count_nonzero(load > 1)} of {np.count_nonzero(load)} queues are offered more than 1): messages"
             " pile up and arrive later and later. Send smaller or fewer messages."
         )

@@ -4,41 +4,26 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Generator, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 import numpy as np
 
-from decentral.compiling import njit
 from decentral.cost.pipeline import dfa_times
-from decentral.engine.ops import StageShape, feedback_ops, pipeline_ops
-from decentral.engine.trace import Trace
+from decentral.engine.ops import Op, StageShape, feedback_ops, pipeline_ops
 from decentral.errors import InvalidInput, check_choice, check_integer, check_number
 from decentral.protocol.base import Demand, Network
-from decentral.protocol.loop import (
-    DELIVERED,
-    LATER,
-    LONGEST_NS,
-    NOW,
-    START,
-    Loop,
-    LoopProtocol,
-    at,
-    compiled,
-    emit,
-    links_between,
-    make_loop,
-    may_start,
-    send,
-    through,
-    traced,
-    upcoming,
-)
+from decentral.protocol.context import Context
+from decentral.protocol.node import Node, NodeProtocol
+from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import to_ns
-from decentral.topology import DirectedTopology, Topology, neighbours
+from decentral.timing.durations import ComputeTimes
+from decentral.timing.transport import NO_NIC, LinkTable
+from decentral.topology import DirectedTopology, Topology
 
 SCHEDULES = ("petra", "gpipe", "1f1b", "backprop", "dfa")
 MOST_ON_THEIR_WAY = 1_000_000_000
@@ -69,7 +54,7 @@ def check_stages(stages: Sequence[StageShape]) -> None:
 
 
 @dataclass(frozen=True)
-class Pipeline(LoopProtocol):
+class Pipeline(NodeProtocol):
     """One or several pipelines; worker d J + j holds stage j (from 0) of pipeline d, of J stages.
 
     A batch goes forward through all stages but the last, which does forward and backward at once (``turn``), and comes
@@ -133,6 +118,7 @@ class Pipeline(LoopProtocol):
     """
 
     serves_units: ClassVar = False
+    runs_live: ClassVar = False
     schedule: str = "petra"
     window: int | str | None = None
     micro_batches: int | None = None
@@ -286,297 +272,50 @@ class Pipeline(LoopProtocol):
         gossip = stages / self.gossip_every if self.gossip_every else 0
         return 2 * stages + (1 if self._dfa else -1) + gossip
 
-    def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:
-        """What happens up to a horizon; a batch's turn is its gradient."""
-        topology, demand, cluster = network.topology, network.demand, network.cluster or Cluster()
-        n, stages = topology.n, len(demand.stages)
-        forward, backward, turn = self._charged(demand)
-        last = np.arange(n) % stages == stages - 1
-        costs = np.stack([np.full(n, forward), np.where(last & (not self._dfa), turn, backward)])
-        start, target = neighbours(topology)
-        source = np.repeat(np.arange(n), np.diff(start))
-        equal = (source % stages == target % stages) & (self.gossip_every is not None)
-        rules = Rules(
-            stages,
-            self._two_streams,
-            self.micro_batches or _NEVER,
-            self.schedule == "gpipe",
-            self.gossip_every or 1,
-            self._dfa,
-            to_ns("protocol.feedback_s", self.feedback_s),
-            target[equal].astype(np.int64),
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops of each kind of stage."""
+        return (feedback_ops if self._dfa else pipeline_ops)(network.demand.stages)
+
+    def banks(self, network: Network) -> tuple[tuple[str, int], ...]:
+        """Return the number of stages of each kind in all pipelines together."""
+        pipelines = network.topology.n // len(network.demand.stages)
+        kinds = Counter(stage.kind for stage in network.demand.stages)
+        return tuple((f"stage:{kind}", pipelines * count) for kind, count in kinds.items())
+
+    def links(self, network: Network, seed: int) -> LinkTable:
+        """Return the links that carry activations forward, followed by those that carry gradients or errors back."""
+        demand, n = network.demand, network.topology.n
+        stages = len(demand.stages)
+        below = np.flatnonzero(np.arange(n) % stages < stages - 1)
+        sizes = np.array(demand.token_bytes or [(demand.message_bytes,) * 2] * (stages - 1), float)[
+            below % stages
+        ]
+        above = below + 1
+        if self._dfa:
+            above, sizes[:, 1] = (
+                below - below % stages + stages - 1,
+                demand.error_bytes or demand.message_bytes,
+            )
+        ends = np.concatenate([below, above]), np.concatenate([below + 1, below])
+        links = LinkTable.between(network.cluster_or_default.links, *ends, sizes.T.ravel(), seed)
+        # A link without a NIC gets a queue of its own, so that batches arrive in order despite jitter.
+        own_queue = links.n_nics + np.arange(len(links))
+        return dataclasses.replace(links, out_nic=np.where(links.out_nic == NO_NIC, own_queue, links.out_nic))
+
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return one node for each stage of each pipeline."""
+        n, stages = network.topology.n, len(network.demand.stages)
+        limits = [self._window(stages) if self._dfa or stage == 0 else _NEVER for stage in range(stages)]
+        plan = StagePlan(
+            ops={op.name: op for op in self.ops(network)},
+            compute_times=ComputeTimes(network.cluster_or_default, n, seed),
+            costs=self._charged(network.demand),
+            two_streams=self._two_streams,
+            flush=self.micro_batches or _NEVER,
+            fills=self.schedule == "gpipe",
+            limits=list(range(stages, 0, -1)) if self.schedule == "1f1b" else limits,
+            feedback_ns=to_ns("protocol.feedback_s", self.feedback_s),
         )
-        links = _links(cluster, n, demand, seed, broadcast=self._dfa)
-        loop = make_loop(network, links, seed, horizon_s, HOLDER, events, ())
-        # The last of the queues are those of the units.
-        cards_ns = np.zeros(len(loop.cards_ns) + n // stages, np.int64)
-        loop = loop._replace(cards_ns=cards_ns, durations_ns=np.tile(loop.durations_ns, (2, 1)))
-        held = loop.workers
-        held["limit"] = _NEVER
-        held["limit"][slice(None) if self._dfa else slice(None, None, stages)] = self._window(stages)
-        if self.schedule == "1f1b":
-            held["limit"] = stages - np.arange(n) % stages
-        held["tokens"][::stages] = _NEVER
-        held["last_peer"] = np.cumsum(np.bincount(source[equal], minlength=n))
-        held["first_peer"][1:] = held["last_peer"][:-1]
-        for worker in range(0, n, stages):
-            may_start(loop, worker)
-        read = partial(_read, stages=demand.stages, n=n, dfa=self._dfa)
-        yield from traced(_events, loop, rules, read, partial(_draw, cluster=cluster, costs=costs))
-
-
-def _draw(loop: Loop, cluster: Cluster, costs: np.ndarray) -> Loop:
-    """What passes take of further batches, in rings as long as a worker's batches need that are on their way.
-
-    Draw b of every worker is for batch b, whatever it is for: another window changes no other batch's times.
-
-    Args:
-        loop: whose ``durations_ns`` are (2 n, power of 2): forward passes, then backward ones.
-        cluster: whose workers compute.
-        costs: (2, n) multiples of a draw.
-    """
-    held, ring, seed = loop.workers, loop.durations_ns, loop.chances.seed
-    n, size = len(held), ring.shape[1]
-    there = held["drawn"] - held["done"]
-    if there.max() > size // 2:
-        batch = held["done"][:, None] + np.arange(size)
-        longer = np.zeros((2, n, 2 * size), np.int64)
-        kept = np.take_along_axis(ring.reshape(2, n, size), (batch % size)[None], 2)
-        np.put_along_axis(longer, (batch % (2 * size))[None], kept, 2)
-        size, ring = 2 * size, longer.reshape(2 * n, 2 * size)
-    who = np.flatnonzero(there <= size // 2)
-    counts = size - there[who]
-    seconds = cluster.compute.draw(seed, who, held["drawn"][who], counts, n)
-    worker = np.repeat(who, counts)
-    batch = np.arange(len(worker)) + np.repeat(held["drawn"][who] - np.cumsum(counts) + counts, counts)
-    ns = np.rint(costs[:, worker] * (seconds / cluster.speed_of(n, seed)[worker] * 1e9))
-    ring.reshape(2, n, size)[:, worker, batch % size] = np.clip(ns, 1, LONGEST_NS)
-    held["drawn"][who] += counts
-    return loop._replace(durations_ns=ring)
-
-
-def _links(cluster: Cluster, n: int, demand: Demand, seed: int, *, broadcast: bool) -> np.ndarray:
-    """The links of each worker, up (2 w) and down (2 w + 1).
-
-    Who has no neighbour there has a link to the next or last worker, which is never used. With ``broadcast`` 2 w + 1 comes
-    from the last stage of the pipeline to w.
-    """
-    stages, worker = len(demand.stages), np.arange(n)
-    each = demand.token_bytes or ((demand.message_bytes, demand.message_bytes),) * (stages - 1)
-    sizes = np.zeros((n // stages, stages, 2))
-    sizes[:, :-1, 0], sizes[:, 1:, 1] = np.transpose(each)
-    source = np.repeat(worker, 2)
-    target = (source + np.tile([1, -1], n)) % n
-    if broadcast:
-        last = worker % stages == stages - 1
-        source[1::2] = np.where(last, (worker + 1) % n, worker - worker % stages + stages - 1)
-        target[1::2] = worker
-        sizes[:, :, 1] = demand.error_bytes or demand.message_bytes
-    links = links_between(cluster.links, source, target, 1, seed)
-    links["transmission_ns"] *= sizes.ravel()
-    # Without a card of its own a link is a queue: what is sent first arrives first.
-    cards = max(links["out"].max(), links["into"].max()) + 1
-    links["out"] = np.where(links["out"] >= 0, links["out"], cards + np.arange(2 * n))
-    return links
-
-
-def _read(log: np.ndarray, _: np.ndarray, stages: Sequence[StageShape], n: int, *, dfa: bool) -> Trace:
-    """The events of a log. What batch b leaves at worker w is number b n + w of its bank."""
-    ops = feedback_ops(stages) if dfa else pipeline_ops(stages)
-    codes = {op.name: code for code, op in enumerate(ops)}
-    kinds = [stage.kind for stage in stages]
-    names = (("forward", "error"), ("backward", "turn", "update"), ("exchange",), ("release",))
-    instructions = np.array(
-        [
-            [
-                next((codes[f"{name}:{kind}"] for name in each if f"{name}:{kind}" in codes), 0)
-                for kind in kinds
-            ]
-            for each in names
-        ],
-        np.uint8,
-    )
-    # Whichever stage is last to read an error, its slot is the last stage's.
-    instructions[_RELEASE] = instructions[_RELEASE, -1]
-    banks = tuple((f"stage:{kind}", n // len(stages) * kinds.count(kind)) for kind in dict.fromkeys(kinds))
-    place = np.array([kinds[:j].count(kind) for j, kind in enumerate(kinds)])
-    number = np.array([kinds.count(kind) for kind in kinds])
-
-    def element(worker: np.ndarray) -> np.ndarray:
-        pipeline, stage = np.divmod(worker, len(stages))
-        return pipeline * number[stage] + place[stage]
-
-    worker, other = log["operands"][:, :2].astype(np.int64).T
-    what, own = log["op"], other * n + worker
-    stage = worker % len(stages)
-    none = np.full(len(log), -1)
-    first, last = stage == 0, stage == len(stages) - 1
-    error = own - stage + len(stages) - 1
-    columns = np.select(
-        [
-            *(what == _RELEASE, what == _EXCHANGE, (what == _FORWARD) & first, what == _FORWARD),
-            *((what == _BACKWARD) & dfa, last, first),
-        ],
-        [
-            np.stack([error, none, none, none]),
-            np.stack([element(worker), element(other), none, none]),
-            np.stack([element(worker), own, own, none]),
-            np.stack([element(worker), own - 1, own, own]),
-            np.stack([element(worker), error, own, none]),
-            np.stack([element(worker), own - 1, own, none]),
-            np.stack([element(worker), own + 1, own, none]),
-        ],
-        np.stack([element(worker), own + 1, own, own]),
-    )
-    return Trace(
-        log["time_ns"] / 1e9,
-        instructions[what, stage],
-        np.stack([worker, *columns], axis=1).astype(np.int32),
-        ops,
-        n,
-        duration_s=log["duration_ns"] / 1e9,
-        banks=banks,
-    )
-
-
-# -- the event loop -----------------------------------------------------------------------------------------------------
-
-
-class Rules(NamedTuple):
-    """What the loop needs to know of a :class:`Pipeline`.
-
-    Attributes:
-        stages: of a pipeline.
-        two_streams: a stage goes forward and backward at the same time.
-        flush: batches between two flushes.
-        fill: backward begins when all of a flush went forward.
-        gossip_every: backward passes.
-        dfa: errors go to all stages at once.
-        feedback_ns: that they take a unit.
-        peers: int64, whom workers meet, worker after worker.
-    """
-
-    stages: int
-    two_streams: bool
-    flush: int
-    fill: bool
-    gossip_every: int
-    dfa: bool
-    feedback_ns: int
-    peers: np.ndarray
-
-
-HOLDER = [
-    ("limit", "i8"),  # batches it has at most, from the start of forward to the end of backward
-    ("tokens", "i8"),  # that came from below
-    ("forwards", "i8"),  # begun
-    ("cotokens", "i8"),  # that came from above; the last stage's tokens; in dfa errors
-    ("backwards", "i8"),  # begun
-    ("done", "i8"),  # of these
-    ("forward", "?"),  # is under way
-    ("backward", "?"),
-    ("first_peer", "i8"),
-    ("last_peer", "i8"),
-    ("met", "i8"),  # exchanges it began
-]
-"""Fields of a worker, which holds one stage."""
-_FORWARD, _BACKWARD, _EXCHANGE, _RELEASE = range(4)
-"""Codes in the log; the second operand is the batch, or the worker that is met."""
-
-
-@compiled
-def _begin(loop, rules, worker):
-    """A worker begins what it can."""
-    mine, now = loop.workers[worker], loop.counters[NOW]
-    ready = mine.forwards < mine.tokens and not mine.forward and (rules.two_streams or not mine.backward)
-    flushed = mine.done >= mine.forwards // rules.flush * rules.flush
-    if ready and flushed and mine.forwards - mine.done < mine.limit:
-        took_ns = _pass_ns(loop, worker, mine.forwards)
-        at(loop, now + took_ns, LATER, 2 * worker)
-        emit(loop, _FORWARD, worker, mine.forwards, -1, -1, took_ns)
-        mine.forward = True
-        mine.forwards += 1
-    ready = mine.backwards < mine.cotokens and not mine.backward and (rules.two_streams or not mine.forward)
-    if ready and rules.fill and worker % rules.stages < rules.stages - 1:
-        ready = mine.forwards >= (mine.backwards // rules.flush + 1) * rules.flush
-    if ready:
-        at(loop, now + _pass_ns(loop, loop.workers.size + worker, mine.backwards), LATER, 2 * worker + 1)
-        mine.backward = True
-        mine.backwards += 1
-    mine.taken = max(mine.forwards, mine.backwards)
-
-
-@compiled
-def _pass_ns(loop, row, batch):
-    return loop.durations_ns[row, batch & (loop.durations_ns.shape[1] - 1)]
-
-
-@compiled
-def _end_forward(loop, rules, worker):
-    loop.workers[worker].forward = False
-    if not rules.dfa or worker % rules.stages < rules.stages - 1:
-        send(loop, 2 * worker)
-        return
-    loop.workers[worker].cotokens += 1
-    pipeline, n = worker // rules.stages, loop.workers.size
-    if rules.feedback_ns == 0:
-        _broadcast(loop, rules, pipeline)
-    else:
-        unit = loop.cards_ns.size - n // rules.stages + pipeline
-        at(loop, through(loop, unit, rules.feedback_ns) + rules.feedback_ns, LATER, 2 * n + pipeline)
-
-
-@compiled
-def _broadcast(loop, rules, pipeline):
-    first = pipeline * rules.stages
-    for worker in range(first, first + rules.stages - 1):
-        send(loop, 2 * worker + 1)
-
-
-@compiled
-def _end_backward(loop, rules, worker):
-    mine = loop.workers[worker]
-    emit(loop, _BACKWARD, worker, mine.done, -1, -1, _pass_ns(loop, loop.workers.size + worker, mine.done))
-    mine.backward = False
-    mine.done += 1
-    if rules.dfa:
-        first, slowest = worker - worker % rules.stages, mine.done
-        for other in range(first, first + rules.stages):
-            slowest = min(slowest, loop.workers[other].done)
-        if slowest == mine.done:
-            emit(loop, _RELEASE, worker, mine.done - 1)
-    elif worker % rules.stages > 0:
-        send(loop, 2 * worker + 1)
-    equals = mine.last_peer - mine.first_peer
-    if equals > 0 and mine.done % rules.gossip_every == 0:
-        emit(loop, _EXCHANGE, worker, rules.peers[mine.first_peer + mine.met % equals])
-        mine.met += 1
-
-
-@njit(_nrt=False)
-def _events(loop, rules):
-    """All events up to the horizon, or why it cannot go on."""
-    n = loop.workers.size
-    while True:
-        kind, worker, row = upcoming(loop)
-        if kind < 0:
-            return kind
-        if kind == START:
-            _begin(loop, rules, worker)
-            continue
-        if kind == DELIVERED:
-            last = worker % rules.stages == rules.stages - 1
-            if loop.messages[row].link % 2 or (last and not rules.dfa):
-                loop.workers[worker].cotokens += 1
-            else:
-                loop.workers[worker].tokens += 1
-        elif worker >= 2 * n:  # a unit has projected an error
-            _broadcast(loop, rules, worker - 2 * n)
-            continue
-        else:  # a pass has ended
-            worker, backward = worker // 2, worker % 2
-            if backward:
-                _end_backward(loop, rules, worker)
-            else:
-                _end_forward(loop, rules, worker)
-        may_start(loop, worker)
+        return dict.fromkeys(
+            range(n), partial(FeedbackStage if self._dfa else BackpropagationStage, plan=plan)
+        )

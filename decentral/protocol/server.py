@@ -1,272 +1,262 @@
-"""A parameter server: workers take its parameters, compute, and send gradients back, without waiting for each other."""
+"""The parameter server protocol: workers pull the parameters, compute a gradient and push it, independently of each other."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import numpy as np
 
-from decentral.compiling import njit
 from decentral.engine.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, Op
-from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, Needs, RunFailed, check_integer
 from decentral.protocol.base import Network
 from decentral.protocol.collectives import ONE_COPY
-from decentral.protocol.loop import (
-    COMPUTED,
-    DELIVERED,
-    DOWN,
-    END,
-    FIRST,
-    LATER,
-    LEFT,
-    MEET,
-    NOW,
-    OWN,
-    START,
-    STUCK,
-    UP,
-    Loop,
-    LoopProtocol,
-    add_to_batch,
-    at,
-    compiled,
-    compute,
-    emit,
-    is_over,
-    is_up,
-    links_between,
-    lose_gradient,
-    may_meet,
-    may_start,
-    new_slot,
-    read_log,
-    reunited_ns,
-    send,
-    upcoming,
-)
-from decentral.timing import Cluster
-
-_OPS = (PULL, EVALUATE, ABANDON, PUSH)
-_PULL, _EVALUATE, _ABANDON, _PUSH, _STEP = range(5)
-"""Codes in the log; the last one is that of a batch."""
+from decentral.protocol.context import Context, Message, Slot
+from decentral.protocol.node import Node, NodeProtocol
+from decentral.timing.transport import NO_NIC, LinkTable
 
 
-class Rules(NamedTuple):
-    """What the loop needs to know of a :class:`Server`; 0: no batch, no limit, no time for the optimizer."""
+class GradientWorker(Node):
+    """A worker of :class:`Server`. It holds no model, only the parameters or the gradient in one slot.
 
-    batch: int
-    max_delay: int
-    optimizer_ns: int
-
-
-PUPIL = [
-    ("slot", "i8"),  # of its gradient
-    ("seen", "i8"),  # the version of the parameters that this is taken at
-    ("sent_ns", "i8"),  # when it was done
-    ("lost", "?"),  # on the way to the server
-    ("away", "?"),  # it asks for parameters when it is back
-    ("since_ns", "i8"),  # when it began to wait
-]
-"""Fields of a worker that a server serves."""
-_ASK, _HAND_IN, _ARRIVE = range(3)
-"""What a worker does later: when a partition has ended, or the server is free."""
-_VERSION, _WAITING, _BUSY, _POSTPONED = range(OWN, OWN + 4)
-"""Counters: updates so far, gradients that wait for their batch, until when the server makes an update, what was done later."""
-
-
-@njit
-def _begin(loop):
-    """Everyone asks for parameters."""
-    for worker in range(loop.workers.size):
-        mine = loop.workers[worker]
-        mine.away = mine.outage < mine.last_outage and loop.outages_ns[0, mine.outage] <= 0
-        if not mine.away:
-            may_meet(loop, worker)
-
-
-@compiled
-def _later(loop, time_ns, worker, what):
-    loop.counters[_POSTPONED] += 1
-    loop.workers[worker].since_ns = loop.counters[NOW]
-    at(loop, time_ns, LATER, loop.counters[_POSTPONED], what * loop.workers.size + worker)
-
-
-@compiled
-def _send(loop, worker, link, what):
-    """The next message between a worker and the server leaves, when no partition is in between."""
-    together = reunited_ns(loop, 0, worker)
-    if together > loop.counters[NOW]:
-        _later(loop, together, worker, what)
-    else:
-        send(loop, link)
-
-
-@compiled
-def _take(loop, rules, worker):
-    """The server takes a gradient, or throws it away; then the worker gets the parameters."""
-    counters, mine = loop.counters, loop.workers[worker]
-    delay, took_ns = counters[_VERSION] - mine.seen, counters[NOW] - mine.sent_ns
-    if _refused(rules, mine.lost, delay):
-        emit(loop, _ABANDON, worker, mine.slot, -1, -1, took_ns)
-    elif rules.batch == 0:
-        emit(loop, _PUSH, worker, 0, mine.slot, -1, took_ns)
-        counters[_VERSION] += 1
-    else:
-        add_to_batch(loop, worker, 0)
-        counters[_WAITING] += 1
-        if counters[_WAITING] == rules.batch:
-            emit(loop, _STEP, 0, 0, rules.batch, -1, took_ns)
-            counters[_WAITING] = 0
-            counters[_VERSION] += 1
-    may_meet(loop, worker)
-
-
-@compiled
-def _refused(rules, lost, delay):
-    return lost or (rules.max_delay > 0 and delay >= rules.max_delay) or (rules.batch > 0 and delay > 0)
-
-
-@compiled
-def _arrive(loop, rules, worker):
-    """A gradient is at the server, which takes its time for an update, and does nothing else meanwhile."""
-    counters, mine = loop.counters, loop.workers[worker]
-    if counters[NOW] < counters[_BUSY]:
-        _later(loop, counters[_BUSY], worker, _ARRIVE)
-        return
-    last = rules.batch == 0 or counters[_WAITING] + 1 == rules.batch
-    if rules.optimizer_ns and last and not _refused(rules, mine.lost, counters[_VERSION] - mine.seen):
-        counters[_BUSY] = counters[NOW] + rules.optimizer_ns
-        at(loop, counters[_BUSY], FIRST, worker)
-    else:
-        _take(loop, rules, worker)
-
-
-@compiled
-def _ask_again(loop, worker):
-    """A worker needs new parameters, as soon as it is up."""
-    mine = loop.workers[worker]
-    mine.away, mine.since_ns = not mine.up, loop.counters[NOW]
-    if mine.up:
-        may_meet(loop, worker)
-
-
-@njit(_nrt=False)
-def _events(loop, rules):
-    """All events up to the horizon, or why it cannot go on."""
-    workers, n = loop.workers, loop.workers.size
-    while True:
-        kind, worker, row = upcoming(loop)
-        if kind == END and is_over(loop):
-            return STUCK
-        if kind < 0:
-            return kind
-        if kind == DELIVERED and worker == n:
-            worker = loop.links[loop.messages[row].link].source
-            workers[worker].lost = loop.messages[row].lost
-            _arrive(loop, rules, worker)
-            continue
-        if kind == LATER:
-            what, worker = divmod(row, n)
-            if what == _ARRIVE:
-                _arrive(loop, rules, worker)
-            else:
-                _send(loop, worker, worker if what == _HAND_IN else n + worker, what)
-            continue
-        mine = workers[worker]
-        if kind == FIRST:
-            _take(loop, rules, worker)
-        elif kind == MEET:
-            _send(loop, worker, n + worker, _ASK)
-        elif kind == LEFT:
-            mine.slot, mine.seen = new_slot(loop), loop.counters[_VERSION]
-            emit(loop, _PULL, worker, 0, mine.slot)
-        elif kind == DELIVERED:
-            if is_up(loop, worker) and not loop.messages[row].lost:
-                may_start(loop, worker)
-            else:
-                emit(loop, _ABANDON, worker, mine.slot)
-                _ask_again(loop, worker)
-        elif kind == START:
-            if mine.up:
-                compute(loop, worker, mine.slot)
-            else:  # it has crashed at this very instant
-                emit(loop, _ABANDON, worker, mine.slot)
-                _ask_again(loop, worker)
-        elif kind == COMPUTED:
-            slot = mine.slot if rules.batch == 0 else -1
-            emit(loop, _EVALUATE, worker, slot, -1, -1, loop.counters[NOW] - mine.started_ns)
-            mine.gradient, mine.sent_ns = -1, loop.counters[NOW]
-            _send(loop, worker, worker, _HAND_IN)
-        elif kind == DOWN and mine.gradient >= 0:
-            lose_gradient(loop, worker)
-            _ask_again(loop, worker)
-        elif kind == UP and mine.away:
-            mine.away = False
-            may_meet(loop, worker)
-
-
-def links_to_server(
-    network: Network, place: np.ndarray, there: np.ndarray, sizes: tuple[float, float], seed: int
-) -> np.ndarray:
-    """``LINK`` from the places of workers, and of others after them, to those of their servers, and then all back.
-
-    ``sizes``: bytes of a message, and of one on the way back. Workers have one at a time, so their own cards have no queue.
+    Attributes:
+        idle_since_ns: When the worker last began to wait for a recovery or for the end of a partition.
     """
-    n, links = network.topology.n, (network.cluster or Cluster()).links
-    ends = np.concatenate([place, there]), np.concatenate([there, place])
-    found = links_between(links, *ends, np.repeat(sizes, len(place)), seed)
-    found["out"][:n] = found["into"][len(place) :][:n] = -1
-    return found
+
+    def __init__(self, ctx: Context) -> None:
+        super().__init__(ctx)
+        self.server, self.idle_since_ns = ctx.n_workers, 0
+        self._slot: Slot = -1
+        self._version, self._pulls_after_outage = 0, False
+
+    def on_start(self) -> None:
+        """Pull the first parameters, unless an outage begins at this instant."""
+        self.ctx.defer(self._pull)
+
+    def _pull(self) -> None:
+        self.idle_since_ns, self._pulls_after_outage = self.ctx.now_ns, not self.ctx.is_up
+        if self.ctx.is_up:
+            self.ctx.notify(self.server, "request_parameters", self.ctx.rank)
+
+    def _abandon(self) -> None:
+        self.ctx.execute(ABANDON, self.ctx.rank, self._slot)
+        self._pull()
+
+    def on_arrival(self, message: Message) -> None:
+        """Compute at the parameters that have arrived, or pull again if they were lost."""
+        assert message.slot is not None
+        self._slot, (self._version, index) = message.slot, message.tag
+        if message.lost:
+            self._abandon()
+        elif self.ctx.is_up:
+            self.ctx.compute_at(self._slot, self._submit, index)
+        else:  # The worker may recover at this instant.
+            self.ctx.defer(self._compute, index)
+
+    def _compute(self, index: int | None) -> None:
+        if self.ctx.is_up:
+            self.ctx.compute_at(self._slot, self._submit, index)
+        else:
+            self._abandon()
+
+    def _submit(self, took_ns: int) -> None:
+        ctx = self.ctx
+        if self.protocol.batch is None:
+            ctx.execute(EVALUATE, ctx.rank, self._slot, took_ns=took_ns)
+        else:
+            ctx.execute(SUBMIT, ctx.rank, took_ns=took_ns)
+        self._push(ctx.now_ns)
+
+    def _push(self, finished_ns: int) -> None:
+        ctx = self.ctx
+        if ctx.can_reach(self.server):
+            ctx.transmit(ctx.link(self.server), self._slot, (self._version, finished_ns))
+        else:
+            self.idle_since_ns = ctx.now_ns
+            ctx.call_at(ctx.healed_ns(ctx.rank, self.server), self._push, finished_ns)
+
+    def on_crash(self) -> None:
+        """Lose the gradient in progress."""
+        if self.ctx.is_computing:
+            self._abandon()
+
+    def on_recovery(self) -> None:
+        """Pull again, if the outage has cost the worker its parameters."""
+        if self._pulls_after_outage:
+            self._pull()
+
+
+class ParameterServer(Node):
+    """The server of :class:`Server`. It holds the global model.
+
+    Attributes:
+        version: Number of updates so far.
+        held_since_ns: When the parameters for a worker were last held back by a partition.
+    """
+
+    def __init__(self, ctx: Context) -> None:
+        super().__init__(ctx)
+        self.version, self.held_since_ns = 0, [0] * ctx.n_workers
+        self._optimizer_ns = round(ctx.network.demand.optimizer_s * 1e9)
+        self._is_busy, self._backlog = False, deque[Message]()
+        self._batch: list[Message] = []
+        self._batched = [0] * ctx.n_workers
+        # A worker has one request at a time, which is replaced if a live run replaces its process.
+        self._requests: dict[int, int] = {}
+        self._slots: dict[int, Slot] = {}
+        self._serial = 0
+
+    def on_start(self) -> None:
+        """Do nothing, because the workers ask for the first parameters."""
+
+    def request_parameters(self, worker: int) -> None:
+        """Send a worker the parameters, after all gradients that arrive at this instant have been applied."""
+        self._requests[worker] = self._serial = self._serial + 1
+        self.ctx.defer(self._send_parameters, (worker, self._serial))
+
+    def _send_parameters(self, request: tuple[int, int]) -> None:
+        ctx, worker = self.ctx, request[0]
+        if self._requests.get(worker) != request[1]:
+            return
+        if ctx.can_reach(worker):
+            ctx.transmit(ctx.link(worker), None, request, on_departure=self._read_parameters)
+        else:
+            self.held_since_ns[worker] = ctx.now_ns
+            ctx.call_at(ctx.healed_ns(ctx.rank, worker), self._send_parameters, request)
+
+    def _read_parameters(self, message: Message) -> None:
+        worker, serial = message.tag
+        if self._requests.get(worker) == serial:
+            message.slot = self._slots[worker] = self.ctx.new_slot("gradient")
+            # A step's replay numbers each worker's mini-batches by the gradients that were used, not those computed.
+            message.tag = self.version, None if self.protocol.batch is None else self._batched[worker]
+            self.ctx.execute(PULL, worker, 0, message.slot)
+
+    def on_process_lost(self, worker: int) -> None:
+        """Forget the request and the gradient of a worker whose process has died."""
+        self._requests.pop(worker, None)
+        self._slots.pop(worker, None)
+
+    def on_arrival(self, message: Message) -> None:
+        """Process a gradient. The server does nothing else while its optimizer makes a step."""
+        if self._is_busy:
+            self._backlog.append(message)
+        elif (
+            self._optimizer_ns
+            and self._accepts(message)
+            and len(self._batch) + 1 == (self.protocol.batch or 1)
+        ):
+            self._is_busy = True
+            self.ctx.call_at(self.ctx.now_ns + self._optimizer_ns, self._finish_step, message, order=-1)
+        else:
+            self._process(message)
+
+    def _finish_step(self, message: Message) -> None:
+        self._is_busy = False
+        self._process(message)
+        if self._backlog:
+            self.ctx.call_at(self.ctx.now_ns, self._process_backlog, self._backlog)
+            self._backlog = deque()
+
+    def _process_backlog(self, backlog: deque[Message]) -> None:
+        while backlog and not self._is_busy:
+            self.on_arrival(backlog.popleft())
+        backlog.extendleft(reversed(self._backlog))
+        self._backlog = backlog
+
+    def _accepts(self, message: Message) -> bool:
+        limit = 1 if self.protocol.batch is not None else self.protocol.max_delay
+        return not message.lost and (limit is None or self.version - message.tag[0] < limit)
+
+    def _process(self, message: Message) -> None:
+        ctx, worker, size = self.ctx, message.sender, self.protocol.batch
+        if self._slots.get(worker) != message.slot:
+            return
+        took_ns = ctx.now_ns - message.tag[1]
+        if not self._accepts(message):
+            ctx.execute(ABANDON, worker, message.slot, took_ns=took_ns)
+        elif size is None:
+            ctx.execute(PUSH, worker, 0, message.slot, took_ns=took_ns)
+            self.version += 1
+        else:
+            self._batch.append(message)
+            self._batched[worker] += 1
+            if len(self._batch) == size:
+                slots: list[Any] = [each.slot for each in self._batch]
+                ctx.step([each.sender for each in self._batch], [1 / size] * size, slots, took_ns)
+                self._batch, self.version = [], self.version + 1
+        self.request_parameters(worker)
+
+
+def star_links(
+    network: Network,
+    clients: Sequence[int],
+    servers: Sequence[int],
+    places: Sequence[int],
+    sizes: tuple[float, float],
+    seed: int,
+) -> LinkTable:
+    """Return the links from each client to its server, followed by those back.
+
+    A worker has one message in flight at a time, so its own NIC has no queue.
+
+    Args:
+        network: Topology and cluster.
+        clients: Ranks of the clients, beginning with all workers.
+        servers: Rank of each client's server.
+        places: For each server, the worker whose links and NIC it has.
+        sizes: Bytes of a message to a server, and of a reply.
+        seed: Seed of the random latencies.
+    """
+    n = network.topology.n
+    source, target = np.concatenate([clients, servers]), np.concatenate([servers, clients])
+    place = np.concatenate([np.arange(n), places])
+    links = LinkTable.between(
+        network.cluster_or_default.links, place[source], place[target], np.repeat(sizes, len(clients)), seed
+    )
+    out_nic, in_nic = np.where(source < n, NO_NIC, links.out_nic), np.where(target < n, NO_NIC, links.in_nic)
+    return dataclasses.replace(links, source=source, target=target, out_nic=out_nic, in_nic=in_nic)
 
 
 @dataclass(frozen=True)
-class Server(LoopProtocol):
-    """A parameter server: pull the parameters, compute a gradient, push it, and again; no worker waits for another.
+class Server(NodeProtocol):
+    """A parameter server. Each worker pulls the parameters, computes a gradient and pushes it, without waiting for others.
 
-    * ``Server()``: asynchronous SGD, every gradient is applied when it comes.
-    * ``Server(max_delay=R)``: Ringmaster, a gradient with R or more updates since its parameters left is thrown away.
-    * ``Server(batch=B)``: Rennala, a ``step`` with the mean of the first B gradients that are taken at the current
-      parameters; those of older ones are thrown away. The k of n workers with backup workers are
-      :class:`~decentral.protocol.all_reduce.AllReduce`.
+    * ``Server()`` is asynchronous SGD: every gradient is applied on arrival, however stale it is.
+    * ``Server(max_delay=R)`` is Ringmaster ASGD: a gradient with a staleness of R or more updates is discarded.
+    * ``Server(batch=B)`` is Rennala SGD: an update takes the mean of the first B gradients at the current parameters, and
+      older gradients are discarded. For synchronous SGD with backup workers, see :class:`~decentral.AllReduce`.
 
-    Only the number of workers of the topology counts.
+    Only the topology's number of workers matters.
 
-    The server is a node of its own, at worker 0's place: it has the links and the NIC that worker 0 has to the others (and
-    to itself). Whoever's gradient has come is sent the parameters, after all that comes at the same instant. They queue for
-    the server's NIC, first come first served, and are read when they leave; so do gradients, when they reach it. Links have
-    no queue of their own. A worker computes from the last byte of the parameters on, a gradient counts from its last byte.
-    A learned optimizer's step takes the server the time of a worker of mean speed; gradients that come meanwhile wait.
-    The gradient is that of the parameters pulled, and meets those of its arrival (``stale``), except in Rennala.
+    *Network.* The server is a separate node with the links and the NIC of worker 0. After each gradient it sends that worker
+    the parameters. Messages in both directions queue at the server's NIC, first come, first served, and the parameters
+    are read when they leave the queue. The step of a learned optimizer takes the server as long as a worker of mean
+    speed, and gradients that arrive meanwhile wait.
 
-    *Faults.* A worker that crashes loses its gradient under way, and the next one takes the next draw of its durations;
-    parameters that come while it is down are dropped; it pulls when it is back (nothing to restore). A gradient it has
-    sent still counts. A lost message, once it should have
-    come, makes the worker pull again. Behind a partition, on the side without worker 0, it holds its gradient, or waits
-    for the parameters, until the partition ends.
+    *Faults.* A crash loses the gradient in progress, but not one that has been sent. Parameters that arrive during an outage
+    are dropped, and the worker pulls again when it recovers. After a lost message, the worker pulls again at the time when
+    the message was due. Messages across a partition wait until it ends. The server is on the side of worker 0.
 
-    *Messages.* The parameters that a worker pulls and the gradient that it sends are one each, whether or not they come,
-    or count. With a batch both are counted when the gradient is sent (``submit``), so not where a crash or a loss comes
-    before that.
+    *Message counts.* The parameters and the gradient count as one message each, even if they are lost or discarded. With
+    ``batch``, both are counted when the gradient is sent, so they are missed if a crash or a loss prevents that.
 
     Args:
-        batch: gradients per step (Rennala); None: every gradient is an update.
-        max_delay: gradients with this delay or more are refused (Ringmaster); None: none is.
+        batch: Gradients per update (Rennala). None makes every gradient an update.
+        max_delay: Gradients with at least this staleness are discarded (Ringmaster). None accepts all.
 
     References:
-        Agarwal, Duchi: Distributed delayed stochastic optimization (2011), recalled; Tyurin, Richtárik: Optimal time
-        complexities of parallel stochastic optimization methods under a fixed computation model (2023), recalled;
-        Maranjyan, Tyurin, Richtárik: Ringmaster ASGD (2025), recalled.
+        Agarwal, Duchi: Distributed delayed stochastic optimization (2011). Tyurin, Richtárik: Optimal time complexities of
+        parallel stochastic optimization methods under a fixed computation model (2023). Maranjyan, Tyurin, Richtárik:
+        Ringmaster ASGD (2025). All are cited from memory.
     """
 
     needs: ClassVar[Needs] = ONE_COPY
     serves_units: ClassVar = False
     meets: ClassVar = "gradient"
-    fields: ClassVar = PUPIL
-    events: ClassVar = staticmethod(_events)
     batch: int | None = None
     max_delay: int | None = None
 
@@ -286,40 +276,38 @@ class Server(LoopProtocol):
         """Pull, evaluate and push; or a submit and a share of a step."""
         return 3.0 if self.batch is None else 1 + 1 / self.batch
 
-    def reader(self, network: Network) -> Callable[[np.ndarray, np.ndarray], Trace]:
-        """Of a batch the steps, and when each of their gradients was sent."""
-        if self.batch is None:
-            return super().reader(network)
-        codes = np.array([_EVALUATE, _STEP])
-        return partial(read_log, ops=(SUBMIT, STEP), n=network.topology.n, codes=codes)
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return the workers and the server, whose rank is n."""
+        n = network.topology.n
+        return {**dict.fromkeys(range(n), GradientWorker), n: ParameterServer}
 
-    @property
-    def ops(self) -> tuple[Op, ...]:
-        """Of gradients that are taken at the server's parameters, and applied there."""
-        return _OPS
+    def server_places(self, network: Network) -> Sequence[int]:
+        """Return the place of the server, which is that of worker 0."""
+        return (0,)
 
-    def links(self, network: Network, seed: int) -> np.ndarray:
-        """Link i leads from worker i to the server, and n + i back."""
-        n, model_bytes = network.topology.n, network.demand.model_bytes
-        links = links_to_server(
-            network, np.arange(n), np.zeros(n, np.int64), (model_bytes, model_bytes), seed
-        )
-        links["source"][n:] = links["target"][:n] = n
-        links["read_late"][n:] = True
-        return links
+    def links(self, network: Network, seed: int) -> LinkTable:
+        """Return the links between the workers and the server."""
+        n, size = network.topology.n, network.demand.model_bytes
+        return star_links(network, range(n), [n] * n, self.server_places(network), (size, size), seed)
 
-    def begin(self, network: Network, loop: Loop) -> Rules:
-        """Everyone asks for parameters."""
-        _begin(loop)
-        return Rules(self.batch or 0, self.max_delay or 0, round(network.demand.optimizer_s * 1e9))
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops of single gradients, or with ``batch`` those of submissions and steps."""
+        return (PULL, EVALUATE, ABANDON, PUSH) if self.batch is None else (SUBMIT, STEP)
 
-    def end(self, network: Network, loop: Loop, stuck: bool) -> None:
-        """Says since when nobody computes."""
-        if stuck:
-            last = int(np.argmax(loop.workers["since_ns"]))
-            since_s = loop.workers["since_ns"][last] / 1e9
+    def unrecorded_ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops that a ``step`` makes redundant, because it computes all its gradients itself."""
+        return () if self.batch is None else (PULL, ABANDON)
+
+    def diagnose(self, network: Network, nodes: Mapping[int, Any], horizon_ns: int, stalled: bool) -> None:
+        """Raise :class:`~decentral.RunFailed` if no worker will ever compute again."""
+        if stalled:
+            n = network.topology.n
+            since_ns = np.maximum(
+                [nodes[worker].idle_since_ns for worker in range(n)], nodes[n].held_since_ns
+            )
+            last, since_s = int(since_ns.argmax()), float(since_ns.max()) / 1e9
             raise RunFailed(
-                f"server: no worker ever computes again: each is down for good, or behind a partition that never ends; "
-                f"the last one, worker {last}, since {since_s:g} s.",
+                "server: no worker ever computes again, because each is permanently down or behind a partition that never "
+                f"ends. The last one, worker {last}, has been idle since {since_s:g} s.",
                 since_s,
             )

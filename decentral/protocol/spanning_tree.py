@@ -1,300 +1,273 @@
-"""Batches over a spanning tree: parameters go down from its root, and sums of gradients come up, hop by hop."""
+"""Mini-batch SGD over a spanning tree: parameters travel down from the root, and sums of gradients travel up."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from enum import IntEnum
+from functools import partial
+from typing import Any, ClassVar
 
 import numpy as np
 import scipy  # loads its parts when they are first used
 
-from decentral.compiling import UNWRAPPED, njit
 from decentral.engine.ops import HOP, STEP, WORK, Op
-from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, Needs, check_flag, check_integer
 from decentral.protocol.base import Demand, Network
 from decentral.protocol.collectives import ONE_COPY
-from decentral.protocol.loop import (
-    COMPUTED,
-    DELIVERED,
-    DOWN,
-    END,
-    LATER,
-    MEET,
-    NOW,
-    OWN,
-    START,
-    STUCK,
-    UP,
-    Loop,
-    LoopProtocol,
-    add_to_batch,
-    at,
-    compiled,
-    compute,
-    emit,
-    is_over,
-    links_between,
-    may_meet,
-    may_start,
-    new_slot,
-    reunited_ns,
-    send,
-    upcoming,
-)
+from decentral.protocol.context import Context, Message
+from decentral.protocol.node import Node, NodeProtocol
 from decentral.timing import Cluster
 from decentral.timing.bounds import batch_times, link_seconds
+from decentral.timing.transport import NO_NIC, Link, LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 MOST_GRADIENTS = 2**28
-"""Workers x batch: each possible gradient of a step has a place of four bytes."""
-_OPS = (WORK, HOP, STEP)
-_WORK, _HOP, _STEP = range(3)
-_POINT, _SUM, _REPORT, _CALL = range(4)
-"""What goes between worker i and its parent, by link kind x n + i: parameters down, a sum of gradients up; and where everyone is
-needed, a number up that says how exact the means are, and down the call to hand them in."""
-_TAKEN = OWN
-"""Counter: gradients in the step that the root is making."""
-_STEPPING = -1
-"""An appointment that is about no link."""
-
-NODE = [
-    ("version", "i8"),  # of the parameters that it has: steps before them
-    ("own", "i8"),  # gradients that it has taken there
-    ("called", "?"),  # it takes no more of them
-    ("missing", "i8"),  # children whose sums have not come
-    ("reported", "f8"),  # what its parent knows of the sum of 1 / own over it and all below; 0: nothing
-]
-"""Fields of a worker."""
-CHANNEL = np.dtype([("busy", "?"), ("version", "i8"), ("value", "f8")])
-"""Of a link, which carries one message at a time: what the last one was about."""
-SUM = np.dtype([("count", "i8"), ("first", "i8"), ("last", "i8")])
-"""Gradients that were added up, as a linked list: the k-th of worker i is number i x batch + k."""
+"""The limit on workers times batch size, which bounds the memory of the partial sums."""
 
 
-class Rules(NamedTuple):
-    """What the loop needs to know of a :class:`SpanningTree`.
+class Kind(IntEnum):
+    """The kinds of message between a worker and its parent. The last two have no size and occur only with ``everyone``."""
+
+    PARAMETERS = 0
+    SUM = 1
+    REPORT = 2
+    CALL = 3
+
+
+@dataclass(eq=False)
+class Channel:
+    """One kind of message to one neighbor, of which at most one is in flight.
 
     Attributes:
-        children: (n - 1,), those of worker i from ``start[i]`` to ``start[i + 1]``.
-        channels: (4 n,) ``CHANNEL``.
-        sums: (2 n,) ``SUM``: what worker i holds, and at n + i what it has on the way up.
-        following: (n x batch,), the next gradient of the same sum.
+        kind: What the channel carries.
+        link: The link that it uses.
+        order: Its position among the channels that resume at the same instant.
+        content: The version of the parameters and the value of the latest message.
+        is_busy: Whether that message is still in flight.
     """
 
-    root: int
-    batch: int
-    everyone: bool
-    optimizer_ns: int
-    children: np.ndarray
-    start: np.ndarray
-    channels: np.ndarray
-    sums: np.ndarray
-    following: np.ndarray
+    kind: Kind
+    link: Link
+    order: int
+    content: tuple[int, Any]
+    is_busy: bool = False
 
 
-@compiled
-def _add(loop, rules, worker, count, first, last):
-    """More gradients for the sum that a worker holds."""
-    held = rules.sums[worker]
-    if held.count == 0:
-        held.first = first
-    elif (
-        loop.workers[worker].version == loop.workers[rules.root].version
-    ):  # numbers of older ones are in use again
-        rules.following[held.last] = first
-    held.count, held.last = held.count + count, last
+class TreeWorker(Node):
+    """A worker of :class:`SpanningTree`.
 
+    Attributes:
+        version: Number of steps behind the parameters that the worker has.
+        own: Number of gradients that it has computed at these parameters.
+        held: The worker of each gradient in the partial sum that it holds.
+        is_called: Whether it has to stop computing at these parameters.
+        missing: Number of children whose sum has not arrived.
+        reports: For each child, the sum of ``1 / own`` over that child's subtree, as far as it was reported.
+    """
 
-@compiled
-def _stop(loop, worker):
-    """The gradient under way, if there is one, ends here."""
-    mine = loop.workers[worker]
-    if mine.gradient >= 0:
-        emit(loop, _WORK, worker, -1, -1, -1, loop.counters[NOW] - mine.started_ns)
-        mine.gradient = -1
+    def __init__(self, ctx: Context, parent: int, children: list[int]) -> None:
+        super().__init__(ctx)
+        self.parent, self.children, self.is_root = parent, children, parent == ctx.rank
+        self.batch = self.protocol.batch or ctx.n_workers
+        self.channels: dict[tuple[Kind, int], Channel] = {}
+        for child in children:
+            self._open(Kind.PARAMETERS, child, child)
+            self._open(Kind.CALL, child, child)
+        if not self.is_root:
+            self._open(Kind.SUM, parent, ctx.rank)
+            self._open(Kind.REPORT, parent, ctx.rank)
+        self._is_queued = self._is_stepping = False
 
+    def _open(self, kind: Kind, to: int, child: int) -> None:
+        link = self.ctx.environment.transport.open(self.ctx.rank, to, channel=int(kind >= Kind.REPORT))
+        assert link is not None
+        version = 0 if kind == Kind.PARAMETERS else -1  # Every worker starts with the first parameters.
+        self.channels[kind, to] = Channel(kind, link, kind * self.ctx.n_workers + child, (version, None))
 
-@njit(_nrt=False)
-def _restart(loop, rules, worker, version):
-    """A worker has new parameters, and forgets all about the old ones."""
-    mine, below = loop.workers[worker], rules.children[rules.start[worker] : rules.start[worker + 1]]
-    _stop(loop, worker)
-    mine.version, mine.own, mine.called, mine.missing = version, 0, False, below.size
-    rules.sums[worker].count = 0
-    for child in below:
-        loop.workers[child].reported = 0.0
-    may_meet(loop, worker)
-    may_start(loop, worker)
+    # -- gradients ---------------------------------------------------------------------------------------------------
 
+    def on_start(self) -> None:
+        """Begin at the first parameters."""
+        self._restart(0)
 
-@njit(_nrt=False, **UNWRAPPED)
-def _transmit(loop, link):
-    """A message leaves, as soon as both ends are up and no partition is between them."""
-    wire = loop.links[link]
-    ready_ns = reunited_ns(loop, wire.source, wire.target)
-    for end in (wire.source, wire.target):
-        if not loop.workers[end].up:
-            ready_ns = max(ready_ns, loop.outages_ns[1, loop.workers[end].outage])
-    if ready_ns > loop.counters[NOW]:
-        at(loop, ready_ns, LATER, link, link)
-    else:
-        send(loop, link)
+    def _restart(self, version: int) -> None:
+        self._stop()
+        self.version, self.own, self.is_called, self.missing = version, 0, False, len(self.children)
+        self.held: list[int] = []
+        self.reports = dict.fromkeys(self.children, math.inf)
+        self._resume()
 
+    def _resume(self) -> None:
+        self.wake()
+        if self.own < self.batch and not self.is_called:
+            self.ctx.compute_at(-1, self._add_gradient)
 
-@compiled
-def _tell(loop, rules, link, version, value):
-    """Send what the other end does not know yet, if the link is free."""
-    channel = rules.channels[link]
-    if not channel.busy and (channel.version != version or channel.value != value):
-        channel.busy, channel.version, channel.value = True, version, value
-        _transmit(loop, link)
+    def _add_gradient(self, took_ns: int) -> None:
+        self.ctx.execute(WORK, self.ctx.rank, took_ns=took_ns)
+        self.held.append(self.ctx.rank)
+        self.own += 1
+        self._resume()
 
+    def _stop(self) -> None:
+        took_ns = self.ctx.stop_gradient()
+        if took_ns is not None:
+            self.ctx.execute(WORK, self.ctx.rank, took_ns=took_ns)
 
-@compiled
-def _go_on(loop, rules, worker):
-    """A worker sends all that is due; the root begins a step when it has enough."""
-    n, mine, held = loop.workers.size, loop.workers[worker], rules.sums[worker]
-    below = rules.children[rules.start[worker] : rules.start[worker + 1]]
-    if rules.everyone and mine.own and not mine.called:
-        variance = 1 / mine.own
-        for child in below:
-            variance += loop.workers[child].reported or np.inf
-        if worker != rules.root and variance < np.inf:
-            _tell(loop, rules, _REPORT * n + worker, mine.version, variance)
-        mine.called = worker == rules.root and variance <= n * n / rules.batch * (1 + 1e-12)
-    for child in below:
-        _tell(loop, rules, _POINT * n + child, mine.version, 0.0)
-        if rules.everyone and mine.called:
-            _tell(loop, rules, _CALL * n + child, mine.version, 0.0)
-    up = rules.channels[_SUM * n + worker]
-    due = worker != rules.root or held.count >= rules.batch
-    if rules.everyone:
-        due = mine.called and mine.missing == 0
-    if due and held.count and not up.busy:
-        sent = rules.sums[n + worker]
-        sent.count, sent.first, sent.last, held.count = held.count, held.first, held.last, 0
-        up.busy, up.version = True, mine.version
-        if worker == rules.root:
-            mine.called, loop.counters[_TAKEN] = True, sent.count
-            at(loop, loop.counters[NOW] + rules.optimizer_ns, LATER, 4 * n, _STEPPING)
+    def on_crash(self) -> None:
+        """Lose the gradient in progress."""
+        self._stop()
+        self.wake()
+
+    def on_recovery(self) -> None:
+        """Continue to compute and to forward."""
+        self._resume()
+
+    # -- sending -----------------------------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Send whatever is due, once all arrivals and gradients of this instant are known."""
+        if not self._is_queued:
+            self._is_queued = True
+            self.ctx.defer(self._advance)
+
+    def _advance(self) -> None:
+        self._is_queued = False
+        if not self.ctx.is_up:
+            return
+        everyone = self.protocol.everyone
+        if everyone and self.own and not self.is_called:
+            self._report()
+        for child in self.children:
+            self._announce(Kind.PARAMETERS, child)
+            if everyone and self.is_called:
+                self._announce(Kind.CALL, child)
+        is_complete = self.is_called and not self.missing
+        is_enough = not self.is_root or len(self.held) >= self.batch
+        if self.held and (is_complete if everyone else is_enough):
+            self._pass_on_sum()
+        if self.is_called:
+            self._stop()
+
+    def _report(self) -> None:
+        """Report the variance factor of the subtree's mean. The root calls for the sums when it is small enough."""
+        variance = sum(self.reports.values(), 1 / self.own)
+        if self.is_root:
+            self.is_called = variance <= self.ctx.n_workers**2 / self.batch * (1 + 1e-12)
+        elif variance < math.inf:
+            self._announce(Kind.REPORT, self.parent, variance)
+
+    def _pass_on_sum(self) -> None:
+        ctx = self.ctx
+        if self.is_root and not self._is_stepping:
+            self._is_stepping = self.is_called = True
+            done_ns = ctx.now_ns + round(ctx.network.demand.optimizer_s * 1e9)
+            ctx.call_at(done_ns, self._step, self.held, order=len(Kind) * ctx.n_workers)
+            self.held = []
+        elif not self.is_root and not (channel := self.channels[Kind.SUM, self.parent]).is_busy:
+            channel.is_busy, channel.content, self.held = True, (self.version, self.held), []
+            self._transmit(channel)
+
+    def _step(self, workers: list[int]) -> None:
+        if self.protocol.everyone:  # Every worker's mean has the same weight.
+            counts = Counter(workers)
+            weights = [1 / (self.ctx.n_workers * counts[worker]) for worker in workers]
         else:
-            _transmit(loop, _SUM * n + worker)
-    if mine.called:
-        _stop(loop, worker)
+            weights = [1 / len(workers)] * len(workers)
+        self.ctx.step(workers, weights, ())
+        self._is_stepping = False
+        self._restart(self.version + 1)
 
+    def _announce(self, kind: Kind, to: int, value: float | None = None) -> None:
+        """Send the current version and a value, if the channel is free and they differ from its latest message."""
+        channel = self.channels[kind, to]
+        if not channel.is_busy and channel.content != (self.version, value):
+            channel.is_busy, channel.content = True, (self.version, value)
+            self._transmit(channel)
 
-@compiled
-def _step(loop, rules):
-    """One more gradient of the root's sum is written down (a turn has no room for all); after the last comes the step."""
-    n = loop.workers.size
-    left = rules.sums[n + rules.root]
-    add_to_batch(loop, left.first // rules.batch, 0)
-    left.count, left.first = left.count - 1, rules.following[left.first]
-    if left.count:
-        at(loop, loop.counters[NOW], LATER, 4 * n, _STEPPING)
-    else:
-        emit(loop, _STEP, 0, 0, loop.counters[_TAKEN])
-        rules.channels[_SUM * n + rules.root].busy = False
-        _restart(loop, rules, rules.root, loop.workers[rules.root].version + 1)
-
-
-@compiled
-def _deliver(loop, rules, row):
-    """A message is there; one that was lost, or finds nobody, is sent again."""
-    n, message = loop.workers.size, loop.messages[row]
-    kind, wire, channel = message.link // n, loop.links[message.link], rules.channels[message.link]
-    mine = loop.workers[wire.target]
-    if kind <= _SUM:
-        emit(loop, _HOP, wire.source, wire.target, -1, -1, loop.counters[NOW] - message.sent_ns)
-    if message.lost or not mine.up:
-        _transmit(loop, message.link)
-        return
-    channel.busy = False
-    if kind == _POINT:
-        _restart(loop, rules, wire.target, channel.version)
-    elif channel.version == mine.version:
-        if kind == _SUM:
-            came = rules.sums[n + wire.source]
-            _add(loop, rules, wire.target, came.count, came.first, came.last)
-            mine.missing -= 1
-        elif kind == _REPORT:
-            loop.workers[wire.source].reported = channel.value
+    def _transmit(self, channel: Channel) -> None:
+        ctx, to = self.ctx, channel.link.target
+        ready_ns = max(ctx.healed_ns(ctx.rank, to), ctx.recovery_ns(ctx.rank), ctx.recovery_ns(to))
+        if ready_ns > ctx.now_ns:
+            ctx.call_at(ready_ns, self._transmit, channel, order=channel.order)
         else:
-            mine.called = True
-    may_meet(loop, wire.source)
-    may_meet(loop, wire.target)
+            ctx.transmit(channel.link, None, (channel.kind, *channel.content))
 
+    def acknowledge(self, kind: Kind, receiver: int, arrived: bool) -> None:
+        """Free a channel whose message has arrived, or send the message again."""
+        channel = self.channels[kind, receiver]
+        if arrived:
+            channel.is_busy = False
+            self.wake()
+        else:
+            self._transmit(channel)
 
-@njit(_nrt=False)
-def _events(loop, rules):
-    """All events up to the horizon, or why it cannot go on."""
-    while True:
-        kind, worker, number = upcoming(loop)
-        if kind == END and is_over(loop):
-            return STUCK
-        if kind < 0:
-            return kind
-        if kind == DELIVERED:
-            _deliver(loop, rules, number)
-        elif kind == LATER and number == _STEPPING:
-            _step(loop, rules)
-        elif kind == LATER:
-            _transmit(loop, number)
-        elif kind == MEET and loop.workers[worker].up:
-            _go_on(loop, rules, worker)
-        elif kind == START:
-            mine = loop.workers[worker]
-            if mine.up and mine.gradient < 0 and mine.own < rules.batch and not mine.called:
-                compute(loop, worker, new_slot(loop))
-        elif kind in (COMPUTED, DOWN, UP):
-            _stop(loop, worker)
-            if kind == COMPUTED:
-                gradient = worker * rules.batch + loop.workers[worker].own
-                _add(loop, rules, worker, 1, gradient, gradient)
-                loop.workers[worker].own += 1
-            may_meet(loop, worker)
-            may_start(loop, worker)
+    # -- receiving ---------------------------------------------------------------------------------------------------
+
+    def on_arrival(self, message: Message) -> None:
+        """Take in a message from the parent or a child, and acknowledge it."""
+        ctx, (kind, version, value) = self.ctx, message.tag
+        if kind <= Kind.SUM:
+            ctx.execute(HOP, message.sender, ctx.rank, took_ns=ctx.now_ns - message.sent_ns)
+        arrived = ctx.is_up and not message.lost
+        ctx.notify(message.sender, "acknowledge", kind, ctx.rank, arrived)
+        if not arrived:
+            return
+        if kind == Kind.PARAMETERS:
+            self._restart(version)
+            return
+        if version == self.version:
+            if kind == Kind.SUM:
+                self.held += value
+                self.missing -= 1
+            elif kind == Kind.REPORT:
+                self.reports[message.sender] = value
+            else:
+                self.is_called = True
+        ctx.notify(ctx.rank, "wake")  # The sender, whose channel is free again, takes its turn first.
 
 
 @dataclass(frozen=True)
-class SpanningTree(LoopProtocol):
-    """Mini-batch SGD over the edges of any graph, summed up hop by hop: Fragile and Amelie SGD.
+class SpanningTree(NodeProtocol):
+    """Mini-batch SGD on any undirected graph, with gradients summed hop by hop: Fragile SGD and Amelie SGD.
 
-    One worker, the root, holds the parameters and sends them down the tree of shortest paths. Whoever gets them passes them on,
-    gives up its gradient under way, and takes gradients there. None is stale.
+    One worker, the root, holds the parameters and sends them down the tree of shortest paths. A worker that receives new
+    parameters forwards them, abandons its gradient in progress, and computes at the new ones. No gradient is stale.
 
-    * ``SpanningTree(batch=S)``: Fragile SGD, for workers with data alike. Each adds its gradients to what its children send, and
-      sends the sum up whenever its link is free. The root steps along the mean as soon as it has S or more: workers that are
-      slow or far are never waited for.
-    * ``SpanningTree(batch=S, everyone=True)``: Amelie SGD, for data that differ. Workers keep their s_i gradients and report
-      only how many. When the harmonic mean of the s_i is S / n the root calls for them, and steps along the mean of everyone's
-      mean. Reports and calls take a link's latency, and are not counted as messages.
+    * ``SpanningTree(batch=S)`` is Fragile SGD, for IID data. Each worker adds its gradients to those of its children and
+      sends the sum up whenever its link is free. The root steps as soon as it has at least S gradients, so it never waits
+      for slow or distant workers.
+    * ``SpanningTree(batch=S, everyone=True)`` is Amelie SGD, for non-IID data. Worker i keeps its s_i gradients and reports
+      only their number. When the harmonic mean of the s_i reaches S / n, the root calls for the gradients and steps along
+      the mean of the workers' means. Reports and calls take the link's latency and are not counted as messages.
 
-    Differences from the paper: one tree serves both ways, by the times there and back; messages queue for network cards; a link
-    carries one model at a time, and then the newest; a worker takes at most S gradients at one point. The paper's times, the
-    least there are, need cards without queues: on a complete graph the tree is a star, and all waits for the root's card.
+    This differs from the paper in four ways. One tree, chosen by round-trip times, serves both directions. Messages queue at
+    NICs. A link carries one model at a time, followed by the newest one. A worker computes at most S gradients at one
+    point. The paper's optimal times assume NICs without queues. On a complete graph the tree is a star, and the root's NIC
+    is the bottleneck.
 
-    *Faults.* The tree stays as it is. A worker that crashes loses its gradient under way and passes nothing on until it is back.
-    What is lost is sent again (and counted twice, not as lost); behind a partition it waits.
+    *Faults.* The tree does not change. A worker that is down loses its gradient in progress and forwards nothing. A lost
+    message is retransmitted and counted twice. Messages across a partition wait until it ends.
 
     Args:
-        batch: S, in theory the gradients' variance over the squared norm that is to be reached; by default the number of workers.
-        everyone: every worker counts alike in every step.
-        root: by default the worker that can have a batch soonest (:func:`decentral.timing.bounds.batch_times`).
+        batch: S. In theory it is the variance of the gradients divided by the target squared gradient norm. None takes the
+            number of workers.
+        everyone: Whether every worker has the same weight in every step.
+        root: Rank of the root. None takes the worker that can collect a batch soonest
+            (:func:`decentral.timing.bounds.batch_times`).
 
     References:
         Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous optimization, NeurIPS 2024,
-        arXiv:2405.16218, algorithms 2 to 7 (read).
+        arXiv:2405.16218, algorithms 2 to 7.
     """
 
     needs: ClassVar[Needs] = ONE_COPY
     serves_units: ClassVar = False
+    runs_live: ClassVar = False
     meets: ClassVar = "gradient"
-    fields: ClassVar = NODE
-    events: ClassVar = staticmethod(_events)
     batch: int | None = None
     everyone: bool = False
     root: int | None = None
@@ -305,64 +278,49 @@ class SpanningTree(LoopProtocol):
             if getattr(self, name) is not None:
                 check_integer(f"protocol.{name}", getattr(self, name), least)
 
-    @property
-    def ops(self) -> tuple[Op, ...]:
-        """What is computed and sent is there for charts and counts; steps say whose gradients count."""
-        return _OPS
-
     def network(
         self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
     ) -> Network:
-        """As of every protocol on this loop; edges have to go both ways."""
+        """Return the rates of a run, after checking that the graph is undirected and contains the root."""
         if isinstance(topology, DirectedTopology):
             raise InvalidInput("topology", topology.name, "an undirected graph for a spanning tree")
         check_integer("protocol.root", self.root or 0, 0, topology.n - 1)
         check_integer("protocol.batch", self.batch or topology.n, 1, MOST_GRADIENTS // topology.n)
         return super().network(topology, demand, cluster)
 
-    def links(self, network: Network, seed: int) -> np.ndarray:
-        """Four between every worker and its parent; the root is its own."""
-        n, cluster, size = network.topology.n, network.cluster or Cluster(), network.demand.model_bytes
-        link_s = link_seconds(network.topology, cluster, size, seed)
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops. Only ``step`` affects the model, and the others serve timelines and counts."""
+        return WORK, HOP, STEP
+
+    def parents(self, network: Network, seed: int) -> np.ndarray:
+        """Return each worker's parent in the tree, shape ``(n,)``. The root is its own parent."""
+        n, cluster = network.topology.n, network.cluster_or_default
+        link_s = link_seconds(network.topology, cluster, network.demand.model_bytes, seed)
         link_s, root = link_s + link_s.T, self.root
         if root is None:
             root = batch_times([self.batch or n], cluster.gradient_s(n, seed), link_s).root[0]
-        child, parent = (
-            np.arange(n),
-            scipy.sparse.csgraph.dijkstra(link_s, indices=root, return_predecessors=True)[1],
-        )
+        parent = scipy.sparse.csgraph.dijkstra(link_s, indices=root, return_predecessors=True)[1]
         parent[root] = root
-        ends = np.concatenate([parent, child, child, parent]), np.concatenate([child, parent, parent, child])
-        links = links_between(cluster.links, *ends, np.repeat([size, 0], 2 * n), seed)
-        links["out"][2 * n :] = links["into"][2 * n :] = -1
-        return links
+        return parent
 
-    def begin(self, network: Network, loop: Loop) -> Rules:
-        """Everyone has the first parameters."""
-        n = network.topology.n
-        parent, batch = loop.links["source"][:n], self.batch or n
-        root = int(np.argmax(parent == np.arange(n)))
-        children = np.argsort(parent, kind="stable")
-        children = children[children != root]
-        rules = Rules(
-            root, batch, self.everyone, round(network.demand.optimizer_s * 1e9),
-            children, np.searchsorted(parent[children], np.arange(n + 1)),
-            np.zeros(4 * n, CHANNEL), np.zeros(2 * n, SUM), np.zeros(n * batch, np.int32),
-        )  # fmt: skip
-        rules.channels["version"][n:] = -1
-        for worker in range(n):
-            _restart(loop, rules, worker, 0)
-        return rules
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return the workers, each with its parent and children."""
+        parents = self.parents(network, seed).tolist()
+        children: list[list[int]] = [[] for _ in parents]
+        for child, parent in enumerate(parents):
+            if child != parent:
+                children[parent].append(child)
+        return {
+            rank: partial(TreeWorker, parent=parent, children=children[rank])
+            for rank, parent in enumerate(parents)
+        }
 
-    def reader(self, network: Network) -> Callable[[np.ndarray, np.ndarray], Trace]:
-        """Where everyone counts alike, a gradient weighs less the more its worker took."""
-        read, n = super().reader(network), network.topology.n
-
-        def weighed(log: np.ndarray, batch: np.ndarray) -> Trace:
-            trace = read(log, batch)
-            groups = trace.groups
-            whose = np.repeat(np.arange(len(groups)), groups.sizes) * n + groups.sender
-            weight = 1 / (n * np.bincount(whose)[whose])
-            return dataclasses.replace(trace, groups=dataclasses.replace(groups, weight=weight))
-
-        return weighed if self.everyone else read
+    def links(self, network: Network, seed: int) -> LinkTable:
+        """Return two channels in each direction between a worker and its parent: one for models, one for control."""
+        n, parent = network.topology.n, self.parents(network, seed)
+        source, target = np.tile([*parent, *range(n)], 2), np.tile([*range(n), *parent], 2)
+        is_control = np.arange(4 * n) >= 2 * n
+        sizes = np.where(is_control, 0, network.demand.model_bytes)
+        links = LinkTable.between(network.cluster_or_default.links, source, target, sizes, seed)
+        out_nic, in_nic = (np.where(is_control, NO_NIC, nic) for nic in (links.out_nic, links.in_nic))
+        return dataclasses.replace(links, out_nic=out_nic, in_nic=in_nic)

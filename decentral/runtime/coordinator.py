@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 from decentral.errors import RunFailed
 from decentral.protocol import Time
-from decentral.runtime.job import COORDINATOR, Job, Tensors
+from decentral.protocol.context import COORDINATOR
+from decentral.runtime.job import Job, Tensors
 from decentral.runtime.log import GONE, read_lines
 from decentral.runtime.node import BEAT_S, SILENT_S, Node, Over, Peer
 from decentral.runtime.wire import Wire

@@ -15,8 +15,6 @@ from decentral.timing.compute import LONGEST_NS
 
 Tensors = list[np.ndarray]
 """The leaves of a state, a gradient or a message."""
-COORDINATOR = -1
-"""Number of the calling process. Workers are 0 ... n - 1, and a server is n."""
 
 
 class Code(NamedTuple):
@@ -69,7 +67,7 @@ class Job:
     @cached_property
     def cluster(self) -> Cluster:
         """The network's, or one whose links take no time."""
-        return self.network.cluster or Cluster()
+        return self.network.cluster_or_default
 
     @cached_property
     def horizon_ns(self) -> int:
@@ -83,11 +81,3 @@ class Job:
         start, down_ns, up_ns = faults.outages(self.seed, self.n, faults.someone_up(self.n, span_s))
         both = list(zip(down_ns.tolist(), up_ns.tolist(), strict=True))
         return [both[start[worker] : start[worker + 1]] for worker in range(self.n)]
-
-    def reunited_ns(self, now_ns: int, *nodes: int) -> int:
-        """When no partition is between any of these: now, or later. A server is at worker 0's place."""
-        places = [node % self.n for node in nodes]
-        for from_s, until_s, k in sorted(self.cluster.faults.partitions):
-            if from_s * 1e9 <= now_ns < until_s * 1e9 and min(places) < k <= max(places):
-                now_ns = int(min(until_s * 1e9, LONGEST_NS)) + 1
-        return now_ns

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import heapq
 import itertools
 import json
@@ -9,9 +10,11 @@ import queue
 import secrets
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
+from decentral.protocol import NodeProtocol
+from decentral.protocol.context import Environment
 from decentral.runtime.job import Job, Tensors
 from decentral.runtime.log import path_of
 from decentral.runtime.wire import Wire
@@ -81,6 +84,19 @@ class Node:
         self._appointments: list[tuple[int, int, Callable[[], Any]]] = []
         self._numbers, self._beat_s = itertools.count(), 0.0
 
+    @property
+    def node_protocol(self) -> NodeProtocol:
+        """The protocol that defines this run's links and nodes."""
+        return self.protocol
+
+    @cached_property
+    def environment(self) -> Environment:
+        """The links and partitions of the run. Without a cluster, an optimizer's step takes its real time."""
+        network = self.job.network
+        if not self.job.paced:
+            network = dataclasses.replace(network, demand=dataclasses.replace(self.demand, optimizer_s=0.0))
+        return Environment(self.node_protocol, network, self.job.seed)
+
     def stamp(self) -> int:
         """The time of an event, before anything is changed by it.
 
@@ -114,10 +130,10 @@ class Node:
             times = {"time_ns": self.clock.now_ns(), "cause_ns": self.cause_ns}
             self.wire.send(self.peers[to].address, header | times | {"fields": fields}, tensors or ())
 
-    def apart(self, *nodes: int) -> bool:
-        """A partition is between them."""
+    def apart(self, *workers: int) -> bool:
+        """Return whether a partition separates any two of the workers now."""
         now_ns = self.clock.now_ns()
-        return self.job.reunited_ns(now_ns, *nodes) > now_ns
+        return self.environment.partitions.healed_ns(now_ns, *workers) > now_ns
 
     def serve(self, until: Callable[[], Any] = lambda: False) -> None:
         """Keep appointments and answer messages until something is true.
@@ -136,9 +152,17 @@ class Node:
                 self.handle(*message)
             elif not self.finished.empty():
                 self.finished.get()()
+            self.settle()
             if self._appointments and self._appointments[0][0] <= (now_ns := self.stamp()):
                 self.cause_ns = now_ns
                 heapq.heappop(self._appointments)[2]()
+                self.settle()
+
+    def settle(self) -> None:
+        """Do what has been deferred until the end of the current message or timer."""
+
+    def gone(self, worker: int) -> None:
+        """Handle the death of a worker's process."""
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
         """Do what a message says."""

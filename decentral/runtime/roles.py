@@ -1,4 +1,4 @@
-"""Which protocols run live, and who does what in them."""
+"""The protocols that can run live, and the class of each of their processes."""
 
 from __future__ import annotations
 
@@ -7,29 +7,26 @@ from typing import Any, NamedTuple
 
 from decentral.engine import ops
 from decentral.errors import InvalidInput
-from decentral.protocol import AllReduce, Federated, Mailbox, Network, Rendezvous, Rounds, Server
+from decentral.protocol import AllReduce, Federated, Network, NodeProtocol, Poisson, Rendezvous, Rounds
 from decentral.protocol.base import kind_of
-from decentral.protocol.loop import GRADIENT_OPS, PUSH_OPS
-from decentral.runtime import gossip, rounds, servers
+from decentral.protocol.context import COORDINATOR
+from decentral.protocol.node import GRADIENT_OPS, raise_in_node
+from decentral.runtime import host, rounds
 from decentral.runtime.coordinator import Coordinator
 from decentral.runtime.job import Job, Tensors
 from decentral.runtime.wire import Wire, facing
 from decentral.runtime.worker import Holder
 
 SIMULATED_ONLY = {
-    Rendezvous: (),
-    Mailbox: (),
-    Server: (),
     Federated: ("regions",),
     Rounds: ("round_s", "participants", "overlap"),
     AllReduce: ("no_sync",),
 }
-"""Protocol that runs live -> its settings that have to stay as they are by default."""
-_PAIRED_OPS = (*GRADIENT_OPS, ops.OFFER, ops.MATCH, ops.EXCHANGE_COMMIT, ops.CANCEL)
+"""The settings of each protocol that must keep their default in a live run."""
 
 
 class Roles(NamedTuple):
-    """The processes of a protocol, and the ops of its trace; the first can stand alone, and says who holds a state."""
+    """The classes of a live run's processes, and the ops of its trace. The first op reads a worker's or the server's state."""
 
     ops: tuple[ops.Op, ...]
     worker: type[Holder]
@@ -38,55 +35,72 @@ class Roles(NamedTuple):
 
 
 def check_protocol(protocol: Any) -> None:
-    """Raise an :class:`InvalidInput` for what only the simulator does."""
-    kind = type(protocol)
-    if kind not in SIMULATED_ONLY:
-        allowed = f"one that runs live: {', '.join(kind_of(each.__name__) for each in SIMULATED_ONLY)}"
-        advice = "Real workers have no Poisson clocks: --set protocol.kind=rendezvous" * (
-            kind.__name__ == "Poisson"
+    """Raise an :class:`InvalidInput` if a protocol, or one of its settings, exists only in the simulator."""
+    if not (
+        protocol.runs_live if isinstance(protocol, NodeProtocol) else isinstance(protocol, Rounds | AllReduce)
+    ):
+        allowed = "one that runs live: rendezvous, mailbox, server, federated, rounds, all_reduce, or your own NodeProtocol"
+        advice = "Real workers have no Poisson clocks: --set protocol.kind=rendezvous" * isinstance(
+            protocol, Poisson
         )
-        raise InvalidInput("protocol", kind_of(kind.__name__), allowed, advice)
-    for name in SIMULATED_ONLY[kind]:
-        if getattr(protocol, name) != getattr(kind, name):
-            raise InvalidInput(
-                f"protocol.{name}", getattr(protocol, name), "its default in a live run", "Leave it out."
-            )
-    if kind is Rendezvous and protocol.messages == "atomic":
-        advice = "Two processes do nothing at one instant."
+        raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed, advice)
+    for kind, names in SIMULATED_ONLY.items():
+        for name in names if isinstance(protocol, kind) else ():
+            if getattr(protocol, name) != getattr(kind, name):
+                raise InvalidInput(
+                    f"protocol.{name}", getattr(protocol, name), "its default in a live run", "Leave it out."
+                )
+    if isinstance(protocol, Rendezvous) and protocol.messages == "atomic":
+        advice = "Two processes cannot change their states at the same instant."
         raise InvalidInput("protocol.messages", "atomic", "'paired' or 'stale' in a live run", advice)
 
 
+def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
+    """Return the ops with which processes, each of which holds one state, carry out those of a simulation."""
+    replaced = {ops.EXCHANGE_START: (ops.OFFER, ops.MATCH), ops.SYNC: (), ops.RELAY: (), ops.ADOPT: ()}
+    own = [each for op in simulated for each in replaced.get(op, (op,))]
+    if any(op.is_of_workers for op in own):  # A process that replaces a dead one needs a model.
+        own += [ops.COPY, ops.RESET]
+    return tuple(sorted(dict.fromkeys(own), key=lambda op: op.is_mark))
+
+
 def roles_of(protocol: Any, network: Network) -> Roles:
-    """Of a protocol that :func:`check_protocol` takes."""
-    match protocol, network.demand.meetings[0]:
-        case Rendezvous(), _:
-            return Roles(
-                PUSH_OPS if protocol.messages == "stale" else _PAIRED_OPS,
-                gossip.RendezvousWorker,
-                gossip.Matchmaker,
+    """Return the roles of a protocol that :func:`check_protocol` accepts.
+
+    Raises:
+        InvalidInput: The protocol has more than one server.
+    """
+    if isinstance(protocol, NodeProtocol):
+        ranks, n = protocol.nodes(network, 0).keys(), network.topology.n
+        if max(ranks) > n:
+            raise InvalidInput(
+                "protocol", f"{max(ranks) - n + 1} servers", "at most one server in a live run"
             )
-        case Mailbox(), _:
-            return Roles(PUSH_OPS, gossip.MailboxWorker)
-        case Server(), _:
-            own = protocol.ops if protocol.batch is None else (ops.STEP, ops.SUBMIT)
-            return Roles(own, servers.GradientWorker, server=servers.GradientServer)
-        case Federated(), _:
-            own = tuple(op for op in protocol.ops if op not in (ops.SYNC, ops.RELAY, ops.ADOPT))
-            return Roles((*own, ops.COPY, ops.RESET), servers.FederatedWorker, server=servers.FederatedServer)
-        case AllReduce(), _:
-            return Roles((ops.STEP, ops.WORK), rounds.AllReduceWorker, rounds.AllReduceLeader)
-        case _, "exchange" | "pairs":
-            own = _PAIRED_OPS
-        case _, "average":
-            own = (ops.GATHER if network.demand.gathered else ops.AVERAGE, *GRADIENT_OPS)
-        case _:
-            own = (ops.MIX, *GRADIENT_OPS)
+        coordinator = host.CoordinatorHost if COORDINATOR in ranks else Coordinator
+        server = host.ServerHost if n in ranks else None
+        return Roles(_live_ops(protocol.ops(network)), host.WorkerHost, coordinator, server)
+    if isinstance(protocol, AllReduce):
+        return Roles((ops.STEP, ops.WORK), rounds.AllReduceWorker, rounds.AllReduceLeader)
+    pattern = network.demand.meetings[0]
+    if pattern in ("exchange", "pairs"):
+        own = _live_ops(rounds.PairwiseExchanges().ops(network))
+    else:
+        mean = ops.GATHER if network.demand.gathered else ops.AVERAGE
+        own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS)
     return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
 
 
 def take_part(job: Job, node: int, state: Tensors) -> Tensors | None:
-    """Be a worker or the server of a run, from this state on; returns the last one."""
+    """Run a worker or the server from an initial state until the stop, and return its last state.
+
+    Raises:
+        ProtocolError: A handler of the protocol raised an exception.
+    """
     roles = roles_of(job.protocol, job.network)
     role = roles.server if node == job.n and roles.server else roles.worker
     with contextlib.closing(Wire(job.key, facing(job.address))) as wire:
-        return role(job, node, wire, state).run()
+        try:
+            return role(job, node, wire, state).run()
+        except Exception as error:
+            raise_in_node(error, "time")
+            raise

@@ -8,26 +8,64 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 
-from decentral.engine.ops import AVERAGE, GATHER, MIX, PULL, PUSH, SEND, STEP, WORK, Op
+from decentral.engine.ops import (
+    AVERAGE,
+    CANCEL,
+    EXCHANGE_COMMIT,
+    EXCHANGE_START,
+    GATHER,
+    MIX,
+    PULL,
+    PUSH,
+    SEND,
+    STEP,
+    WORK,
+    Op,
+)
 from decentral.errors import RunFailed
+from decentral.protocol import Network, Node, NodeProtocol
 from decentral.protocol.collectives import Collective
-from decentral.protocol.loop import links_between
+from decentral.protocol.context import COORDINATOR, Context
+from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
+from decentral.protocol.node import GRADIENT_OPS
 from decentral.protocol.rounds import Mixing, random_pairs
 from decentral.runtime.coordinator import Coordinator
-from decentral.runtime.gossip import Exchanger
-from decentral.runtime.job import COORDINATOR, Tensors
+from decentral.runtime.host import Host
+from decentral.runtime.job import Tensors
 from decentral.runtime.kernels import DECODE, MEET, total, weighted_sum
 from decentral.runtime.log import APPLIED
 from decentral.runtime.worker import Worker
+from decentral.timing.transport import LinkTable
+
+
+class PairwiseExchanges(NodeProtocol):
+    """The links of a synchronous live run, and the nodes that carry out the exchanges of pairwise rounds."""
+
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return the workers and the coordinator of exchanges."""
+        return {**dict.fromkeys(range(network.topology.n), ExchangeWorker), COORDINATOR: ExchangeCoordinator}
+
+    def links(self, network: Network, seed: int) -> LinkTable:
+        """Return a link between any two workers."""
+        source, target = np.nonzero(~np.eye(network.topology.n, dtype=bool))
+        return LinkTable.between(
+            network.cluster_or_default.links, source, target, network.demand.message_bytes, seed
+        )
+
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops of gradients and of paired exchanges."""
+        return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
 
 
 class Member(Worker):
     """A worker that does what it is told: an order ``what`` calls its method ``do_what``."""
+
+    node_protocol: Any = PairwiseExchanges()
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -35,11 +73,6 @@ class Member(Worker):
         self.sum: Tensors = []
         self._parts = defaultdict[tuple[int, str], dict[int, Any]](dict)
         self._expected: tuple[str, list[int], Callable] | None = None
-
-    def all_links(self) -> np.ndarray:
-        """Between any two."""
-        source, target = np.nonzero(~np.eye(self.job.n, dtype=bool))
-        return links_between(self.job.cluster.links, source, target, self.demand.message_bytes, self.job.seed)
 
     def come_back(self, how: str) -> None:
         """Its state is restored when a round begins."""
@@ -69,9 +102,7 @@ class Member(Worker):
             self._expected = None
             then([there[sender] for sender in senders])
 
-    def on_part(
-        self, sender: int, tensors: Tensors | None, took_ns: int = 0, *, order: int, kind: str
-    ) -> None:
+    def on_part(self, sender: int, tensors: Tensors | None, *, order: int, kind: str) -> None:
         """Tensors of another member, which may have had its order sooner."""
         self._parts[order, kind][sender] = tensors
         if self._expected is not None:
@@ -106,7 +137,7 @@ class Member(Worker):
         self.expect("term", senders, reduced)
 
 
-class RoundsWorker(Member, Exchanger):
+class RoundsWorker(Host, Member):
     """It takes local steps, and meets the others."""
 
     heard: dict[int, Tensors]
@@ -116,16 +147,16 @@ class RoundsWorker(Member, Exchanger):
         self.left = steps
         self.go_on()
 
-    def committed(self, gradients: int) -> None:
-        """One less."""
+    def _count_gradient(self) -> None:
         self.left -= 1
         if not self.left:
             self.report()
+        self.go_on()
 
     def go_on(self) -> None:
-        """The next one."""
+        """Start the next gradient of the round."""
         if self.up and self.left:
-            self.start_gradient()
+            self.start_gradient(self._count_gradient)
 
     def _message(self, count: int) -> Tensors:
         self.after_sending, message = self.kernels(SEND, self.number, count, self.state)
@@ -141,7 +172,18 @@ class RoundsWorker(Member, Exchanger):
         """Send the message as it is, and report whose have come; ``linked``: each takes the time of its link."""
         message = self._message(count)
         for target in targets:
-            (self.send if linked else self.tell)(target, "part", message, order=self.order, kind="message")
+            if linked:
+                route = self.book(self.ctx.link(target))
+                self.send(
+                    target,
+                    "part",
+                    None if route["lost"] else message,
+                    route,
+                    order=self.order,
+                    kind="message",
+                )
+            else:
+                self.share(target, "message", message)
 
         def come(parts: list[Tensors | None]) -> None:
             there = [(source, part) for source, part in zip(sources, parts, strict=True) if part is not None]
@@ -218,6 +260,7 @@ class Leader(Coordinator):
         meetings: group ops so far.
     """
 
+    node_protocol: Any = PairwiseExchanges()
     common_state = True
 
     def __init__(self, *arguments: Any) -> None:
@@ -310,7 +353,9 @@ class Leader(Coordinator):
         """Until the cluster's all-reduce would be over, of which so much is hidden, and an optimizer's step after it."""
         length_ns = max(collective.ns(np.isin(np.arange(self.job.n), members)) - hidden_ns, 0)
         after_s += self.demand.optimizer_s * self.job.paced
-        self.sleep(self.job.reunited_ns(began_ns, *members) + round(length_ns + after_s * 1e9))
+        self.sleep(
+            self.environment.partitions.healed_ns(began_ns, *members) + round(length_ns + after_s * 1e9)
+        )
 
     def commit(self, op: Op, table: tuple, began_ns: int, fields: dict[int, dict], peers: dict) -> None:
         """A meeting counts for these workers; those of their processes, ``peers``, that are alive still apply it."""
@@ -322,13 +367,13 @@ class Leader(Coordinator):
         self.meetings += 1
 
 
-class RoundsLeader(Leader):
+class RoundsLeader(Host, Leader):
     """Of local steps, and then a mean, a mixing step or exchanges."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         job, demand = self.job, self.demand
-        self.common_state, self.exchanging = demand.common_state, set[int]()
+        self.common_state = demand.common_state
         self.schedule: Any = self.protocol.schedule(job.network.topology, demand.mixing)
         kind = "gather" if demand.gathered else self.protocol.collective
         self.collective = Collective(job.cluster, job.n, kind, demand.message_bytes, job.seed)
@@ -396,21 +441,11 @@ class RoundsLeader(Leader):
             if self.schedule is None or self.demand.meetings == ("pairs",)
             else self.schedule.pairs(number % self.schedule.period)
         )
+        coordinator: Any = self.ctx.node
         for pair in pairs.tolist():
             if self.members.issuperset(pair) and not self.apart(*pair):
-                self.exchanging.update(pair)
-                for one, partner in (pair, pair[::-1]):
-                    self.tell(one, "meet", partner=partner, meeting=number, since_ns=self.cause_ns)
-        self.serve(lambda: not self.exchanging)
-
-    def on_exchanged(self, worker: int, time_ns: int) -> None:
-        """Its exchange is over."""
-        self.exchanging.discard(worker)
-
-    def gone(self, worker: int) -> None:
-        """So is that of the dead."""
-        super().gone(worker)
-        self.exchanging.discard(worker)
+                coordinator.pair(*sorted(pair))
+        self.serve(lambda: not coordinator.in_progress)
 
 
 class AllReduceLeader(Leader):

@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-import numpy as np
-
 from decentral.engine.ops import ABANDON, COPY, EVALUATE, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
 from decentral.errors import RunFailed
-from decentral.runtime.job import COORDINATOR, Job, Tensors
+from decentral.protocol.context import COORDINATOR
+from decentral.runtime.job import Job, Tensors
 from decentral.runtime.kernels import Kernels
 from decentral.runtime.log import checksums, read_lines
 from decentral.runtime.node import SILENT_S, Node, Over, Peer
 from decentral.runtime.wire import Wire
-from decentral.timing.faults import lost
-from decentral.timing.links import jitter_factor
-from decentral.topology import neighbours
+from decentral.timing.durations import ComputeTimes
+from decentral.timing.tapes import four_uniforms
+from decentral.timing.transport import NO_NIC, Link
 
 
 class Holder(Node):
@@ -31,25 +31,16 @@ class Holder(Node):
         written_ns: when that was last written; 0: not by this process.
         counts: (op, worker) -> events so far; they key the draws.
         gradients: applied here since the last sign of life.
-        outlives_sender: a message that is held back is delivered even if its sender's process has died since.
     """
-
-    outlives_sender = False
 
     def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
         super().__init__(job, number, wire)
         self.kernels, self.state, self.initial = Kernels(job.code), state, state
         self.written_ns, self.counts, self.gradients = 0, Counter[tuple[str, int]](), 0
         self.peers[COORDINATOR] = Peer(job.address, "")
-        links = self.all_links()
-        self.links = {int(link["target"]): link for link in links[links["source"] == number]}
-        self._cards_ns = Counter[int]()
+        self.transport = self.environment.transport
         self._early: list[tuple[dict[str, Any], Tensors]] = []
-        self._draw(np.zeros(1, links.dtype)[0])  # compiles
-
-    def all_links(self) -> np.ndarray:
-        """``LINK`` of the simulated protocol."""
-        return self.protocol.links(self.job.network, self.job.seed)
+        four_uniforms(0, 0, 0, 0, 0)  # This compiles the generator before the clock starts.
 
     def run(self) -> Tensors | None:
         """Take part until the stop; the state then, if this process has written it."""
@@ -82,8 +73,9 @@ class Holder(Node):
 
     def on_connect(self, _: int, peers: list) -> None:
         """The run is about to start."""
+        targets = self.transport.table.target[self.transport.table.source == self.number]
         for number, address, _life in peers:
-            if number in self.links:
+            if number in targets:
                 self.wire.connect(address)
 
     def on_start(self, _: int, peers: list, late: bool) -> None:
@@ -110,6 +102,7 @@ class Holder(Node):
     def on_gone(self, _: int, worker: int) -> None:
         """A worker's process has died."""
         self.wire.forget(self.peers.pop(worker).address)
+        self.gone(worker)
 
     def on_stop(self, _: int) -> None:
         """The run ends."""
@@ -124,30 +117,31 @@ class Holder(Node):
         """Since the state was written, in the unit of ``flow``; rounded as a replay rounds it."""
         return (time_ns / 1e9 - self.written_ns / 1e9) / self.job.network.time_unit_s
 
-    def do(self, op: Op, worker: int, slot: str, *values: Tensors, **more: Any) -> Tensors:
-        """An event happens to the state, and is logged.
+    def do(
+        self, op: Op, operands: Sequence[Any], *values: Tensors, recorded: bool = True, **more: Any
+    ) -> list[Tensors]:
+        """Execute an op that reads this process's state, and log it.
 
         Args:
-            op: what.
-            worker: its first operand.
-            slot: the name of all slots among its operands.
-            *values: what those hold that it reads.
-            **more: for the log.
+            op: The op.
+            operands: Its operands. The first is a worker, and slots are given by name.
+            *values: The contents of the slots that it reads.
+            recorded: Whether the event is logged. Only an op that leaves the state unchanged may be omitted.
+            **more: Further fields of the log line.
 
         Returns:
-            The last value that it writes.
+            The contents of the slots that the op writes.
         """
+        worker = operands[0]
         time_ns, count = self.stamp(), self.counts[op.name, worker]
         written = self.kernels(op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns))
         self.counts[op.name, worker] += 1
         self.gradients += op.gradients
-        lasting = {"worker": worker, "server": 0}
-        operands = [lasting.get(operand.bank, slot) for operand in op.operands]
-        if any(operand.writes and operand.bank in lasting for operand in op.operands):
-            self.write(written[0], time_ns, op.name, *operands, **more)
-        else:
+        if any(operand.writes and operand.bank in ("worker", "server") for operand in op.operands):
+            self.write(written.pop(0), time_ns, op.name, *operands, **more)
+        elif recorded:
             self.log(time_ns, op.name, *operands, **more)
-        return written[-1]
+        return written
 
     def write(self, state: Tensors, time_ns: int, op: str, *operands: int | str, **more: Any) -> None:
         """The state after an event."""
@@ -156,55 +150,46 @@ class Holder(Node):
 
     # -- links -------------------------------------------------------------------------------------------------------
 
-    def _draw(self, link: np.void) -> tuple[int, bool]:
-        """Transmission and loss of the next message on a link: the simulator's draws."""
-        links, faults = self.job.cluster.links, self.job.cluster.faults
-        which = self.job.seed, int(link["source"]), int(link["target"]), int(link["count"])
-        gone, link["bad"] = lost(faults.loss_chances, *which, bool(link["bad"]))
-        link["count"] += 1
-        factor = jitter_factor(links.jitter_code, float(links.jitter_sigma), *which)
-        return round(link["transmission_ns"] * factor), gone
+    def book(self, link: Link, *, empty: bool = False) -> dict[str, Any]:
+        """Draw the delay and the loss of the next message on a link, and queue it at the sender's NIC.
 
-    def _through(self, card: int, comes_ns: int, transmission_ns: int) -> int:
-        """When a message begins to go through a network card; none is -1."""
-        if card >= 0:
-            comes_ns = max(comes_ns, self._cards_ns[card])
-            self._cards_ns[card] = comes_ns + transmission_ns
-        return comes_ns
+        Args:
+            link: A link from this process.
+            empty: Whether the message has no size, so that it does not queue.
 
-    def book(self, to: int) -> dict[str, Any]:
-        """The way of the next message over the cluster's link to a node; behind a partition it waits."""
-        link = self.links[to]
-        transmission_ns, gone = self._draw(link)
-        free_ns = self.job.reunited_ns(self.cause_ns, self.number, to)
-        card = int(link["out"]) if free_ns == self.cause_ns else -1  # it must not hold up those for others
-        leaves_ns = self._through(card, free_ns, transmission_ns)
-        comes_ns = leaves_ns + int(link["latency_ns"])
-        times = {"sent_ns": self.cause_ns, "leaves_ns": leaves_ns, "comes_ns": comes_ns}
-        return times | {"there_ns": comes_ns + transmission_ns, "card": int(link["into"]), "lost": gone}
+        Returns:
+            The route that :meth:`send` takes.
+        """
+        transmission_ns, lost = link.draw()
+        transmission_ns, out_nic, in_nic = (
+            (0, NO_NIC, NO_NIC) if empty else (transmission_ns, link.out_nic, link.in_nic)
+        )
+        leaves_ns = self.transport.reserve(out_nic, self.cause_ns, transmission_ns)
+        times = {
+            "leaves_ns": leaves_ns,
+            "enters_ns": leaves_ns + link.latency_ns,
+            "transmission_ns": transmission_ns,
+        }
+        return times | {"nic": in_nic, "lost": lost}
 
-    def send(self, to: int, what: str, tensors: Tensors, way: dict | None = None, **fields: Any) -> None:
-        """Have ``on_what(sender, tensors, took_ns, **fields)`` called, no sooner than the link allows; None if they are lost."""
-        way = way or self.book(to)
-        self.tell(to, "link", None if way["lost"] else tensors, what=what, way=way, fields=fields)
+    def send(self, to: int, what: str, tensors: Tensors | None, route: dict, /, **fields: Any) -> None:
+        """Have ``on_what(sender, tensors, **fields)`` called at another process when the emulated link would deliver it."""
+        self.tell(to, "link", tensors, what=what, route=route, fields=fields)
 
     def on_link(
-        self, sender: int, what: str, way: dict, fields: dict, tensors: Tensors | None = None
+        self, sender: int, what: str, route: dict, fields: dict, tensors: Tensors | None = None
     ) -> None:
-        """A message is held back until the cluster's link would deliver it."""
-        transmission_ns, peer = way["there_ns"] - way["comes_ns"], self.peers[sender]
+        """Hold a message back until it has passed the emulated link and this process's NIC."""
+        nic, enters_ns, transmission_ns = route["nic"], route["enters_ns"], route["transmission_ns"]
 
         def enter() -> None:
-            self.at(self._through(way["card"], way["comes_ns"], transmission_ns) + transmission_ns, deliver)
+            arrival_ns = self.transport.reserve(nic, enters_ns, transmission_ns) + transmission_ns
+            self.at(arrival_ns, getattr(self, f"on_{what}"), sender, tensors, **fields)
 
-        def deliver() -> None:
-            if self.outlives_sender or self.peers.get(sender) == peer:
-                getattr(self, f"on_{what}")(sender, tensors, self.cause_ns - way["sent_ns"], **fields)
-
-        if way["card"] >= 0 and transmission_ns:
-            self.at(way["comes_ns"], enter)
+        if nic == NO_NIC:
+            enter()
         else:
-            self.at(way["there_ns"], deliver)
+            self.at(enters_ns, enter)
 
 
 class Worker(Holder):
@@ -217,16 +202,18 @@ class Worker(Holder):
 
     def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
         super().__init__(job, number, wire, state)
-        start, targets = neighbours(job.network.topology)
-        self.neighbours: list[int] = targets[start[number] : start[number + 1]].tolist()
+        self.neighbours = list(self.environment.neighbors_of(number))
         self.up, self.in_outage, self.stateless = False, False, False
         self.gradient: str | None = None
         self._thread, self._future = ThreadPoolExecutor(1), Future()
-        self._speed, self._drawn = job.cluster.speed_of(job.n, job.seed)[number], 0
+        durations_ns = ComputeTimes(job.cluster, job.n, job.seed).durations_ns(number)
+        # The first draw compiles the generator, so it is made before the clock starts.
+        self._durations_ns = (
+            itertools.chain([next(durations_ns)], durations_ns) if job.paced else itertools.repeat(0)
+        )
         self._outages_ns = job.outages_ns()[number]
         self._sources: list[int] = []
         self._then: Callable[[bool], None] = lambda copied: None
-        self._duration_ns()  # compiles
 
     def run(self) -> Tensors | None:
         """The end does not wait for the gradient under way."""
@@ -236,22 +223,14 @@ class Worker(Holder):
             self._thread.shutdown(wait=False, cancel_futures=True)
 
     def go_on(self) -> None:
-        """Something has ended, or the worker has come back."""
+        """Handle the worker's start, or its recovery from an outage."""
 
     # -- gradients ---------------------------------------------------------------------------------------------------
 
-    def _duration_ns(self) -> int:
-        job = self.job
-        if not job.paced:
-            return 0
-        return round(
-            job.cluster.compute.draw(job.seed, self.number, self._drawn, 1, job.n)[0] / self._speed * 1e9
-        )
-
     def compute(self, slot: str, point: Tensors, count: int, then: Callable[[Tensors, int], None]) -> None:
         """``then(gradient, took_ns)`` when it is computed and its time is over, unless it is lost before."""
-        began_ns, due_ns = self.cause_ns, self.cause_ns + self._duration_ns()
-        self.gradient, self._drawn = slot, self._drawn + 1
+        began_ns, due_ns = self.cause_ns, self.cause_ns + next(self._durations_ns)
+        self.gradient = slot
 
         def computed(future: Future) -> None:
             self.finished.put(lambda: self.at(due_ns, done, future))
@@ -265,27 +244,27 @@ class Worker(Holder):
         self._future = self._thread.submit(self.kernels, EVALUATE, self.number, count, point)
         self._future.add_done_callback(computed)
 
-    def start_gradient(self) -> None:
-        """A gradient at its own parameters as they are now; then :meth:`committed`."""
-        slot = self.new_slot()
+    def start_gradient(self, then: Callable[[], None]) -> None:
+        """Compute a gradient at the worker's current model, apply it, and call ``then()``."""
+        operands = self.number, self.new_slot()
 
         def commit(gradient: Tensors, took_ns: int) -> None:
-            self.do(GRADIENT_COMMIT, self.number, slot, gradient, took_ns=took_ns)
-            self.committed(self.counts[GRADIENT_COMMIT.name, self.number])
-            self.go_on()
+            self.do(GRADIENT_COMMIT, operands, gradient, took_ns=took_ns)
+            then()
 
-        point = self.do(GRADIENT_START, self.number, slot)
-        self.compute(slot, point, self.counts[GRADIENT_COMMIT.name, self.number], commit)
-
-    def committed(self, gradients: int) -> None:
-        """It has applied so many of its own gradients."""
+        (point,) = self.do(GRADIENT_START, operands)
+        self.compute(operands[1], point, self.counts[GRADIENT_COMMIT.name, self.number], commit)
 
     def lose_gradient(self) -> None:
-        """The one under way, if there is one, is for nothing."""
+        """Cancel the gradient in progress, if there is one, and log that."""
         if self.gradient is not None:
             self.abandon(self.gradient)
-            self.gradient = None
-            self._future.cancel()
+            self.cancel_gradient()
+
+    def cancel_gradient(self) -> None:
+        """Ignore the result of the gradient in progress."""
+        self.gradient = None
+        self._future.cancel()
 
     def abandon(self, slot: str) -> None:
         """Log that a gradient is thrown away."""
@@ -307,8 +286,12 @@ class Worker(Holder):
     def go_down(self) -> None:
         """An outage begins."""
         self.up, self.in_outage = False, True
-        self.lose_gradient()
+        self.interrupt()
         self.tell(COORDINATOR, "down")
+
+    def interrupt(self) -> None:
+        """Stop the work that an outage cuts off."""
+        self.lose_gradient()
 
     def _end_outage(self) -> None:
         self.in_outage = False
@@ -320,7 +303,7 @@ class Worker(Holder):
 
     def go_up(self) -> None:
         """It has its state."""
-        if not self.in_outage:
+        if not self.in_outage and not self.up:
             self.up = True
             self.tell(COORDINATOR, "up")
             self.go_on()
@@ -380,8 +363,7 @@ class Worker(Holder):
         """Another worker's state becomes its own."""
         self.write(state, time_ns, COPY.name, self.number, source)
 
-    def on_gone(self, _: int, worker: int) -> None:
-        """Nobody waits for the state of the dead."""
-        super().on_gone(_, worker)
+    def gone(self, worker: int) -> None:
+        """Stop waiting for the state of a worker whose process has died."""
         if self._sources[:1] == [worker]:
             self._ask_source()

@@ -35,6 +35,7 @@ class Purpose(IntEnum):
     OUTAGE = 9
     EXCHANGE_COUNT = 10
     MESSAGE_PEER = 11
+    NODE = 12
     ROUND_PAIRS = 20
     PARTICIPANTS = 21
 

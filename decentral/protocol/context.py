@@ -1,0 +1,460 @@
+"""The interface through which a protocol's node acts. The simulator and live runs each implement it."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from numbers import Real
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from decentral.engine.ops import DROP, RECEIVE, SEND, Op
+from decentral.errors import ProtocolError
+from decentral.protocol.base import Network
+from decentral.timing.compute import LONGEST_NS
+from decentral.timing.faults import Partitions
+from decentral.timing.tapes import Purpose, four_uniforms
+from decentral.timing.transport import Link, Transport
+from decentral.topology import neighbours
+
+if TYPE_CHECKING:
+    from decentral.protocol.node import Node, NodeProtocol
+
+Slot = int | str
+"""The name of a gradient or a message that is in progress. It is an integer in a simulation and a string in a live run."""
+COORDINATOR = -1
+"""The rank of a node that holds no model and has no links, such as the matchmaker of :class:`~decentral.Rendezvous`."""
+
+
+class Message:
+    """A message as its receiver sees it.
+
+    Attributes:
+        sender: Rank of the node that sent it.
+        tag: The value that the sender attached, or None.
+        sent_ns: Time at which it was sent, in nanoseconds.
+        lost: Whether the network lost it. :meth:`Node.on_message <decentral.Node.on_message>` never sees such a message.
+        slot: Name of the payload in the trace, or None if there is none.
+    """
+
+    __slots__ = ("_state", "lost", "sender", "sent_ns", "slot", "tag")
+
+    def __init__(self, sender: int, slot: Slot | None, tag: Any, sent_ns: int, lost: bool) -> None:
+        self.sender, self.slot, self.tag, self.sent_ns, self.lost = sender, slot, tag, sent_ns, lost
+        self._state = "new"
+
+    @property
+    def has_model(self) -> bool:
+        """Whether it carries the algorithm's message. This is False after ``send(..., model=False)``."""
+        return self.slot is not None
+
+    def __repr__(self) -> str:
+        return f"Message(sender={self.sender}, tag={self.tag!r}, has_model={self.has_model})"
+
+
+class Timer:
+    """A timer that :meth:`Context.set_timer` has set.
+
+    Attributes:
+        tag: The value that :meth:`Node.on_timer <decentral.Node.on_timer>` receives.
+        canceled: Whether :meth:`cancel` was called.
+    """
+
+    __slots__ = ("canceled", "tag")
+
+    def __init__(self, tag: Any) -> None:
+        self.tag, self.canceled = tag, False
+
+    def cancel(self) -> None:
+        """Prevent the timer from firing. This has no effect if it has fired already."""
+        self.canceled = True
+
+
+class Environment:
+    """The description of a run that all contexts of one process share."""
+
+    def __init__(self, protocol: NodeProtocol, network: Network, seed: int) -> None:
+        self.protocol, self.network, self.seed = protocol, network, seed
+        self.cluster, self.n_workers = network.cluster_or_default, network.topology.n
+        self.partitions = Partitions(self.cluster.faults, self.n_workers)
+        self.places = [*range(self.n_workers), *protocol.server_places(network)]
+        self._first, self._neighbors = neighbours(network.topology)
+
+    @cached_property
+    def transport(self) -> Transport:
+        """The protocol's links and their NIC queues."""
+        return Transport(self.protocol.links(self.network, self.seed), self.cluster, self.seed)
+
+    def neighbors_of(self, rank: int) -> tuple[int, ...]:
+        """Return the workers that a worker can send to, in ascending order. Other nodes have none."""
+        if not 0 <= rank < self.n_workers:
+            return ()
+        return tuple(self._neighbors[self._first[rank] : self._first[rank + 1]].tolist())
+
+
+class Context(ABC):
+    """A node's view of the cluster, available in its handlers as ``self.ctx``.
+
+    Most protocols need only :meth:`compute`, :meth:`send`, :meth:`apply`, :meth:`set_timer`, :attr:`random` and
+    :attr:`neighbors`. The methods from :meth:`link` on serve protocols with servers or with ops of their own.
+
+    Attributes:
+        rank: Number of this node. Workers are 0 to ``n_workers - 1``, and servers follow.
+        n_workers: Number of workers.
+        network: Topology, cluster and the algorithm's requirements.
+        is_up: False while the worker is in an outage.
+        is_computing: Whether a gradient has been requested and is not finished.
+        is_live: Whether this is a live run with real processes.
+    """
+
+    is_live: bool
+    node: Node
+
+    def __init__(self, environment: Environment, rank: int) -> None:
+        self.environment, self.rank = environment, rank
+        self.protocol, self.network, self.n_workers = (
+            environment.protocol,
+            environment.network,
+            environment.n_workers,
+        )
+        self.is_up, self.is_computing = True, False
+        self._computes_after_outage = False
+        self._overdue: tuple[Timer, ...] = ()
+        self._links: dict[int, Link] = {}
+
+    # -- for all protocols -------------------------------------------------------------------------------------------
+
+    @property
+    @abstractmethod
+    def now_ns(self) -> int:
+        """The time since the start of the run, in nanoseconds."""
+
+    @property
+    def now_s(self) -> float:
+        """The time since the start of the run, in seconds."""
+        return self.now_ns / 1e9
+
+    @cached_property
+    def neighbors(self) -> tuple[int, ...]:
+        """The ranks of the workers that this worker can send to, in ascending order. It is empty for a single worker."""
+        return self.environment.neighbors_of(self.rank)
+
+    @cached_property
+    def random(self) -> np.random.Generator:
+        """This node's random stream. It depends only on the run's seed and the rank, so runs are reproducible."""
+        key = self.environment.seed | int(Purpose.NODE) << 64
+        return np.random.Generator(np.random.Philox(key=key, counter=(self.rank + 1) << 64))
+
+    @abstractmethod
+    def compute(self) -> None:
+        """Start a gradient at the worker's current model, unless one is in progress.
+
+        The gradient takes the cluster's compute time and is then applied to the model as it is at that time. After that,
+        :meth:`Node.on_gradient_done <decentral.Node.on_gradient_done>` is called. If a crash interrupts the gradient, a
+        new one starts when the worker recovers.
+        """
+
+    def send(self, to: int, tag: Any = None, *, model: bool = True) -> None:
+        """Send the algorithm's message, computed from the worker's current state, to a neighbor.
+
+        The message queues at the NICs and takes the link's time. It never arrives if the link loses it or the receiver is
+        down, and it is not sent across a partition. The sender is not notified in any of these cases.
+
+        Args:
+            to: Rank of the receiver, one of :attr:`neighbors`.
+            tag: A value that the receiver reads as ``message.tag``. It may consist of None, numbers, strings, tuples,
+                lists, sets and dictionaries. The receiver gets a copy, and its size is not counted.
+            model: If False, send only the tag, as for a request or an acknowledgment. Such a message takes the link's
+                latency and can be lost, but it has no size and does not appear in the trace.
+
+        Raises:
+            ProtocolError: The receiver is not a neighbor, the tag has another type, or this worker is down.
+        """
+        link = self.link(to)
+        if not self.is_up:
+            raise ProtocolError("A worker cannot send while it is down. Send in on_recovery instead.")
+        if tag is not None:
+            tag = plain_copy(tag)
+        if not self.can_reach(link.target):
+            return
+        if model:
+            self.push(link, self.new_slot("message"), tag)
+        else:
+            self.transmit(link, None, tag, empty=True)
+
+    def apply(self, message: Message) -> None:
+        """Pass a received message to the algorithm's ``receive``, which updates this worker's state.
+
+        Raises:
+            ProtocolError: The message has no model, or it was applied or discarded before.
+        """
+        self._close(message, "apply")
+        self.execute(RECEIVE, self.rank, message.slot, took_ns=self.now_ns - message.sent_ns)
+
+    def discard(self, message: Message) -> None:
+        """Drop a received message without applying it. The trace counts it as lost.
+
+        If the algorithm must conserve what its messages carry, as push-sum does, the sender takes the message back.
+
+        Raises:
+            ProtocolError: The message has no model, or it was applied or discarded before.
+        """
+        self._close(message, "discard")
+        if self.network.demand.returns_lost:
+            self.return_to_sender(message)
+        else:
+            self.execute(DROP, self.rank, message.slot, took_ns=self.now_ns - message.sent_ns)
+
+    def hold(self, message: Message) -> None:
+        """Keep a received message in order to apply or discard it in a later handler. It occupies memory until then."""
+        if message._state == "new":
+            message._state = "held"
+
+    def _close(self, message: Message, verb: str) -> None:
+        if not isinstance(message, Message):
+            raise ProtocolError(
+                f"ctx.{verb} takes the message that on_message received, but got {message!r}."
+            )
+        if message.slot is None:
+            raise ProtocolError(
+                f"There is nothing to {verb} in {message!r}, because it was sent with model=False."
+            )
+        if message._state == "closed":
+            raise ProtocolError(f"Cannot {verb} {message!r}, because it was already applied or discarded.")
+        message._state = "closed"
+
+    def set_timer(self, delay_s: float, tag: Any = None) -> Timer:
+        """Have :meth:`Node.on_timer <decentral.Node.on_timer>` called with ``tag`` after ``delay_s`` seconds.
+
+        A timer that expires during an outage fires when the worker recovers.
+
+        Returns:
+            The timer, whose ``cancel()`` method stops it.
+
+        Raises:
+            ProtocolError: The delay is negative or not a finite number.
+        """
+        if not (isinstance(delay_s, Real) and 0 <= delay_s < math.inf):
+            raise ProtocolError(
+                f"The delay of a timer must be a finite number of seconds >= 0, but got {delay_s!r}."
+            )
+        timer = Timer(tag)
+        self.call_at(self.now_ns + round(min(float(delay_s) * 1e9, LONGEST_NS)), self._fire, timer)
+        return timer
+
+    def _fire(self, timer: Timer) -> None:
+        if timer.canceled:
+            return
+        if self.is_up:
+            self.node.on_timer(timer.tag)
+        else:
+            self._overdue += (timer,)
+
+    # -- for protocols with servers or ops of their own --------------------------------------------------------------
+
+    def link(self, to: int) -> Link:
+        """Return the link from this node to another one.
+
+        Raises:
+            ProtocolError: There is no such link.
+        """
+        try:
+            return self._links[to]
+        except (KeyError, TypeError):
+            is_rank = isinstance(to, int | np.integer) and 0 <= to < 2**31
+            link = self.environment.transport.open(self.rank, int(to)) if is_rank else None
+        if link is None:
+            shown = ", ".join(map(str, self.neighbors[:10])) + ", ..." * (len(self.neighbors) > 10)
+            raise ProtocolError(f"There is no link to {to!r}. The neighbors are: {shown or 'none'}.")
+        self._links[link.target] = link
+        return link
+
+    def healed_ns(self, first: int, second: int) -> int:
+        """Return the first time, from now on, at which no partition separates two nodes."""
+        places = self.environment.places
+        return self.environment.partitions.healed_ns(self.now_ns, places[first], places[second])
+
+    def can_reach(self, to: int) -> bool:
+        """Return whether this node and another one are on the same side of every partition now."""
+        return not self.environment.partitions.intervals or self.healed_ns(self.rank, to) == self.now_ns
+
+    def uniforms(self, purpose: Purpose) -> Iterator[float]:
+        """Return this worker's stream of uniform draws on [0, 1) for one of the package's purposes."""
+        stream = self.environment.seed, int(purpose), self.rank, self.rank
+        return itertools.chain.from_iterable(four_uniforms(*stream, block) for block in itertools.count())
+
+    def push(self, link: Link, slot: Slot, tag: Any) -> Message:
+        """Compute the algorithm's message into a slot and transmit it, without the checks of :meth:`send`."""
+        self.execute(SEND, self.rank, slot)
+        return self.transmit(link, slot, tag)
+
+    @abstractmethod
+    def recovery_ns(self, worker: int) -> int:
+        """Return the time at which a worker's current outage ends, or the current time if the worker is up."""
+
+    @abstractmethod
+    def new_slot(self, bank: str) -> Slot:
+        """Return an unused name for a slot of a bank, such as ``"gradient"`` or ``"message"``."""
+
+    @abstractmethod
+    def execute(
+        self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
+    ) -> None:
+        """Execute one of the protocol's ops now and record it in the trace.
+
+        Args:
+            op: The op. In a live run it may touch only this node's state and the slots that this node holds.
+            a: First operand, a worker.
+            b: Second operand, if the op has one.
+            c: Third operand.
+            d: Fourth operand.
+            e: Fifth operand.
+            took_ns: Duration of the activity that the event stands for, as shown in timelines.
+        """
+
+    @abstractmethod
+    def step(
+        self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
+    ) -> None:
+        """Update the global model with a weighted sum of gradients that were computed at its current parameters.
+
+        Args:
+            workers: The worker that computed each gradient.
+            weights: The weight of each gradient.
+            slots: The slots that hold the gradients. Only live runs read them.
+            took_ns: Duration of the event, as shown in timelines.
+        """
+
+    @abstractmethod
+    def transmit(
+        self,
+        link: Link,
+        slot: Slot | None,
+        tag: Any,
+        *,
+        empty: bool = False,
+        on_departure: Callable[[Message], None] | None = None,
+    ) -> Message:
+        """Move the content of a slot over a link. The receiver's ``on_arrival`` is called even if the message is lost.
+
+        Args:
+            link: A link that starts at this node. Partitions are the caller's concern.
+            slot: Name of the payload, or None.
+            tag: Plain data for the receiver.
+            empty: If True, the message has no size and does not queue.
+            on_departure: Called when the message reaches the head of the sender's NIC queue. It may set the message's
+                slot and tag, so that the payload is as fresh as possible.
+
+        Returns:
+            The message.
+        """
+
+    @abstractmethod
+    def offer(self, link: Link, outbound: int, inbound: int, tag: Any) -> Message:
+        """Start this worker's half of a paired exchange. The partner must call this method too, with the slots swapped.
+
+        Args:
+            link: The link to the partner.
+            outbound: Slot of the message to the partner.
+            inbound: Slot of the partner's message, which the op ``exchange_commit`` or ``cancel`` closes later.
+            tag: Plain data for the partner.
+
+        Returns:
+            The message to the partner.
+        """
+
+    @abstractmethod
+    def return_to_sender(self, message: Message) -> None:
+        """Hand a message back to its sender's ``on_returned`` at once, which models an ideal timeout."""
+
+    @abstractmethod
+    def notify(self, to: int, method: str, *arguments: Any) -> None:
+        """Call a method of another node after the current handler, by a control message that takes no simulated time.
+
+        The arguments must be plain data. Control messages are never lost, and they also reach workers that are down.
+        """
+
+    @abstractmethod
+    def call_at(
+        self, time_ns: int, function: Callable[[Any], None], argument: Any = None, order: int = 0
+    ) -> None:
+        """Call ``function(argument)`` at a time, even if the worker is down then.
+
+        Calls at the same time run in ascending ``order``, and then in the order in which they were made. They follow the
+        arrivals, finished gradients, crashes and recoveries of that instant, unless ``order`` is negative.
+        """
+
+    @abstractmethod
+    def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
+        """Call a function after all other events of this instant, but before gradients start.
+
+        Deferred calls run in the order in which they were made. With ``first``, the call precedes those that are waiting.
+        """
+
+    @abstractmethod
+    def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
+        """Compute a gradient at the parameters in a slot, which then holds the gradient.
+
+        Unlike :meth:`compute`, this records no event and does not start again after a crash.
+
+        Args:
+            slot: The slot with the parameters.
+            on_done: Called with the duration in nanoseconds when the gradient is finished.
+            index: Which of the worker's mini-batches a live run uses. The default is the number of its ``evaluate`` events.
+        """
+
+    @abstractmethod
+    def stop_gradient(self) -> int | None:
+        """Cancel the gradient of :meth:`compute_at`, and return for how many nanoseconds it ran, or None if none had begun."""
+
+    # -- called by the simulator and by live runs --------------------------------------------------------------------
+
+    def _attach(self, create: Callable[[Context], Node]) -> Node:
+        self.node = create(self)
+        if getattr(self.node, "ctx", None) is not self:
+            raise ProtocolError("The node's __init__ must call super().__init__(ctx).")
+        return self.node
+
+    def _start(self) -> None:
+        self.node.on_start()
+
+    def _crash(self, interrupted: bool) -> None:
+        """Begin an outage. ``interrupted`` is true if it has cut off a gradient of :meth:`compute`."""
+        self.is_up, self._computes_after_outage = False, interrupted
+        self.node.on_crash()
+        self.stop_gradient()
+
+    def _recover(self) -> None:
+        self.is_up = True
+        self.node.on_recovery()
+        overdue, self._overdue = self._overdue, ()
+        for timer in overdue:
+            self._fire(timer)
+        if self._computes_after_outage:
+            self._computes_after_outage = False
+            self.compute()
+
+
+def plain_copy(value: Any) -> Any:
+    """Return a deep copy of a tag, with NumPy scalars converted to Python's, so that nodes never share mutable data.
+
+    Raises:
+        ProtocolError: The value contains something that a live run could not send.
+    """
+    kind = type(value)
+    if value is None or kind in (bool, int, float, str):
+        return value
+    if kind in (tuple, list, set):
+        return kind(map(plain_copy, value))
+    if kind is dict:
+        return {plain_copy(key): plain_copy(item) for key, item in value.items()}
+    if isinstance(value, np.bool_ | np.integer | np.floating | np.str_):
+        return value.item()
+    raise ProtocolError(
+        "A tag may contain only None, numbers, strings, and plain tuples, lists, sets and dictionaries, "
+        f"but this one contains a {kind.__name__}."
+    )

@@ -1,0 +1,267 @@
+"""Protocols written as one state machine per node: the classes that users derive from."""
+
+from __future__ import annotations
+
+import difflib
+import math
+import traceback
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any, ClassVar
+
+from decentral.engine.ops import (
+    ABANDON,
+    COPY,
+    DROP,
+    GRADIENT_COMMIT,
+    GRADIENT_START,
+    RECEIVE,
+    RESET,
+    SEND,
+    Op,
+)
+from decentral.engine.trace import Trace
+from decentral.errors import ProtocolError, RunFailed
+from decentral.protocol.base import Network
+from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.protocol.context import Context, Message
+from decentral.protocol.simulator import Simulator
+from decentral.timing.transport import LinkTable
+
+GRADIENT_OPS = (GRADIENT_START, GRADIENT_COMMIT, ABANDON, COPY, RESET)
+"""The ops that :meth:`Context.compute` and recoveries record."""
+PUSH_OPS = (*GRADIENT_OPS, SEND, RECEIVE, DROP)
+"""The ops of a protocol that uses :meth:`Context.compute` and :meth:`Context.send`."""
+
+
+class Node:
+    """The behavior of one node of a :class:`NodeProtocol`, as a state machine.
+
+    A subclass overrides the handlers that it needs, keeps its state in ordinary attributes, and acts through ``self.ctx``.
+    Handlers take no simulated time and must not block. By default a worker computes gradients back to back and applies
+    every message that it receives.
+
+    Simultaneous events are handled in this order: messages, finished gradients, crashes, recoveries, timers. Gradients
+    that were requested at that instant start last. While a worker is down, none of its handlers runs. Its attributes
+    survive the outage.
+
+    Attributes:
+        ctx: The node's :class:`~decentral.protocol.Context`.
+        protocol: The protocol object, which holds the settings.
+    """
+
+    def __init__(self, ctx: Context) -> None:
+        self.ctx = ctx
+        self.protocol: Any = ctx.protocol
+
+    def __init_subclass__(cls) -> None:
+        # A misspelled handler would never be called, and the run would silently use the default.
+        unused = [
+            name for name in vars(Node) if name[:3] == "on_" and getattr(cls, name) is getattr(Node, name)
+        ]
+        for name in vars(cls):
+            if name[:3] == "on_" and not hasattr(Node, name):
+                for meant in difflib.get_close_matches(name, unused, n=1, cutoff=0.7):
+                    raise ProtocolError(
+                        f"{cls.__qualname__} defines {name}, which is not a handler. Did you mean {meant}? "
+                        "If it is a helper method, give it a name that does not begin with 'on_'."
+                    )
+
+    def on_start(self) -> None:
+        """Handle the start of the run. Set the node's attributes here. The default starts a gradient."""
+        self.ctx.compute()
+
+    def on_gradient_done(self) -> None:
+        """Handle a gradient that has just been applied to the worker's model. The default starts the next one."""
+        self.ctx.compute()
+
+    def on_message(self, message: Message) -> None:
+        """Handle a message that has arrived. The default applies it.
+
+        If the message carries a model, the handler must pass it to ``ctx.apply``, ``ctx.discard`` or ``ctx.hold``.
+        """
+        if message.has_model:
+            self.ctx.apply(message)
+
+    def on_timer(self, tag: Any) -> None:
+        """Handle a timer that was set with ``ctx.set_timer(delay_s, tag)``."""
+        raise ProtocolError("A timer has fired, but the node does not define on_timer(self, tag).")
+
+    def on_crash(self) -> None:
+        """Handle the beginning of an outage. The gradient in progress is lost, and the worker can no longer send."""
+
+    def on_recovery(self) -> None:
+        """Handle the end of an outage. The model has been restored as ``Faults.on_return`` specifies."""
+
+    # -- for protocols that handle failures of the network themselves ------------------------------------------------
+
+    def on_arrival(self, message: Message) -> None:
+        """Handle any message at the time when it is due, even if it was lost or this worker is down.
+
+        The default drops such messages and passes all others to :meth:`on_message`.
+        """
+        if self.ctx.is_up and not message.lost:
+            self.on_message(message)
+            if message._state == "new" and message.slot is not None:
+                raise ProtocolError(
+                    f"on_message returned without handling {message!r}. "
+                    "Call ctx.apply(message), ctx.discard(message) or ctx.hold(message)."
+                )
+        elif message.slot is not None:
+            self.ctx.discard(message)
+
+    def on_returned(self, message: Message) -> None:
+        """Handle one of this node's messages that its receiver has handed back. The default applies it, as push-sum needs."""
+        self.ctx.execute(RECEIVE, self.ctx.rank, message.slot, took_ns=self.ctx.now_ns - message.sent_ns)
+
+    def on_process_lost(self, worker: int) -> None:
+        """Handle the death of a worker's process in a live run. A new process with a new node may replace it."""
+
+
+class NodeProtocol(ClusterProtocol):
+    """Base class of protocols in which every node runs a :class:`Node`.
+
+    A subclass is a frozen dataclass whose fields are the protocol's settings and whose attribute ``Worker`` is a subclass
+    of :class:`Node`. The same class runs in :func:`decentral.simulate` and in :func:`decentral.live`. Compute times, links,
+    losses, outages, partitions and optical units come from the cluster and need no code in the protocol.
+
+    By default the protocol serves algorithms that communicate by one-sided messages, such as ``Gossip``, ``ADPSGD`` and
+    ``SGP``. The methods below need to be overridden only for servers or other ops.
+
+    Attributes:
+        Worker: The class of each worker's node.
+        runs_live: Whether :func:`decentral.live` accepts the protocol. It is False if nodes rely on global knowledge.
+
+    Example:
+        >>> import dataclasses
+        >>> import decentral
+        >>> @dataclasses.dataclass(frozen=True)
+        ... class Broadcast(decentral.NodeProtocol):
+        ...     period_s: float = 2.0
+        ...
+        ...     class Worker(decentral.Node):
+        ...         def on_start(self):
+        ...             self.ctx.compute()
+        ...             self.ctx.set_timer(self.protocol.period_s)
+        ...
+        ...         def on_timer(self, tag):
+        ...             for neighbor in self.ctx.neighbors:
+        ...                 self.ctx.send(neighbor)
+        ...             self.ctx.set_timer(self.protocol.period_s)
+    """
+
+    serves_units: ClassVar[bool] = True
+    runs_live: ClassVar[bool] = True
+    Worker: ClassVar[type[Node]]
+
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return, for each rank, a function that creates the node from its context.
+
+        Raises:
+            ProtocolError: The attribute ``Worker`` is missing or is not a subclass of :class:`Node`.
+        """
+        worker = getattr(self, "Worker", None)
+        if not (isinstance(worker, type) and issubclass(worker, Node)):
+            raise ProtocolError(
+                f"{type(self).__name__} does not define its workers. "
+                "Add a nested class with the handlers: class Worker(decentral.Node)."
+            )
+        return dict.fromkeys(range(network.topology.n), worker)
+
+    def server_places(self, network: Network) -> Sequence[int]:
+        """Return, for each of the ranks from ``n`` on, the worker whose side of a partition that server is on."""
+        return ()
+
+    def links(self, network: Network, seed: int) -> LinkTable:
+        """Return the links between the nodes. By default they are the edges of the topology."""
+        cluster, size = network.cluster_or_default, network.demand.message_bytes
+        return LinkTable.of_graph(cluster.links, network.topology, size, seed)
+
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops of the trace, without those of optical units."""
+        return PUSH_OPS
+
+    def unrecorded_ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops that nodes execute but that the trace omits, because another event includes their effect."""
+        return ()
+
+    def banks(self, network: Network) -> tuple[tuple[str, int], ...]:
+        """Return the trace's banks of state besides the workers and one server, as in :attr:`Trace.banks <decentral.Trace>`."""
+        return ()
+
+    def events_per_gradient(self, network: Network) -> float:
+        """Return the expected number of events per gradient, which is used to estimate memory."""
+        return 4.0 + 2 * (network.demand.service is not None)
+
+    def diagnose(
+        self, network: Network, nodes: Mapping[int, Any], horizon_ns: int, stalled: bool
+    ) -> str | None:
+        """Inspect the nodes at the end of a simulation, and return the text of a warning or None.
+
+        Args:
+            network: Topology, cluster and the algorithm's requirements.
+            nodes: The nodes by rank.
+            horizon_ns: End of the run.
+            stalled: Whether the simulation ran out of events before the horizon.
+
+        Raises:
+            RunFailed: The simulation stalled.
+        """
+        if stalled:
+            since_s = nodes[0].ctx.now_s
+            raise RunFailed(
+                f"{type(self).__name__}: the run is deadlocked from {since_s:g} s on. No gradient is in progress, no message "
+                "is in flight and no timer is set. Check that a handler calls ctx.compute() again, and that no node waits "
+                "forever for a lost message or for a worker that stays down.",
+                since_s,
+            )
+        return None
+
+    def run(
+        self, network: Network, seed: int, horizon_s: float, events: int
+    ) -> Generator[Trace, None, str | None]:
+        """Simulate one run up to a horizon, see :meth:`ClusterProtocol.run`.
+
+        Raises:
+            ProtocolError: A handler raised an exception or misused its context.
+            RunFailed: The nodes wait for each other forever.
+        """
+        simulator = Simulator(self, network, seed, horizon_s)
+        try:
+            yield from simulator.run(events)
+        except Exception as error:
+            raise_in_node(error, "simulated time")
+            raise
+        return self.diagnose(network, simulator.nodes, simulator.horizon_ns, simulator.stalled)
+
+
+def raise_in_node(error: Exception, clock: str) -> None:
+    """Raise a :class:`~decentral.errors.ProtocolError` that names the node and the time, if an error arose in a node.
+
+    The node is found in the traceback, so that handlers run without a wrapper. The new error keeps the traceback, and a
+    post-mortem debugger therefore stops in the handler.
+
+    Args:
+        error: An exception that an event loop has caught.
+        clock: What the message calls the time.
+    """
+    ctx, place = None, ""
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        owner, code = frame.f_locals.get("self"), frame.f_code
+        if isinstance(owner, Node | Context):
+            ctx = ctx or (owner if isinstance(owner, Context) else getattr(owner, "ctx", None))
+        if isinstance(owner, Node) and code.co_filename != __file__:
+            place = f" in {code.co_name} ({code.co_filename}, line {line})"
+    if ctx is None or type(error).__name__ == "BdbQuit":  # The user has quit the debugger.
+        return
+    who = "worker" if 0 <= ctx.rank < ctx.n_workers else "node"
+    what = str(error) if isinstance(error, ProtocolError) else f"{type(error).__name__}: {error}"
+    message = (
+        f"{type(ctx.protocol).__name__}: {who} {ctx.rank} failed at {clock} {ctx.now_s:.9g} s{place}. {what}"
+    )
+    raise ProtocolError(message).with_traceback(error.__traceback__) from None
+
+
+def accumulated(rate: float, count: int) -> int:
+    """Return how many whole units are completed by step ``count``, if every step adds ``rate``. Steps count from 1."""
+    # The tolerance keeps products that should be whole, such as 100 * 0.29, from being rounded down.
+    return math.floor(count * rate + 5e-10) - math.floor((count - 1) * rate + 5e-10)

@@ -1,0 +1,448 @@
+"""The discrete-event simulator that drives the nodes of a :class:`~decentral.NodeProtocol` and records their trace.
+
+Time is in integer nanoseconds. At each instant the simulator works through four queues, and it takes an entry from a
+queue only if all earlier ones are empty:
+
+1. control messages (``ctx.notify``);
+2. scheduled events, in the order of the priorities below and then by message or worker number;
+3. deferred calls (``ctx.defer``);
+4. gradients that are about to start.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import struct
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from decentral.engine.groups import Groups
+from decentral.engine.ops import (
+    ABANDON,
+    COPY,
+    EXCHANGE_START,
+    GRADIENT_COMMIT,
+    GRADIENT_START,
+    REQUEST,
+    RESET,
+    SERVE,
+    STEP,
+    Op,
+)
+from decentral.engine.trace import Trace
+from decentral.errors import ProtocolError
+from decentral.protocol.base import Network
+from decentral.protocol.cluster_protocol import horizon_of
+from decentral.protocol.context import Context, Environment, Message, Slot
+from decentral.protocol.service import Service, turn_of
+from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
+from decentral.timing.durations import ComputeTimes
+from decentral.timing.transport import NO_NIC, Link
+from decentral.topology import UnitNode
+
+if TYPE_CHECKING:
+    from decentral.protocol.node import Node, NodeProtocol
+
+# The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap
+# never compares two callbacks.
+_MINOR_BITS = 48
+(
+    _EARLY_CALL, _DEPARTURE, _AT_NIC, _ARRIVAL, _AT_UNIT, _SERVED, _UNIT_REQUEST, _COMPUTED, _CRASH, _RECOVERY, _CALL,
+) = (priority << 2 * _MINOR_BITS for priority in range(11))  # fmt: skip
+
+_ROW = struct.Struct("<qqh5i")
+_COLUMNS = np.dtype([("time_ns", "<i8"), ("took_ns", "<i8"), ("op", "<i2"), ("operands", "<i4", 5)])
+_UNRECORDED = -1
+_CHUNK = 4096
+"""The number of callbacks between two checks of the log's size and of the run's progress."""
+_CALLS_PER_INSTANT = 2_000_000
+"""More callbacks than this at one instant, plus an allowance for each worker, are taken for an endless loop."""
+
+
+class Simulator(Environment):
+    """One simulated run of a protocol.
+
+    Attributes:
+        nodes: The protocol's nodes by rank.
+        now_ns: The simulated time.
+        horizon_ns: The time after which no event is simulated.
+    """
+
+    def __init__(self, protocol: NodeProtocol, network: Network, seed: int, horizon_s: float) -> None:
+        super().__init__(protocol, network, seed)
+        self.now_ns, self.horizon_ns = 0, horizon_of(horizon_s)
+        self.nodes: dict[int, Node] = {}
+        self.contexts: dict[int, SimulatedContext] = {}
+
+        # The last entry is never due, so the heap is never empty.
+        self.heap: list[tuple[Any, int, Any, Any]] = [(math.inf, 0, None, None)]
+        self.control: deque[tuple[Callable, tuple]] = deque()
+        self.deferred: deque[tuple[Callable, tuple]] = deque()
+        self.starting: deque[SimulatedContext] = deque()
+        self.serials, self.gradients_started = itertools.count(), 0
+        self.slots: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
+
+        service = network.demand.service
+        self.ops = (*protocol.ops(network), *((REQUEST, SERVE) if service else ()))
+        self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(network)}
+        self.codes |= {op.name: code for code, op in enumerate(self.ops)}
+        self.log, self.tables, self.table_entries = bytearray(), [], 0
+        self._banks = protocol.banks(network)
+
+        self.compute_times = ComputeTimes(self.cluster, self.n_workers, seed)
+        self.units = [
+            _OpticalUnit(self, k, unit, service) for k, unit in enumerate(network.topology.units) if service
+        ]
+        restores = RESET in self.ops and not network.demand.common_state
+        self.on_return = self.cluster.faults.on_return if restores else "keep"
+        self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
+
+    @property
+    def stalled(self) -> bool:
+        """Whether no event will ever happen again, although the horizon has not been reached."""
+        return self.now_ns < self.horizon_ns and self.heap[0][0] >= LONGEST_NS
+
+    def run(self, events: int) -> Iterator[Trace]:
+        """Simulate up to the horizon, and yield the trace in pieces of about ``events`` events.
+
+        Raises:
+            ProtocolError: The nodes exchange messages or set timers endlessly without any time passing.
+            InvalidInput: The compute model yields far more gradients than its mean suggests.
+        """
+        self._create_nodes()
+        chunk, calls_at_instant = min(events, _CHUNK), 0
+        allowed = _CALLS_PER_INSTANT + 1000 * self.n_workers * self.protocol.events_per_gradient(self.network)
+        while True:
+            before_ns = self.now_ns
+            if self._advance(chunk):
+                yield self._take_piece()
+                return
+            calls_at_instant = calls_at_instant + chunk if self.now_ns == before_ns else 0
+            if calls_at_instant > allowed:
+                self._report_endless_loop()
+            speeds = self.compute_times.speeds
+            check_surprise(self.cluster.compute, speeds, self.gradients_started, self.horizon_ns / 1e9)
+            if len(self.log) // _ROW.size + self.table_entries >= events:
+                yield self._take_piece()
+
+    def _create_nodes(self) -> None:
+        first, down_ns, up_ns = self._outages
+        for rank, create in self.protocol.nodes(self.network, self.seed).items():
+            ctx = self.contexts[rank] = SimulatedContext(self, rank)
+            self.nodes[rank] = ctx._attach(create)
+            self.control.append((ctx._start, ()))
+            if 0 <= rank < self.n_workers and first[rank] < first[rank + 1]:
+                own = slice(first[rank], first[rank + 1])
+                ctx.expect_outages(zip(map(int, down_ns[own]), map(int, up_ns[own]), strict=True))
+        for unit, description in zip(self.units, self.network.topology.units, strict=False):
+            for worker in description.serves:
+                self.contexts[worker].unit = unit
+
+    def _advance(self, calls: int) -> bool:
+        """Make up to ``calls`` callbacks, and return whether the horizon has been reached."""
+        heap, control, deferred, starting = self.heap, self.control, self.deferred, self.starting
+        now_ns, horizon_ns = self.now_ns, self.horizon_ns
+        for _ in range(calls):
+            if control:
+                function, arguments = control.popleft()
+                function(*arguments)
+                continue
+            if heap[0][0] != now_ns:
+                if deferred:
+                    function, arguments = deferred.popleft()
+                    function(*arguments)
+                    continue
+                if starting:
+                    starting.popleft().begin_gradient()
+                    continue
+                if heap[0][0] > horizon_ns:
+                    return True
+            now_ns, _, function, argument = heappop(heap)
+            self.now_ns = now_ns
+            function(argument)
+        return False
+
+    def _report_endless_loop(self) -> None:
+        pending = [entry[0] for entry in (*self.control, *self.deferred)] + [self.heap[0][2]]
+        owner = getattr(pending[0], "__self__", None)
+        rank = getattr(getattr(owner, "ctx", owner), "rank", None)
+        involved = "" if rank is None else f" Node {rank} is one of those involved."
+        raise ProtocolError(
+            f"{type(self.protocol).__name__}: simulated time does not advance beyond {self.now_ns / 1e9:.9g} s, because "
+            f"messages or timers that take no time trigger each other endlessly.{involved} "
+            "Give the links a latency (cluster.links.latency_s), or wait for a gradient or a timer before sending again."
+        )
+
+    def _take_piece(self) -> Trace:
+        """Return the events since the last piece, and clear the log."""
+        rows = np.frombuffer(bytes(self.log), _COLUMNS)
+        if _UNRECORDED in self.codes.values():
+            rows = rows[rows["op"] != _UNRECORDED]
+        groups, self.tables, self.table_entries = Groups.of(self.tables), [], 0
+        self.log.clear()
+        operands = rows["operands"][:, : max(len(op.operands) for op in self.ops)].copy()
+        return Trace(
+            rows["time_ns"] / 1e9, rows["op"].astype(np.uint8), operands, self.ops, self.n_workers,
+            groups=groups, duration_s=rows["took_ns"] / 1e9, banks=self._banks,
+        )  # fmt: skip
+
+    def forward(self, flight: tuple[Message, Link, int, int], leaves_ns: int) -> None:
+        """Schedule the next event of a message whose first byte leaves the sender's NIC at ``leaves_ns``."""
+        message, link, number, transmission_ns = flight
+        if link.in_nic == NO_NIC:
+            arrival_ns = leaves_ns + link.latency_ns + transmission_ns
+            heappush(self.heap, (arrival_ns, _ARRIVAL + number, self.nodes[link.target].on_arrival, message))
+        else:
+            heappush(self.heap, (leaves_ns + link.latency_ns, _AT_NIC + number, self._enter_nic, flight))
+
+    def _enter_nic(self, flight: tuple[Message, Link, int, int]) -> None:
+        message, link, number, transmission_ns = flight
+        arrival_ns = self.transport.reserve(link.in_nic, self.now_ns, transmission_ns) + transmission_ns
+        heappush(self.heap, (arrival_ns, _ARRIVAL + number, self.nodes[link.target].on_arrival, message))
+
+
+class SimulatedContext(Context):
+    """The context of one node in a simulation. :class:`~decentral.protocol.Context` documents its methods."""
+
+    is_live = False
+
+    def __init__(self, simulator: Simulator, rank: int) -> None:
+        super().__init__(simulator, rank)
+        self._simulator, self._log, self._codes = simulator, simulator.log, simulator.codes
+        self._key = rank << _MINOR_BITS
+        self.unit: _OpticalUnit | None = None
+        self.gradient: int | None = None
+        self.started_ns = 0
+        self._slot, self._on_done = -1, None
+        self._up_ns = 0
+        if 0 <= rank < self.n_workers:
+            self._durations_ns = simulator.compute_times.durations_ns(rank)
+
+    @property
+    def now_ns(self) -> int:
+        return self._simulator.now_ns
+
+    # -- trace -------------------------------------------------------------------------------------------------------
+
+    def new_slot(self, bank: str) -> int:
+        return next(self._simulator.slots[bank])
+
+    def execute(
+        self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
+    ) -> None:
+        try:
+            code = self._codes[op.name]
+        except KeyError:
+            raise ProtocolError(
+                f"The op {op.name!r} is not among those that the protocol's ops() returns."
+            ) from None
+        self._log += _ROW.pack(self._simulator.now_ns, took_ns, code, a, b, c, d, e)
+
+    def step(
+        self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
+    ) -> None:
+        simulator = self._simulator
+        self.execute(STEP, 0, 0, len(simulator.tables), took_ns=took_ns)
+        simulator.tables.append(([-1] * len(workers), workers, weights))
+        simulator.table_entries += len(workers)
+
+    # -- scheduling --------------------------------------------------------------------------------------------------
+
+    def notify(self, to: int, method: str, *arguments: Any) -> None:
+        simulator = self._simulator
+        simulator.control.append((getattr(simulator.nodes[to], method), arguments))
+
+    def call_at(
+        self, time_ns: int, function: Callable[[Any], None], argument: Any = None, order: int = 0
+    ) -> None:
+        simulator = self._simulator
+        if time_ns < simulator.now_ns:
+            raise ProtocolError(f"Cannot schedule a call at {time_ns / 1e9:.9g} s, which is in the past.")
+        key = (_EARLY_CALL if order < 0 else _CALL) + (order << _MINOR_BITS) + next(simulator.serials)
+        heappush(simulator.heap, (time_ns, key, function, argument))
+
+    def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
+        if first:
+            self._simulator.deferred.appendleft((function, arguments))
+        else:
+            self._simulator.deferred.append((function, arguments))
+
+    # -- messages ----------------------------------------------------------------------------------------------------
+
+    def transmit(
+        self,
+        link: Link,
+        slot: Slot | None,
+        tag: Any,
+        *,
+        empty: bool = False,
+        on_departure: Callable[[Message], None] | None = None,
+    ) -> Message:
+        simulator = self._simulator
+        now_ns, number = simulator.now_ns, next(simulator.serials)
+        transmission_ns, lost = link.draw()
+        message = Message(self.rank, slot, tag, now_ns, lost)
+        if empty:
+            arrive = simulator.nodes[link.target].on_arrival
+            heappush(simulator.heap, (now_ns + link.latency_ns, _ARRIVAL + number, arrive, message))
+            return message
+        flight, leaves_ns = (message, link, number, transmission_ns), now_ns
+        if link.out_nic != NO_NIC:
+            leaves_ns = simulator.transport.reserve(link.out_nic, now_ns, transmission_ns)
+        if on_departure is not None:
+            if leaves_ns > now_ns:
+                heappush(
+                    simulator.heap, (leaves_ns, _DEPARTURE + number, self._depart, (flight, on_departure))
+                )
+                return message
+            on_departure(message)
+        simulator.forward(flight, leaves_ns)
+        return message
+
+    def _depart(self, entry: tuple) -> None:
+        flight, on_departure = entry
+        on_departure(flight[0])
+        self._simulator.forward(flight, self._simulator.now_ns)
+
+    def offer(self, link: Link, outbound: int, inbound: int, tag: Any) -> Message:
+        # Both halves start at the same instant here, so the trace has one event for them.
+        if self.rank < link.target:
+            self.execute(EXCHANGE_START, self.rank, link.target, inbound, outbound)
+        return self.transmit(link, outbound, tag)
+
+    def return_to_sender(self, message: Message) -> None:
+        self.notify(message.sender, "on_returned", message)
+
+    # -- gradients ---------------------------------------------------------------------------------------------------
+
+    def compute(self) -> None:
+        if not self.is_up:
+            self._computes_after_outage = True
+        elif not self.is_computing:
+            self.is_computing, self._on_done = True, None
+            self._simulator.starting.append(self)
+
+    def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
+        if self.is_up and not self.is_computing:
+            self.is_computing, self._on_done = True, on_done
+            self._simulator.starting.append(self)
+
+    def stop_gradient(self) -> int | None:
+        took_ns = None if self.gradient is None else self._simulator.now_ns - self.started_ns
+        self.is_computing, self.gradient = False, None
+        return took_ns
+
+    def begin_gradient(self) -> None:
+        """Start the gradient that was requested at this instant, unless it has been canceled since."""
+        if not self.is_computing or self.gradient is not None:
+            return
+        simulator = self._simulator
+        self.gradient = gradient = simulator.gradients_started
+        simulator.gradients_started += 1
+        self.started_ns = now_ns = simulator.now_ns
+        if self._on_done is None:
+            self._slot = slot = next(simulator.slots["gradient"])
+            self.execute(GRADIENT_START, self.rank, slot)
+        if self.unit is None:
+            self.finish_at(now_ns + next(self._durations_ns), gradient)
+        else:
+            self.unit.begin(self, gradient, next(self._durations_ns))
+
+    def finish_at(self, time_ns: int, gradient: int) -> None:
+        """Schedule the end of the gradient with this serial number."""
+        heappush(self._simulator.heap, (time_ns, _COMPUTED + self._key + gradient, self._finish, gradient))
+
+    def _finish(self, gradient: int) -> None:
+        if gradient != self.gradient:
+            return
+        self.is_computing, self.gradient = False, None
+        took_ns = self._simulator.now_ns - self.started_ns
+        if self._on_done is None:
+            self.execute(GRADIENT_COMMIT, self.rank, self._slot, took_ns=took_ns)
+            self.node.on_gradient_done()
+        else:
+            self._on_done(took_ns)
+
+    # -- outages -----------------------------------------------------------------------------------------------------
+
+    def recovery_ns(self, worker: int) -> int:
+        return max(self._simulator.contexts[worker]._up_ns, self._simulator.now_ns)
+
+    def expect_outages(self, outages: Iterator[tuple[int, int]]) -> None:
+        """Schedule the next of the worker's outages, which are pairs ``(down_ns, up_ns)``."""
+        for down_ns, up_ns in itertools.islice(outages, 1):
+            heappush(self._simulator.heap, (down_ns, _CRASH + self._key, self._go_down, (up_ns, outages)))
+
+    def _go_down(self, entry: tuple[int, Iterator[tuple[int, int]]]) -> None:
+        self._up_ns, outages = entry
+        heappush(self._simulator.heap, (self._up_ns, _RECOVERY + self._key, self._come_up, outages))
+        interrupted = self.is_computing and self._on_done is None
+        if interrupted and self.stop_gradient() is not None:
+            self.execute(ABANDON, self.rank, self._slot)
+        self._crash(interrupted)
+
+    def _come_up(self, outages: Iterator[tuple[int, int]]) -> None:
+        self.expect_outages(outages)
+        simulator = self._simulator
+        if simulator.on_return == "reset":
+            self.execute(RESET, self.rank)
+        elif simulator.on_return == "copy":
+            for neighbor in self.neighbors:
+                if simulator.contexts[neighbor].is_up and self.can_reach(neighbor):
+                    self.execute(COPY, self.rank, neighbor)
+                    break
+        self._recover()
+
+
+class _OpticalUnit:
+    """An optical unit and its link, which serve the requests of gradients first come, first served.
+
+    The unit does not know whether a worker has crashed since its request, so it serves the request regardless.
+    """
+
+    def __init__(self, simulator: Simulator, number: int, unit: UnitNode, service: Service) -> None:
+        assert service.task is not None
+        turn = turn_of(service.task, unit)
+        self.simulator, self.number, self.service = simulator, number, service
+        self.latency_ns, self.request_ns, self.serve_ns, self.reply_ns = (
+            to_ns("topology.units", seconds)
+            for seconds in (turn.latency_s, turn.request_s, turn.serve_s, turn.reply_s)
+        )
+        self.uplink_free_ns = self.unit_free_ns = self.downlink_free_ns = 0
+
+    def begin(self, ctx: SimulatedContext, gradient: int, duration_ns: int) -> None:
+        """Schedule the request that follows the first part of a gradient."""
+        request = ctx, gradient, round(duration_ns * self.service.after)
+        time_ns = ctx.now_ns + round(duration_ns * self.service.before)
+        key = _UNIT_REQUEST + (ctx.rank << _MINOR_BITS) + gradient
+        heappush(self.simulator.heap, (time_ns, key, self._send, request))
+
+    def _send(self, request: tuple[SimulatedContext, int, int]) -> None:
+        ctx, gradient, _ = request
+        if ctx.gradient == gradient:
+            ctx.started_ns = ctx.now_ns
+            self.uplink_free_ns = max(ctx.now_ns, self.uplink_free_ns) + self.request_ns
+            arrival_ns = self.uplink_free_ns + self.latency_ns
+            heappush(self.simulator.heap, (arrival_ns, _AT_UNIT + gradient, self._enqueue, request))
+
+    def _enqueue(self, request: tuple[SimulatedContext, int, int]) -> None:
+        ctx, gradient, _ = request
+        took_ns = (
+            ctx.now_ns - ctx.started_ns if ctx.gradient == gradient else self.request_ns + self.latency_ns
+        )
+        ctx.execute(REQUEST, ctx.rank, self.number, took_ns=took_ns)
+        self.unit_free_ns = max(ctx.now_ns, self.unit_free_ns) + self.serve_ns
+        heappush(self.simulator.heap, (self.unit_free_ns, _SERVED + gradient, self._reply, request))
+
+    def _reply(self, request: tuple[SimulatedContext, int, int]) -> None:
+        ctx, gradient, remaining_ns = request
+        ctx.execute(SERVE, ctx.rank, self.number, took_ns=self.serve_ns)
+        self.downlink_free_ns = max(ctx.now_ns, self.downlink_free_ns) + self.reply_ns
+        if ctx.gradient == gradient:
+            ctx.started_ns = self.downlink_free_ns + self.latency_ns
+            ctx.finish_at(ctx.started_ns + remaining_ns, gradient)

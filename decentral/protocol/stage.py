@@ -1,0 +1,208 @@
+"""The nodes of :class:`~decentral.Pipeline`, each of which holds one stage of a model.
+
+Whatever batch b leaves at worker w (activations, a stash, a gradient or an error) has the slot number ``b * n + w``.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+
+from decentral.engine.ops import Op
+from decentral.protocol.context import Context, Message
+from decentral.protocol.node import Node
+from decentral.timing.durations import ComputeTimes
+
+
+@dataclass(frozen=True, eq=False)
+class StagePlan:
+    """The schedule that all stages of a run follow.
+
+    Attributes:
+        ops: The trace's ops by name.
+        compute_times: The workers' compute times. Draw b of a worker belongs to batch b, forward and backward.
+        costs: Multiples of that draw for a forward pass, a backward pass, and both passes of the last stage.
+        two_streams: Whether a stage can run a forward and a backward pass at the same time.
+        flush: Number of batches between two flushes.
+        fills: Whether backward passes wait until all batches of a flush have gone forward, as in GPipe.
+        limits: For each stage, the largest number of batches between the start of forward and the end of backward.
+        feedback_ns: Time for which an error occupies the unit that projects it.
+        error_readers: Number of stages that have read each error in progress, by slot. It only serves to free the slot.
+    """
+
+    ops: dict[str, Op]
+    compute_times: ComputeTimes
+    costs: tuple[float, float, float]
+    two_streams: bool
+    flush: int
+    fills: bool
+    limits: list[int]
+    feedback_ns: int
+    error_readers: Counter[int] = field(default_factory=Counter)
+
+
+class Stage(Node):
+    """The scheduling that all stages share. A subclass records the passes and sends their results.
+
+    Attributes:
+        index: Position of the stage in its pipeline, from 0.
+        element: Number of the stage in the bank of its kind.
+        forward_inputs: Number of batches that are ready for, or past, their forward pass.
+        backward_inputs: The same for the backward pass.
+        forwards: Number of forward passes begun.
+        done: Number of backward passes finished.
+    """
+
+    def __init__(self, ctx: Context, plan: StagePlan) -> None:
+        super().__init__(ctx)
+        self.plan, self.kinds = plan, [stage.kind for stage in ctx.network.demand.stages]
+        self.index = ctx.rank % len(self.kinds)
+        self.is_first, self.is_last = self.index == 0, self.index == len(self.kinds) - 1
+        self.element = self._element_of(ctx.rank)
+        self.forward_inputs, self.backward_inputs = math.inf if self.is_first else 0, 0
+        self.forwards = self.done = 0
+        self._in_forward = self._in_backward = self._is_queued = False
+        costs = self.costs()
+        self._has_forward = len(costs) == 2
+        self._durations_ns = [
+            plan.compute_times.scaled_ns(ctx.rank, draws, cost)
+            for cost, draws in zip(
+                costs, itertools.tee(plan.compute_times.draws_s(ctx.rank), len(costs)), strict=True
+            )
+        ]
+        peers = [other for other in ctx.neighbors if other % len(self.kinds) == self.index]
+        self._peers = itertools.cycle(peers) if peers and self.protocol.gossip_every else None
+
+    def _element_of(self, worker: int) -> int:
+        kind = self.kinds[self.index]
+        return worker // len(self.kinds) * self.kinds.count(kind) + self.kinds[: self.index].count(kind)
+
+    def record(self, instruction: str, *slots: int, took_ns: int = 0) -> None:
+        """Record an op of this stage."""
+        op = self.plan.ops[f"{instruction}:{self.kinds[self.index]}"]
+        self.ctx.execute(op, self.ctx.rank, self.element, *slots, took_ns=took_ns)
+
+    def costs(self) -> tuple[float, ...]:
+        """Return the multiples of the compute time for the stage's backward pass and, if it has one, its forward pass."""
+        forward, backward, _ = self.plan.costs
+        return backward, forward
+
+    def on_start(self) -> None:
+        """Begin the first batch, if this is the first stage."""
+        if self.is_first:
+            self.wake()
+
+    def wake(self) -> None:
+        """Begin whatever passes are ready, once all arrivals and ends of passes at this instant are known."""
+        if not self._is_queued:
+            self._is_queued = True
+            self.ctx.defer(self._begin_passes)
+
+    def _begin_passes(self) -> None:
+        ctx, plan, self._is_queued = self.ctx, self.plan, False
+        is_free = not self._in_forward and (plan.two_streams or not self._in_backward)
+        is_flushed = self.done >= self.forwards // plan.flush * plan.flush
+        has_room = self.forwards - self.done < plan.limits[self.index]
+        if self.forwards < self.forward_inputs and is_free and is_flushed and has_room:
+            took_ns = next(self._durations_ns[1])
+            ctx.call_at(ctx.now_ns + took_ns, self._end_forward, order=2 * ctx.rank)
+            self.record_forward(self.forwards * ctx.n_workers + ctx.rank, took_ns)
+            self._in_forward, self.forwards = True, self.forwards + 1
+        is_free = not self._in_backward and (plan.two_streams or not self._in_forward)
+        is_filled = (
+            self.is_last or not plan.fills or self.forwards >= (self.done // plan.flush + 1) * plan.flush
+        )
+        if self.done < self.backward_inputs and is_free and is_filled:
+            took_ns = next(self._durations_ns[0])
+            ctx.call_at(ctx.now_ns + took_ns, self._end_backward, took_ns, order=2 * ctx.rank + 1)
+            self._in_backward = True
+
+    def _end_forward(self, _: None) -> None:
+        self._in_forward = False
+        self.send_forward()
+        self.wake()
+
+    def _end_backward(self, took_ns: int) -> None:
+        self.finish_backward(self.done * self.ctx.n_workers + self.ctx.rank, took_ns)
+        self._in_backward, self.done = False, self.done + 1
+        if self._peers is not None and self.done % self.protocol.gossip_every == 0:
+            self.record("exchange", self._element_of(next(self._peers)))
+        self.wake()
+
+    def on_arrival(self, message: Message) -> None:
+        """Count activations from the previous stage, or a gradient or error from a later one."""
+        if message.sender < self.ctx.rank and self._has_forward:
+            self.forward_inputs += 1
+        else:
+            self.backward_inputs += 1
+        self.wake()
+
+    def record_forward(self, slot: int, took_ns: int) -> None:
+        """Record the forward pass of the batch with this slot, at its start."""
+        self.record("forward", *([] if self.is_first else [slot - 1]), slot, slot, took_ns=took_ns)
+
+    def send_forward(self) -> None:
+        """Send the result of a forward pass that has ended."""
+        self.ctx.transmit(self.ctx.link(self.ctx.rank + 1), None, None)
+
+    def finish_backward(self, slot: int, took_ns: int) -> None:
+        """Record the backward pass of the batch with this slot, at its end, and send its result."""
+        raise NotImplementedError
+
+
+class BackpropagationStage(Stage):
+    """A stage that passes gradients back. The last stage runs both passes of a batch as one, the op ``turn``."""
+
+    def costs(self) -> tuple[float, ...]:
+        """Return the multiples of the compute time. The last stage has a single pass."""
+        return self.plan.costs[2:] if self.is_last else super().costs()
+
+    def finish_backward(self, slot: int, took_ns: int) -> None:
+        """Record the pass, and send the gradient of the inputs to the previous stage."""
+        if self.is_last:
+            self.record("turn", slot - 1, slot, took_ns=took_ns)
+        else:
+            self.record("backward", slot + 1, slot, *([] if self.is_first else [slot]), took_ns=took_ns)
+        if not self.is_first:
+            self.ctx.transmit(self.ctx.link(self.ctx.rank - 1), None, None)
+
+
+class FeedbackStage(Stage):
+    """A stage of direct feedback alignment. The last stage broadcasts each batch's error, and every stage updates from it."""
+
+    _unit_free_ns = 0
+
+    def record_forward(self, slot: int, took_ns: int) -> None:
+        """Record the forward pass, which at the last stage also computes the error."""
+        if self.is_last:
+            self.record("error", slot - 1, slot, slot, took_ns=took_ns)
+        else:
+            super().record_forward(slot, took_ns)
+
+    def send_forward(self) -> None:
+        """Send the activations on, or at the last stage have the error projected and broadcast."""
+        ctx = self.ctx
+        if not self.is_last:
+            super().send_forward()
+            return
+        self.backward_inputs += 1
+        if self.plan.feedback_ns:
+            self._unit_free_ns = max(ctx.now_ns, self._unit_free_ns) + self.plan.feedback_ns
+            ctx.call_at(self._unit_free_ns, self._broadcast, order=2 * ctx.n_workers + ctx.rank)
+        else:
+            self._broadcast(None)
+
+    def _broadcast(self, _: None) -> None:
+        for worker in range(self.ctx.rank - self.index, self.ctx.rank):
+            self.ctx.transmit(self.ctx.link(worker), None, None)
+
+    def finish_backward(self, slot: int, took_ns: int) -> None:
+        """Record the update, and free the error if this stage is the last to read it."""
+        error, readers = slot - self.index + len(self.kinds) - 1, self.plan.error_readers
+        self.record("update", error, slot, took_ns=took_ns)
+        readers[error] += 1
+        if readers[error] == len(self.kinds):
+            del readers[error]
+            self.ctx.execute(self.plan.ops[f"release:{self.kinds[-1]}"], self.ctx.rank, error)

@@ -1,0 +1,57 @@
+"""The compute times of each worker's gradients, as endless streams."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from functools import cached_property
+
+import numpy as np
+
+from decentral.timing.cluster import Cluster
+from decentral.timing.compute import duration_ns
+
+_FIRST_BLOCK, _LARGEST_BLOCK = 16, 1024
+_MOST_BUFFERED = 2**17
+"""The number of draws that all workers together keep in advance, unless that is less than one first block each."""
+
+
+class ComputeTimes:
+    """The compute times of one run. They are drawn in blocks, because one NumPy call per gradient would be slow.
+
+    Args:
+        cluster: Compute model and speeds.
+        n: Number of workers.
+        seed: Seed of the random streams.
+
+    Attributes:
+        speeds: Relative speed of each worker, shape ``(n,)``.
+    """
+
+    def __init__(self, cluster: Cluster, n: int, seed: int) -> None:
+        self._compute, self._n, self._seed = cluster.compute, n, seed
+        self.speeds = cluster.speed_of(n, seed)
+
+    @cached_property
+    def _first_blocks(self) -> np.ndarray:
+        return self._compute.draw(self._seed, np.arange(self._n), 0, _FIRST_BLOCK, self._n).reshape(
+            self._n, -1
+        )
+
+    def draws_s(self, worker: int) -> Iterator[np.ndarray]:
+        """Yield consecutive blocks of a worker's draws, in seconds at relative speed 1."""
+        yield self._first_blocks[worker]
+        drawn, largest = _FIRST_BLOCK, min(max(_MOST_BUFFERED // self._n, _FIRST_BLOCK), _LARGEST_BLOCK)
+        while True:
+            size = min(4 * drawn, largest)
+            yield self._compute.draw(self._seed, worker, drawn, size, self._n)
+            drawn += size
+
+    def durations_ns(self, worker: int) -> Iterator[int]:
+        """Return the durations of a worker's successive gradients in nanoseconds."""
+        return self.scaled_ns(worker, self.draws_s(worker), 1.0)
+
+    def scaled_ns(self, worker: int, draws_s: Iterator[np.ndarray], factor: float) -> Iterator[int]:
+        """Return the durations in nanoseconds of work that takes ``factor`` times each of a worker's draws."""
+        speed = self.speeds[worker]
+        return itertools.chain.from_iterable(duration_ns(block, speed, factor).tolist() for block in draws_s)
