@@ -54,7 +54,7 @@ from decentral.protocol.base import Network
 from decentral.protocol.cluster_protocol import ClusterProtocol, horizon_of
 from decentral.protocol.service import Service, turn_of
 from decentral.timing.cluster import Cluster
-from decentral.timing.compute import LONGEST_NS, check_surprise, duration_ns, to_ns
+from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.timing.faults import ON_RETURN, lost, separated
 from decentral.timing.links import jitter_factor
 from decentral.topology import DirectedTopology, Topology, neighbours
@@ -799,7 +799,8 @@ def _fill(workers, durations_ns, who, counts, seconds, speeds):
     for r in range(who.size):
         mine, ring = workers[who[r]], durations_ns[who[r]]
         for _ in range(counts[r]):
-            ring[mine.drawn & (ring.size - 1)] = duration_ns(seconds[read], speeds[who[r]])
+            took_ns = np.rint(seconds[read] / speeds[who[r]] * 1e9)
+            ring[mine.drawn & (ring.size - 1)] = np.int64(min(max(took_ns, 1.0), float(LONGEST_NS)))
             mine.drawn += 1
             read += 1
 

@@ -415,10 +415,9 @@ COMPUTE: dict[str, Callable[..., ComputeModel]] = {
 # -- whole nanoseconds --------------------------------------------------------------------------------------------------
 
 
-@njit
 def duration_ns(seconds, speed):
     """Of a gradient whose draw is so many seconds, on a worker of a relative speed: whole nanoseconds, 1 to ``LONGEST_NS``."""
-    return np.int64(min(max(np.rint(seconds / speed * 1e9), 1.0), float(LONGEST_NS)))
+    return np.clip(np.rint(seconds / speed * 1e9), 1, LONGEST_NS).astype(np.int64)
 
 
 def to_ns(name: str, seconds: float) -> int:
