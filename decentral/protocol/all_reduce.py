@@ -1,16 +1,17 @@
-"""All-reduce: one copy of the parameters, and every gradient waits for the others."""
+"""Synchronous data-parallel training: one global model, updated with the all-reduced mean of the workers' gradients."""
 
 from __future__ import annotations
 
 import dataclasses
 import heapq
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from functools import partial
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 
-from decentral.engine.ops import STEP, WORK, Op
+from decentral.engine.ops import STEP, WORK
+from decentral.engine.trace import Trace
 from decentral.errors import (
     InvalidInput,
     Needs,
@@ -21,6 +22,7 @@ from decentral.errors import (
     suggest,
 )
 from decentral.protocol.base import Demand, Network
+from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.collectives import (
     COLLECTIVES,
     LINKS_TIME,
@@ -28,37 +30,27 @@ from decentral.protocol.collectives import (
     ONE_COPY,
     Collective,
     check_times,
+    exposed_ns,
 )
-from decentral.protocol.loop import NOW, Loop, read_log
-from decentral.protocol.synchronous import (
-    NO_ROUTES,
-    AllReduces,
-    Meetings,
-    Rules,
-    Synchronous,
-    all_reduce,
-    together_ns,
-)
+from decentral.protocol.synchronous import SynchronousRun, barrier, count_started
 from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
 
 BATCHES = ("equal", "speed")
-_WORK, _STEP = range(2)
-"""Codes in the log."""
 
 
 def shares(speeds: np.ndarray, total: int) -> np.ndarray:
-    """How many of ``total`` equal gradients each worker takes so that all are done as early as can be.
+    """Divide ``total`` equal gradients among the workers so that the last one finishes as early as possible.
 
-    One after the other to the worker that would finish it first (lower numbers at ties), which is best for equal tasks on
-    machines of different speeds; a worker too slow to help gets none.
+    Each gradient in turn goes to the worker that would finish it first, with ties going to the lower rank. This is optimal
+    for equal tasks on machines of different speeds. A worker that is too slow to help gets none.
 
     Args:
-        speeds: (n,) relative speeds.
-        total: gradients.
+        speeds: Relative speeds of the workers, shape ``(n,)``.
+        total: Number of gradients.
 
     Returns:
-        (n,) int64 that sum to ``total``.
+        The number of gradients of each worker, int64 of shape ``(n,)``.
     """
     taken = np.zeros(len(speeds), np.int64)
     queue = [(1 / speed, i) for i, speed in enumerate(speeds.tolist())]
@@ -71,47 +63,48 @@ def shares(speeds: np.ndarray, total: int) -> np.ndarray:
 
 
 @dataclass(frozen=True)
-class AllReduce(Synchronous):
-    """Synchronous data-parallel SGD: all workers' gradients at the same parameters, their mean, one update; again.
+class AllReduce(ClusterProtocol):
+    """Synchronous data-parallel SGD, in which each update uses the mean of all workers' gradients at the same parameters.
 
-    There is one copy of the parameters. A ``step`` is at the end of a round: the gradients, then an all-reduce of
-    ``model_bytes`` among those whose gradients count, then the optimizer. It has the mean of these gradients, and the time
-    that each took. With a sharded optimizer (ZeRO-1) it is the same: a reduce-scatter and an all-gather are an all-reduce
-    in two halves, and ``optimizer_s`` is a shard's. Only the number of workers of the topology counts.
+    There is a single global model. A round consists of the gradients, an all-reduce of ``model_bytes`` among the workers
+    whose gradients count, and the optimizer. It ends with a ``step`` event, whose table lists these gradients and their
+    compute times. A sharded optimizer (ZeRO-1) has the same timing, because a reduce-scatter and an all-gather are the two
+    halves of an all-reduce; ``optimizer_s`` is then the time for one shard. The topology only supplies the number of workers.
 
-    The usual rivals of an overlapped all-reduce (:class:`~decentral.protocol.overlapped.Overlapped`): ``overlap`` is DDP as
-    it is used; ``accumulate`` makes its batch as large as the rival's has become; ``batches = "speed"`` makes fast workers
-    take more, as the rival does.
+    The options cover the usual baselines for :class:`~decentral.protocol.overlapped.Overlapped`. ``overlap`` models DDP as
+    it is used in practice, ``accumulate`` matches the larger batch of the overlapped protocol, and ``batches="speed"`` lets
+    fast workers contribute more gradients, as they do there.
 
-    *Faults.* Who is down when a round begins is not in it; who crashes before its all-reduce is left out, its gradient
-    lost (it has taken a draw), and no longer waited for; the weights are those of a mean of the gradients that are
-    there. If all are down the round begins with the first to return; a returning worker has nothing to restore. A lost
-    message is sent again (see :class:`~decentral.protocol.collectives.Collective`); an all-reduce across a partition
-    waits until that ends.
+    *Faults.* A worker that is down when a round begins does not take part in it. A worker that crashes before the all-reduce
+    starts is left out, and the others stop waiting for it. Its gradients are lost, but they have consumed draws of its random
+    stream. The step takes the mean of the remaining gradients. If all workers are down, the next round begins when the first
+    one recovers. A recovered worker has no state to restore. Lost messages are retransmitted (see
+    :class:`~decentral.protocol.collectives.Collective`), and an all-reduce across a partition waits until the partition ends.
 
     Args:
-        first: the step takes the first so many gradients of a round; the others' work is thrown away and everyone begins
-            again (m-synchronous SGD, backup workers): a ``work`` each, when they are stopped. None: all.
-        overlap: share of the compute time that the all-reduce can hide under (it begins with the first layers whose
-            gradients are there): a round takes compute + max(0, all-reduce - overlap x compute), with the compute time of
-            the slowest worker that counts, of its last micro-batch alone where it takes several. About 2/3 where the backward
-            pass is twice the forward pass.
-        batches: ``"equal"``: a gradient each; ``"speed"``: worker i takes :func:`shares` of them one after the other, by
-            its relative speed, so that nobody waits long.
-        per_round: gradients of a round together with ``batches = "speed"``; by default as many as workers. The more, the
-            better they can be shared out.
-        collective: ``"ring"`` or ``"tree"``.
-        accumulate: gradients that each worker takes one after the other in a round (micro-batches). With
-            ``batches = "speed"`` it is ``per_round`` that says how many.
-        no_sync: one all-reduce in a round. False: one after each micro-batch, for which all wait (DDP without ``no_sync()``,
-            the baseline of ACCO's released code): a round takes accumulate x (gradient + all-reduce).
-        collective_s: seconds of an all-reduce instead of what the links say.
-        optimizer_s: seconds of the optimizer's step at the end of a round; nothing hides it. A learned optimizer's are added,
-            those of a whole step: every worker computes it.
+        first: Number of workers that a step waits for, or None for all (m-synchronous SGD, backup workers). The slower
+            workers are stopped, each with a ``work`` event, and their computation is discarded.
+        overlap: Fraction of the compute time that can hide the all-reduce, which starts as soon as the gradients of the first
+            layers are available. A round takes compute + max(0, all-reduce - overlap x compute). Here compute is the time of
+            the slowest worker that counts, or of its last micro-batch if it computes several. Use about 2/3 if the backward
+            pass takes twice as long as the forward pass.
+        batches: With ``"equal"``, all workers compute the same number of gradients. With ``"speed"``, the gradients are
+            divided according to the workers' speeds (see :func:`shares`), so that no worker waits long.
+        per_round: Total number of gradients per round with ``batches="speed"``. The default is the number of workers. A
+            larger number can be divided more evenly.
+        collective: The all-reduce algorithm, ``"ring"`` or ``"tree"``.
+        accumulate: Number of micro-batches that each worker computes per round. With ``batches="speed"``, use ``per_round``
+            instead.
+        no_sync: If true, a round has one all-reduce. If false, all workers wait for an all-reduce after each micro-batch, and
+            a round takes accumulate x (gradient + all-reduce). This is DDP without ``no_sync()``, the baseline in ACCO's
+            released code.
+        collective_s: Fixed duration of an all-reduce in seconds, or None to compute it from the links.
+        optimizer_s: Duration of the optimizer's step in seconds, which overlaps with nothing. The time of a learned optimizer
+            is added in full, because every worker computes the whole step.
 
     References:
-        Chen et al.: Revisiting distributed synchronous SGD (2016), recalled; Li et al.: PyTorch distributed (VLDB 2020),
-        recalled.
+        Chen et al.: Revisiting distributed synchronous SGD (2016); Li et al.: PyTorch distributed (VLDB 2020). Both are cited
+        from memory.
     """
 
     needs: ClassVar[Needs] = {
@@ -121,6 +114,7 @@ class AllReduce(Synchronous):
         "no_sync": ("it needs accumulate above 1", lambda self, network: self.accumulate > 1),
     }
     meets: ClassVar = "gradient"
+    waits: ClassVar = True
     first: int | None = None
     overlap: float = 0.0
     batches: str = "equal"
@@ -167,60 +161,154 @@ class AllReduce(Synchronous):
     def network(
         self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
     ) -> Network:
-        """As of every protocol on this loop; there are as many workers as ``first`` says."""
+        """Return the rates of a run, after checking that ``first`` does not exceed the number of workers."""
         if self.first is not None:
             check_integer("protocol.first", self.first, 1, topology.n)
         return super().network(topology, demand, cluster)
 
     def events_per_gradient(self, network: Network) -> float:
-        """A step for all gradients of a round, and the work of the others."""
+        """Return the expected events per gradient. A round has one ``step``, and one ``work`` per stopped worker."""
         n = network.topology.n
         return (1 + n - (self.first or n)) / ((self.first or self.per_round or n) * self.accumulate)
 
-    @property
-    def ops(self) -> tuple[Op, ...]:
-        """A round's work that is thrown away, and its end."""
-        parts = 1 if self.no_sync else self.accumulate
-        return WORK, dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
-
     def steps(self, network: Network, seed: int) -> np.ndarray:
-        """(n,) gradients of each worker before an all-reduce."""
+        """Return the number of gradients that each worker computes before an all-reduce, shape ``(n,)``."""
         n = network.topology.n
         if self.batches == "speed":
             return shares((network.cluster or Cluster()).speed_of(n, seed), self.per_round or n)
         return np.full(n, self.accumulate if self.no_sync else 1)
 
-    def meetings(self, network: Network, loop: Loop) -> _Meetings:
-        """Those of a run."""
-        return _Meetings(self, network, loop)
+    def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:
+        """Simulate one run, see :meth:`ClusterProtocol.run <decentral.protocol.cluster_protocol.ClusterProtocol.run>`.
+
+        Raises:
+            RunFailed: An all-reduce waits for a partition that never ends.
+        """
+        return _AllReduceRun(self, network, seed, horizon_s, events).pieces()
 
 
-class _Meetings(Meetings):
-    """The collectives of a run of :class:`AllReduce`: so many parts to a step."""
+class _AllReduceRun(SynchronousRun):
+    """One run of :class:`AllReduce`."""
 
-    def __init__(self, protocol: AllReduce, network: Network, loop: Loop) -> None:
-        n, seed, cluster = network.topology.n, loop.chances.seed, network.cluster or Cluster()
-        parts = 1 if protocol.no_sync else protocol.accumulate
+    def __init__(
+        self, protocol: AllReduce, network: Network, seed: int, horizon_s: float, events: int
+    ) -> None:
+        n, demand = network.topology.n, network.demand
+        self.quorum, self.overlap = protocol.first or n, protocol.overlap
+        self.all_reduces_per_step = parts = 1 if protocol.no_sync else protocol.accumulate
+        self.step_op = dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
+        ops = (WORK, self.step_op) if self.quorum < n else (self.step_op,)
+        super().__init__(network, seed, horizon_s, ops, events)
+        self.steps = protocol.steps(network, seed)
+        self.most_steps, self.equal_steps = int(self.steps.max()), protocol.batches == "equal"
+        self.optimizer_ns = round((protocol.optimizer_s + demand.optimizer_s) * 1e9)
         self.collective = Collective(
-            cluster, n, protocol.collective, network.demand.model_bytes, seed, protocol.collective_s
+            self.cluster, n, protocol.collective, demand.model_bytes, seed, protocol.collective_s
         )
-        optimizer_ns = round((protocol.optimizer_s + network.demand.optimizer_s) * 1e9)
-        rules = Rules(
-            protocol.steps(network, seed),
-            first=protocol.first or n,
-            window_ns=0,
-            gradient=-1,
-            stopped=_WORK,
-            results=np.full((1, 4), -1),
-            routes=NO_ROUTES,
-            all_reduces=AllReduces(self.collective.by_number, protocol.overlap, optimizer_ns, parts, _STEP),
-        )
-        super().__init__(network, loop, rules)
-        codes = np.array([_WORK, _STEP] if rules.first < n else [_STEP])
-        self.read = partial(read_log, ops=tuple(protocol.ops[code] for code in codes), n=n, codes=codes)
 
-    def meet(self, loop: Loop) -> None:
-        """An all-reduce whose length is not known yet, or that waits for the end of a partition."""
-        members = loop.workers["ready"]
-        since_ns = together_ns(loop, int(loop.counters[NOW]), members)
-        all_reduce(loop, self.rules, since_ns, self.collective.ns(members), 0)
+    def rounds(self) -> Iterator[int]:
+        """Simulate step after step, see :meth:`SynchronousRun.rounds`."""
+        now_ns = 0
+        while True:
+            batches, communication_ns = [], 0
+            for _ in range(self.all_reduces_per_step):
+                yield now_ns
+                while len(workers := self._available_workers()) == 0:
+                    now_ns = self.outages.next_change_ns
+                    yield now_ns
+                batch = self._compute(workers, now_ns)
+                collective_ns = self.collective.ns_among(batch.members)
+                start_ns = self.connected_ns(batch.members, batch.barrier_ns)
+                now_ns = start_ns + exposed_ns(collective_ns, self.overlap * batch.overlappable_ns)
+                communication_ns += collective_ns
+                if len(batch.members):
+                    batches.append(batch)
+            if batches:
+                now_ns += self.optimizer_ns
+                self._log_step(batches, now_ns, communication_ns + self.optimizer_ns)
+
+    def _available_workers(self) -> np.ndarray:
+        """Return the workers that are up and have gradients to compute."""
+        workers = self.outages.up_workers
+        return workers if self.equal_steps else workers[self.steps[workers] > 0]
+
+    def _compute(self, workers: np.ndarray, start_ns: int) -> _Batch:
+        """Let the workers compute the gradients for one all-reduce."""
+        durations, ends = self.compute_times.peek(workers, start_ns, self.most_steps)
+        if self.equal_steps and len(workers) <= self.quorum:
+            slowest = ends[-1].argmax()
+            barrier_ns = int(ends[-1, slowest])
+            if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
+                self.compute_times.consume(workers, self.most_steps)
+                senders = workers.repeat(self.most_steps)
+                return _Batch(barrier_ns, workers, senders, durations.T.ravel(), int(durations[-1, slowest]))
+
+        steps, crash_ns = self.steps[workers], self.outages.crash_ns[workers]
+        last = steps - 1, np.arange(len(workers))
+        finish_ns = ends[last]
+        reached = _wait_for_quorum(finish_ns, crash_ns, self.quorum) if len(workers) > self.quorum else None
+        if reached is None:
+            barrier_ns, passed = barrier(finish_ns, crash_ns)
+        else:
+            barrier_ns, passed = reached
+            stopped = workers[~passed & (crash_ns >= barrier_ns)]
+            self.log.add_many(WORK, barrier_ns, stopped, duration_ns=barrier_ns - start_ns)
+        started = count_started(ends, np.minimum(crash_ns, barrier_ns))
+        self.compute_times.consume(workers, np.minimum(started, steps))
+
+        if self.most_steps == 1:
+            overlappable_ns = barrier_ns - start_ns
+        else:
+            overlappable_ns = int(durations[last][np.where(passed, finish_ns, -1).argmax()])
+        counts = steps * passed
+        counted = np.arange(self.most_steps) < counts[:, None]
+        return _Batch(
+            barrier_ns, workers[passed], workers.repeat(counts), durations.T[counted], overlappable_ns
+        )
+
+    def _log_step(self, batches: list[_Batch], time_ns: int, duration_ns: int) -> None:
+        """Log an update with the mean of all gradients in ``batches``."""
+        if time_ns <= self.horizon_ns:
+            senders = np.concatenate([batch.senders for batch in batches])
+            table = self.log.add_table(senders, np.concatenate([batch.durations_ns for batch in batches]))
+            self.log.add(self.step_op, time_ns, 0, 0, table, duration_ns=duration_ns)
+
+
+class _Batch(NamedTuple):
+    """The gradients of one all-reduce.
+
+    Attributes:
+        barrier_ns: Time at which the computation ends.
+        members: The workers whose gradients count, in increasing order.
+        senders: The worker of each gradient.
+        durations_ns: The compute time of each gradient.
+        overlappable_ns: The compute time to which ``AllReduce.overlap`` applies.
+    """
+
+    barrier_ns: int
+    members: np.ndarray
+    senders: np.ndarray
+    durations_ns: np.ndarray
+    overlappable_ns: int
+
+
+def _wait_for_quorum(
+    finish_ns: np.ndarray, crash_ns: np.ndarray, quorum: int
+) -> tuple[int, np.ndarray] | None:
+    """Wait until ``quorum`` workers have finished and are still up. Ties go to the lower rank.
+
+    Returns:
+        The time and a mask of these workers, as from :func:`~decentral.protocol.synchronous.barrier`, or None if crashes
+        prevent the quorum.
+    """
+    order = finish_ns.argsort(kind="stable")
+    order = order[(finish_ns <= crash_ns)[order]]
+    # When a worker finishes, the earlier ones are still waiting unless they have crashed in the meantime.
+    waiting = np.arange(1, len(order) + 1) - np.sort(crash_ns[order]).searchsorted(finish_ns[order])
+    enough = (waiting >= quorum).nonzero()[0]
+    if len(enough) == 0:
+        return None
+    time_ns = int(finish_ns[order[enough[0]]])
+    finished = np.zeros(len(finish_ns), bool)
+    finished[order[: enough[0] + 1]] = True
+    return time_ns, finished & (crash_ns >= time_ns)

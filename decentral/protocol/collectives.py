@@ -9,6 +9,8 @@ from decentral.timing import Cluster, Links
 from decentral.timing.compute import LONGEST_NS
 
 COLLECTIVES = ("ring", "tree")
+_CACHED_RANKS = 2**18
+"""A bound on the total size of the sets of workers whose durations a :class:`Collective` remembers."""
 MEAN_LINKS: Needs = {
     "cluster.links.jitter": ("an all-reduce takes the mean time of each step", lambda self, network: False),
 }
@@ -75,22 +77,24 @@ def all_reduce_ns(links, members: np.ndarray, message_bytes: float, seed: int, k
     return steps * float((latency_ns + wire_ns).max())
 
 
-class Collective:
-    """The all-reduces of one run, each set of members computed once.
+def exposed_ns(collective_ns: int, hidden_ns: float) -> int:
+    """Return the part of a collective that remains after up to ``hidden_ns`` of it has overlapped with computation."""
+    return collective_ns - round(min(collective_ns, hidden_ns))
 
-    A lost message is sent again, which takes the collective as much longer as messages are sent more often on average:
-    1 / (1 - mean loss). Jitter is left out: a step is as slow as its mean.
+
+class Collective:
+    """The durations of the all-reduces of one run.
+
+    Lost messages are retransmitted, which lengthens a collective by the mean number of attempts, 1 / (1 - mean loss). Jitter
+    is ignored, so each step takes its mean time.
 
     Args:
-        cluster: its links and losses.
-        n: workers.
-        kind: as of :func:`all_reduce_ns`.
-        message_bytes: of each member's vector.
-        seed: of the links' latencies.
-        collective_s: every all-reduce takes so many seconds instead.
-
-    Attributes:
-        by_number: int64 (n + 1,), nanoseconds among so many members, where only their number matters and it is known; else -1.
+        cluster: Link and loss models.
+        n: Number of workers.
+        kind: The algorithm of the collective, see :func:`all_reduce_ns`.
+        message_bytes: Size of each member's vector.
+        seed: Seed of the links' latencies.
+        collective_s: Fixed duration of every all-reduce in seconds, or None to compute it from the links.
     """
 
     def __init__(
@@ -103,28 +107,30 @@ class Collective:
         collective_s: float | None = None,
     ) -> None:
         links = cluster.links
-        self._links, self._kind, self._bytes, self._seed = links, kind, message_bytes, seed
-        self._again = 1 / (1 - cluster.faults.mean_loss)
-        # Where all links are alike only the number of members matters.
-        self._alike = (
+        self._links, self._n, self._kind, self._bytes, self._seed = links, n, kind, message_bytes, seed
+        self._attempts = 1 / (1 - cluster.faults.mean_loss)
+        self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
+        self._identical_links = (
             isinstance(links, Links)
             and not links.latency_sigma
             and not any(isinstance(value, tuple) for value in vars(links).values())
         )
-        self._known: dict[bytes, int] = {}
-        self.by_number = np.full(n + 1, -1 if collective_s is None else round(collective_s * 1e9))
-        self.by_number[0] = 0
+        self._cache: dict[int | bytes, int] = {}
 
     def ns(self, members: np.ndarray) -> int:
-        """Nanoseconds among the workers where the mask ``members`` (n,) is true."""
-        number, key = int(np.count_nonzero(members)), members.tobytes()
-        if self.by_number[number] >= 0:
-            return int(self.by_number[number])
-        if key not in self._known:
-            who = np.flatnonzero(members)
-            took = round(self._again * all_reduce_ns(self._links, who, self._bytes, self._seed, self._kind))
-            if self._alike or number == len(members):
-                self.by_number[number] = took
-                return took
-            self._known[key] = took
-        return self._known[key]
+        """Return the duration in nanoseconds among the workers for which the mask ``members``, shape ``(n,)``, is true."""
+        return self.ns_among(np.flatnonzero(members))
+
+    def ns_among(self, workers: np.ndarray) -> int:
+        """Return the duration in nanoseconds among the workers with the given ranks, in increasing order."""
+        if len(workers) == 0:
+            return 0
+        if self._fixed_ns is not None:
+            return self._fixed_ns
+        key = len(workers) if self._identical_links or len(workers) == self._n else workers.tobytes()
+        if key not in self._cache:
+            if len(self._cache) * self._n > _CACHED_RANKS:
+                self._cache.clear()
+            lossless_ns = all_reduce_ns(self._links, workers, self._bytes, self._seed, self._kind)
+            self._cache[key] = round(self._attempts * lossless_ns)
+        return self._cache[key]

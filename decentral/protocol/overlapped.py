@@ -1,21 +1,20 @@
-"""Overlapped all-reduce: one copy of the parameters, and everyone computes while the last gradients are being averaged."""
+"""Overlapped all-reduce: one global model, and workers that keep computing while their last gradients are averaged."""
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from functools import partial
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.compiling import UNWRAPPED, njit
 from decentral.engine.groups import Groups
-from decentral.engine.ops import LOAD, REDUCE, Op
+from decentral.engine.ops import LOAD, REDUCE
 from decentral.engine.trace import Replica, Trace
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer
 from decentral.protocol.base import Gradients, Network, Stop
-from decentral.protocol.cluster_protocol import Pieces
+from decentral.protocol.cluster_protocol import ClusterProtocol, Pieces
 from decentral.protocol.collectives import (
     COLLECTIVES,
     LINKS_TIME,
@@ -24,190 +23,56 @@ from decentral.protocol.collectives import (
     Collective,
     check_times,
 )
-from decentral.protocol.loop import (
-    BATCHED,
-    COMPUTED,
-    DOWN,
-    FIRST,
-    HORIZON,
-    LATER,
-    MEETING,
-    NOW,
-    START,
-    Loop,
-    at,
-    emit,
-    may_start,
-    read_log,
-    upcoming,
-)
-from decentral.protocol.synchronous import (
-    BEGIN,
-    FRESH,
-    MISSING,
-    OVER,
-    READY,
-    TAKEN,
-    Meetings,
-    Synchronous,
-    compute_alone,
-    gathered,
-    is_ready,
-    together_ns,
-)
-from decentral.timing import Cluster
-
-_NUMBER, _SIZE, _LENGTH_NS, _END_NS = range(TAKEN + 1, TAKEN + 5)
-"""Counters: collectives so far; gradients in the one that is under way, or 0; how long the last one takes, and when it ends."""
-_LOAD, _REDUCE = range(2)
-"""Codes of the ops."""
-
-
-class Rules(NamedTuple):
-    """How the collectives go.
-
-    Attributes:
-        group: micro-batches that a worker takes between two looks.
-        warm_up: collectives that are synchronous.
-        by_number: see :class:`~decentral.protocol.collectives.Collective`.
-        optimizer_ns: that an update takes beside.
-    """
-
-    group: int
-    warm_up: int
-    by_number: np.ndarray
-    optimizer_ns: int
-
-
-@njit(_nrt=False, **UNWRAPPED)
-def _join(loop, rules):
-    """Whoever is up computes."""
-    counters = loop.counters
-    if counters[NOW] == 0:
-        emit(loop, _LOAD, 0, 0, 0)
-    # What was computed by those who have all crashed since.
-    counters[BATCHED] -= counters[FRESH]
-    counters[FRESH] = 0
-    for worker in range(loop.workers.size):
-        mine = loop.workers[worker]
-        if mine.up and not mine.there:
-            mine.there, mine.ended_ns = True, counters[NOW]
-            mine.left = 1 if counters[_NUMBER] == 0 and rules.warm_up == 0 else rules.group
-            counters[MISSING] += 1
-            may_start(loop, worker)
-
-
-@njit(**UNWRAPPED)
-def _load(loop, rules):
-    """A collective starts. Its members compute on, and who is back joins them; if it is synchronous all wait for its end.
-
-    Whether Python has to say how long it takes.
-    """
-    counters, members = loop.counters, 0
-    counters[_SIZE] = gathered(loop)
-    counters[_NUMBER] += 1
-    counters[READY], overlaps = 0, counters[_NUMBER] > rules.warm_up
-    for worker in range(loop.workers.size):
-        mine = loop.workers[worker]
-        mine.member, mine.ready, mine.there = mine.ready, False, mine.ready and overlaps
-        members += mine.member
-        if mine.there:
-            mine.left = rules.group
-            counters[MISSING] += 1
-            may_start(loop, worker)
-    if overlaps:
-        emit(loop, _LOAD, 0, 0, counters[_NUMBER])
-        at(loop, counters[NOW], LATER, 0, BEGIN)
-    if rules.by_number[members] < 0 or loop.partitions.shape[1] > 0:
-        return True
-    _reduce_at(loop, counters[NOW], rules.by_number[members] + rules.optimizer_ns)
-    return False
-
-
-@njit(_nrt=False)
-def _reduce_at(loop, since_ns, length_ns):
-    """The collective ends so long after a time."""
-    loop.counters[_LENGTH_NS], loop.counters[_END_NS] = length_ns, since_ns + length_ns
-    at(loop, since_ns + length_ns, FIRST, 0, OVER)
-
-
-@njit
-def _events(loop, rules):
-    counters, workers = loop.counters, loop.workers
-    while True:
-        kind, worker, _ = upcoming(loop)
-        if kind < 0:
-            return kind
-        mine = workers[worker]
-        if kind == START:
-            compute_alone(loop, worker, rules.group, min(counters[_END_NS], counters[HORIZON] + 1))
-        elif kind == LATER:
-            _join(loop, rules)
-        elif kind == FIRST:
-            emit(loop, _REDUCE, 0, 0, counters[_NUMBER] - 1, counters[_SIZE], counters[_LENGTH_NS])
-            counters[_SIZE] = 0
-            if counters[_NUMBER] <= rules.warm_up:
-                emit(loop, _LOAD, 0, 0, counters[_NUMBER])
-        elif kind == COMPUTED:
-            mine.gradient = -1
-            is_ready(loop, worker)
-        elif kind == DOWN and mine.there:
-            counters[READY] -= mine.ready
-            counters[MISSING] -= not mine.ready
-            mine.there = mine.ready = False
-            if counters[_NUMBER] >= rules.warm_up:
-                may_start(loop, worker)  # it had gone on computing
-        if counters[MISSING] == 0 and counters[READY] > 0:
-            if _load(loop, rules):
-                return MEETING
-        elif counters[MISSING] + counters[_SIZE] == 0 and kind != LATER and counters[NOW] > 0:
-            at(loop, counters[NOW], LATER, 0, BEGIN)  # nobody computes, and nothing is waited for
+from decentral.protocol.synchronous import NEVER, StartedGradients, SynchronousRun, barrier
 
 
 @dataclass(frozen=True)
-class Overlapped(Synchronous):
-    r"""Accumulate while you communicate: the timing of ACCO, DPU and WP. After a warm-up nobody is idle.
+class Overlapped(ClusterProtocol):
+    r"""All-reduce that overlaps with gradient accumulation, as in ACCO, DPU and WP. No worker is idle after the warm-up.
 
-    There is one copy of the parameters. A worker computes groups of micro-batches one after the other. After each group it
-    looks whether its last collective has ended. If so it takes the new parameters, posts the sum of the gradients that it
-    has taken since the last post, and goes on; if not it goes on with the same parameters. A collective starts when the
-    last worker has posted and takes :math:`T`: with :math:`p_i(r)` the time worker i posts for collective r,
+    There is a single global model. A worker computes groups of micro-batches one after the other, and after each group it
+    checks whether the previous collective has ended. If so, it loads the new parameters and *posts* the sum of the gradients
+    that it has computed since its last post. Otherwise it continues at the same parameters. A collective starts when the last
+    worker has posted, and takes the time :math:`T`. If worker i posts for collective r at time :math:`p_i(r)`, then
 
     .. math:: e(r) = \max_i p_i(r) + T, \qquad p_i(r + 1) = \text{the first end of a group of } i \text{ at } e(r)
         \text{ or later}
 
-    and at least one group lies between two posts. For the first collective everyone computes one micro-batch (after a
-    warm-up a group). Of what happens at the same nanosecond the end of a collective comes first.
+    where at least one group lies between two posts. For the first collective, every worker computes a single micro-batch, or
+    a group if there is a warm-up. A collective that ends at the same nanosecond as a group ends first.
 
-    Events: a ``load`` when a collective starts, of the parameters at which everyone computes from its own post on (all see
-    the same: nothing changes between two ends of collectives), and a ``reduce`` at its end, of the gradients taken at the
-    parameters loaded one collective before. Its table has an entry for each micro-batch, so who computes faster weighs
-    more; the durations are :math:`T` and, in the table, the micro-batches'.
+    The trace has a ``load`` event at the start of each collective. It stands for the parameters at which each worker computes
+    from its own post on. These are the same for all workers, because the model changes only when a collective ends. There, a
+    ``reduce`` event applies the gradients computed at the parameters of the previous ``load``. Its table has one entry per
+    micro-batch, so faster workers have more weight. The event's duration is :math:`T`, and the table holds the compute times.
 
-    Stopped by a number of gradients, a run with slow collectives takes fewer and larger updates. Compare at equal updates
-    and at equal time too. Only the number of workers of the topology counts.
+    A run that is stopped by gradient count makes fewer and larger updates if its collectives are slow, so compare methods at
+    equal numbers of updates and at equal times as well. The topology only supplies the number of workers.
 
-    *Faults.* Who is down when the others have posted is left out, what it has computed since its last post is lost (it has
-    taken its draws), and it is no longer waited for; when it is back it joins at the next load. If all are down, those who
-    are back first compute a group at the parameters loaded last. A lost message is sent again (see
-    :class:`~decentral.protocol.collectives.Collective`); a collective across a partition waits until that ends.
+    *Faults.* A worker that crashes before a collective starts is left out, and the others stop waiting for it. Its gradients
+    that no collective has carried yet are lost, but they have consumed draws of its random stream. After it recovers, it
+    joins at the next ``load``. If all workers crash, the first ones to recover compute one group at the parameters that were
+    loaded last. Lost messages are retransmitted (see :class:`~decentral.protocol.collectives.Collective`), and a collective
+    across a partition waits until the partition ends.
 
     Args:
-        group: micro-batches between two looks (``n_grad_accumulation``).
-        warm_up: so many synchronous rounds first: one group each, the collective, then the next round begins with what came
-            out of it. For DPU; ZeRO-Offload recommends 40.
-        collective: ``"ring"`` or ``"tree"``, of ``model_bytes``: a reduce-scatter and an all-gather are its two halves.
-        collective_s: seconds of it instead of what the links say.
-        optimizer_s: seconds of the (sharded) optimizer, which comes between the two halves: :math:`T` is the sum. A learned
-            optimizer's are added.
+        group: Number of micro-batches between two checks (``n_grad_accumulation``).
+        warm_up: Number of initial rounds that are synchronous. In such a round each worker computes one group and then waits
+            for the result of the collective. This is meant for DPU, for which ZeRO-Offload recommends 40.
+        collective: The all-reduce algorithm for ``model_bytes``, ``"ring"`` or ``"tree"``. A reduce-scatter and an all-gather
+            are its two halves.
+        collective_s: Fixed duration of an all-reduce in seconds, or None to compute it from the links.
+        optimizer_s: Duration in seconds of the (sharded) optimizer, which runs between the two halves and is part of
+            :math:`T`. The time of a learned optimizer is added.
 
     References:
-        Nabli et al.: ACCO: Accumulate while you communicate (NeurIPS 2025; arXiv 2406.02613), read, and its released code;
-        Ren et al.: ZeRO-Offload (USENIX ATC 2021), recalled.
+        Nabli et al.: ACCO: Accumulate while you communicate (NeurIPS 2025; arXiv 2406.02613), checked against the paper and
+        its released code; Ren et al.: ZeRO-Offload (USENIX ATC 2021), cited from memory.
     """
 
     needs: ClassVar[Needs] = {**MEAN_LINKS, **ONE_COPY, **LINKS_TIME}
     meets: ClassVar = "batches"
+    waits: ClassVar = True
     group: int = 1
     warm_up: int = 0
     collective: str = "ring"
@@ -221,14 +86,14 @@ class Overlapped(Synchronous):
         check_times(self.collective_s, self.optimizer_s)
 
     def events_per_gradient(self, network: Network) -> float:
-        """A load and a reduce for at least a group of every worker."""
+        """Return an upper bound on the events per gradient: a ``load`` and a ``reduce`` for one group of every worker."""
         return 2 / (network.topology.n * self.group)
 
     def _source(self, network: Network, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
-        """All rounds up to the stop.
+        """Return the source of all events up to the stop.
 
         Raises:
-            InvalidInput: a stop before every worker has given one gradient.
+            InvalidInput: The run would stop before every worker has contributed one gradient.
         """
         n = network.topology.n
         if isinstance(stop, Gradients) and stop.gradients < n:
@@ -238,41 +103,92 @@ class Overlapped(Synchronous):
             )  # fmt: skip
         return super()._source(network, stop, seed, keeps=keeps)
 
-    @property
-    def ops(self) -> tuple[Op, ...]:
-        """When a collective starts, and when it ends."""
-        return LOAD, REDUCE
+    def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:
+        """Simulate one run, see :meth:`ClusterProtocol.run <decentral.protocol.cluster_protocol.ClusterProtocol.run>`.
 
-    def meetings(self, network: Network, loop: Loop) -> _Meetings:
-        """Those of a run."""
-        return _Meetings(self, network, loop)
+        Raises:
+            RunFailed: An all-reduce waits for a partition that never ends.
+        """
+        return _OverlappedRun(self, network, seed, horizon_s, events).pieces()
 
 
-class _Meetings(Meetings):
-    """The collectives of a run of :class:`Overlapped`."""
+class _OverlappedRun(SynchronousRun):
+    """One run of :class:`Overlapped`."""
 
-    events = staticmethod(_events)
-
-    def __init__(self, protocol: Overlapped, network: Network, loop: Loop) -> None:
-        cluster, n = network.cluster or Cluster(), network.topology.n
+    def __init__(
+        self, protocol: Overlapped, network: Network, seed: int, horizon_s: float, events: int
+    ) -> None:
+        super().__init__(network, seed, horizon_s, (LOAD, REDUCE), events)
+        self.group, self.warm_up = protocol.group, protocol.warm_up
+        self.optimizer_ns = round((protocol.optimizer_s + network.demand.optimizer_s) * 1e9)
         self.collective = Collective(
-            cluster,
-            n,
-            protocol.collective,
-            network.demand.model_bytes,
-            loop.chances.seed,
-            protocol.collective_s,
+            self.cluster, self.n, protocol.collective, network.demand.model_bytes, seed, protocol.collective_s
         )
-        optimizer_ns = round((protocol.optimizer_s + network.demand.optimizer_s) * 1e9)
-        rules = Rules(protocol.group, protocol.warm_up, self.collective.by_number, optimizer_ns)
-        super().__init__(network, loop, rules)
-        self.read = partial(read_log, ops=protocol.ops, n=n)
 
-    def meet(self, loop: Loop) -> None:
-        """A collective whose length is not known yet, or that waits for the end of a partition."""
-        members = loop.workers["member"]
-        length_ns = self.collective.ns(members) + self.rules.optimizer_ns
-        _reduce_at(loop, together_ns(loop, int(loop.counters[NOW]), members), length_ns)
+    def rounds(self) -> Iterator[int]:
+        """Simulate collective after collective, see :meth:`SynchronousRun.rounds`."""
+        number = 0  # collectives that have started
+        now_ns = reduced_ns = 0  # reduced_ns is the end of the latest collective
+        posted_ns = np.full(
+            self.n, NEVER
+        )  # last post of each worker that has kept computing since, else NEVER
+        self.log.add(LOAD, 0, 0, 0, 0)
+        while True:
+            yield now_ns
+            # The members of the latest collective continue from their posts, and the other workers that are up join now.
+            workers = (self.outages.up | (posted_ns < NEVER)).nonzero()[0]
+            if len(workers) == 0:
+                now_ns = self.outages.next_change_ns
+                continue
+            clock_ns, crash_ns = np.minimum(posted_ns[workers], now_ns), self.outages.crash_ns[workers]
+            posted_ns.fill(NEVER)
+            group = 1 if number == 0 and self.warm_up == 0 else self.group
+            gradients, post_ns = self._accumulate(workers, clock_ns, crash_ns, group, reduced_ns)
+            now_ns, passed = barrier(post_ns, crash_ns)
+            if now_ns > self.horizon_ns:
+                continue
+            members, synchronous = workers[passed], number < self.warm_up
+            if len(members) < len(workers) and not synchronous:
+                # Workers that posted and then crashed had kept computing until the crash, which consumed draws.
+                self.compute_times.compute(workers, clock_ns, np.where(passed, 0, NEVER), crash_ns)
+            if len(members) == 0:
+                now_ns = max(now_ns, reduced_ns)
+                continue
+
+            if not synchronous:
+                self.log.add(LOAD, now_ns, 0, 0, number + 1)
+                posted_ns[members] = post_ns[passed]
+            duration_ns = self.collective.ns_among(members) + self.optimizer_ns
+            reduced_ns = self.connected_ns(members, now_ns) + duration_ns
+            if reduced_ns > self.horizon_ns:
+                return
+            order = gradients.owner.argsort(kind="stable")  # the table lists the gradients worker by worker
+            order = order[passed[gradients.owner[order]]]
+            table = self.log.add_table(workers[gradients.owner[order]], gradients.duration_ns[order])
+            self.log.add(REDUCE, reduced_ns, 0, 0, number, table, duration_ns=duration_ns)
+            if synchronous:
+                now_ns = reduced_ns
+                self.log.add(LOAD, now_ns, 0, 0, number + 1)
+            number += 1
+
+    def _accumulate(
+        self, workers: np.ndarray, clock_ns: np.ndarray, crash_ns: np.ndarray, group: int, reduced_ns: int
+    ) -> tuple[StartedGradients, np.ndarray]:
+        """Let each worker compute at least one group, and further groups until one ends at ``reduced_ns`` or later.
+
+        Returns:
+            The gradients, and the time at which each worker posts them. That time is later than the worker's crash or the
+            horizon if it does not get that far. ``clock_ns`` is advanced in place.
+        """
+        unlimited = np.full(len(workers), NEVER)
+        parts = [self.compute_times.compute(workers, clock_ns, unlimited, np.minimum(crash_ns, reduced_ns))]
+        started = np.bincount(parts[0].owner, minlength=len(workers))
+        remaining = np.where(started == 0, group, -started % group)  # to complete the current group
+        if np.count_nonzero(remaining):
+            until_ns = np.minimum(crash_ns, self.horizon_ns)
+            parts.append(self.compute_times.compute(workers, clock_ns, remaining, until_ns))
+        posts = (remaining == 0) & (clock_ns >= reduced_ns)
+        return StartedGradients.joined(parts), np.where(posts, clock_ns, NEVER)
 
 
 def rounds_of_counts(counts: ArrayLike, *, seed: int | None = None) -> Trace:

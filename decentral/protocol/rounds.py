@@ -1,4 +1,4 @@
-"""Rounds: some gradients each, then everyone meets."""
+"""Synchronous rounds: every worker computes some gradients, and then all workers synchronize."""
 
 from __future__ import annotations
 
@@ -6,16 +6,14 @@ import dataclasses
 import inspect
 import os
 import warnings
+from collections.abc import Generator
 from dataclasses import dataclass
 from functools import cached_property
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.compiling import njit
-from decentral.engine.groups import Groups
-from decentral.engine.ops import AVERAGE, EXCHANGE, GATHER, GRADIENT, GRADIENT_COMMIT, MIX, Op
 from decentral.engine.trace import Trace
 from decentral.errors import (
     InvalidInput,
@@ -27,117 +25,19 @@ from decentral.errors import (
     suggest,
 )
 from decentral.protocol.base import Demand, Network
-from decentral.protocol.collectives import COLLECTIVES, MEAN_LINKS, Collective
-from decentral.protocol.loop import (
-    COMPUTED,
-    DOWN,
-    GRADIENT_OPS,
-    LATER,
-    LINK,
-    MEETING,
-    NOW,
-    START,
-    UP,
-    Loop,
-    LoopProtocol,
-    at,
-    compiled,
-    emit,
-    links_between,
-    lose_gradient,
-    push,
-    read_log,
-    start_gradient,
-    upcoming,
-)
-from decentral.protocol.synchronous import (
-    BEGIN,
-    MEETINGS,
-    MISSING,
-    NO_ALL_REDUCES,
-    NO_ROUTES,
-    OVER,
-    READY,
-    RESULT_NS,
-    RESULTS,
-    SEND,
-    AllReduces,
-    Meetings,
-    Routes,
-    Rules,
-    Synchronous,
-    all_reduce,
-    asks,
-    begin,
-    end_results,
-    return_to,
-    together_ns,
-)
-from decentral.timing import Cluster, Purpose
+from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.protocol.collectives import COLLECTIVES, MEAN_LINKS
+from decentral.protocol.mixing import Mixing, random_pairs
+from decentral.protocol.rounds_run import RoundsRun
+from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
-from decentral.timing.tapes import uniform_runs
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 
+__all__ = ["Mixing", "Rounds", "random_pairs"]
+
 ON_GRAPH = ("metropolis", "uniform_neighbours", "laplacian", "push_sum", "matchings", "matcha")
-"""The schedules that mix along the topology's edges; the others make graphs of their own."""
+"""The schedules that mix along the topology's edges. The others build their own graphs."""
 RANDOM_PAIRS = "random_pairs"
-_COMMIT, _GRADIENT, _MEET = GRADIENT_OPS.index(GRADIENT_COMMIT), len(GRADIENT_OPS), len(GRADIENT_OPS) + 1
-"""Codes of ops."""
-
-
-@compiled
-def _one_done(loop, worker):
-    """Of a gradient and the messages one is there. With the second the gradient is applied."""
-    mine = loop.workers[worker]
-    mine.left -= 1
-    if mine.left == 0:
-        emit(loop, _COMMIT, worker, mine.gradient, -1, -1, mine.took_ns)
-        mine.gradient = -1
-        loop.counters[MISSING] -= 1
-
-
-@compiled
-def _go_on(loop):
-    """The next round begins when messages and gradients are there."""
-    if loop.counters[MISSING] == 0 and loop.counters[READY] == 0:
-        at(loop, loop.counters[NOW], LATER, 0, BEGIN)
-
-
-@njit
-def _overlapping(loop, rules):
-    """Messages are sent while one gradient is computed, and that is applied when both are there."""
-    counters, workers = loop.counters, loop.workers
-    while True:
-        kind, worker, number = upcoming(loop)
-        if kind < 0:
-            return kind
-        mine = workers[worker]
-        if kind == START:
-            start_gradient(loop, worker)
-            mine.ready, mine.left = True, 2
-            counters[READY] += 1  # until the messages are there
-            if counters[READY] == counters[MISSING] and asks(loop, rules):
-                return MEETING
-        elif kind == COMPUTED:
-            mine.took_ns = counters[NOW] - mine.started_ns
-            _one_done(loop, worker)
-            _go_on(loop)
-        elif kind == DOWN and mine.left > 0:
-            lose_gradient(loop, worker)
-            mine.left = 0
-            counters[MISSING] -= 1
-            _go_on(loop)
-        elif kind == UP:
-            return_to(loop, rules, worker)
-        elif kind == LATER and number == BEGIN:
-            begin(loop, rules)
-        elif kind == LATER:
-            end_results(loop, rules)
-            counters[READY] = 0
-            for each in range(workers.size):
-                if workers[each].left > 0:
-                    _one_done(loop, each)
-            _go_on(loop)
 
 
 def _averages(network: Network) -> bool:
@@ -145,62 +45,75 @@ def _averages(network: Network) -> bool:
 
 
 @dataclass(frozen=True)
-class Rounds(Synchronous):
-    """Every worker takes some gradients; then they meet, and the next round begins. DGD, D-PSGD, local SGD, DiLoCo, SGP.
+class Rounds(ClusterProtocol):
+    """Synchronous rounds of local gradient steps and communication, as in DGD, D-PSGD, local SGD, DiLoCo and SGP.
 
-    How they meet is what the algorithm likes best of: ``mix``, all neighbours of the round at once, with the weights of
-    the schedule ``mixing``; ``average``, an all-reduce of the messages; ``exchange``, between the pairs of the round, where
-    the schedule has nothing but pairs; ``pairs``, exchanges between random pairs. Meetings are *atomic*: all messages are
-    taken and applied at their end, and nobody computes meanwhile, so it is as if they were taken at the beginning. Means
-    are conserved wherever the weights' columns sum to 1: always by exchanges, by averages of all workers, and by mixing
-    with symmetric or push-sum weights.
+    In each round, every worker computes some gradients, waits for the others at a barrier, and then communicates. The
+    algorithm chooses one of these communication patterns:
 
-    *Time.* A round ends when its last gradient and then its messages have come. In a ``mix`` or ``exchange`` each NIC sends
-    its messages one after the other and receives so; it takes the sum of its transmissions, the larger of both directions, and
-    the largest latency of its links. With half duplex it receives after it has sent, and latency passes meanwhile. An
-    ``average`` takes what :class:`~decentral.protocol.collectives.Collective` says, and passes beside the round's gradients where
-    the algorithm's messages are those of the meeting before (``Demand.sent_before``).
+    * ``mix``: each worker combines its neighbors' messages with the weights of the schedule ``mixing``.
+    * ``average``: an all-reduce computes the mean of all messages.
+    * ``exchange``: the pairs of the round exchange messages. The schedule must consist of matchings.
+    * ``pairs``: random pairs exchange messages.
 
-    An algorithm may ask for several mixing steps per round (``Demand.mixings``: MSDA, ADOM+). They follow one another, each
-    takes its own time and the next matrix of the schedule; who is in the first is in all of them.
+    Communication is *atomic*: all messages are read and applied when it ends. No worker computes in the meantime, so this is
+    equivalent to reading them when it begins. The mean over workers is conserved whenever the columns of the weights sum to
+    1. This holds for exchanges, for averages of all workers, and for mixing with symmetric or push-sum weights.
 
-    *Faults.* Who is down when a round begins is not in it; who crashes before the others meet is left out of the meeting
-    and no longer waited for, and its gradient under way is lost (its earlier ones of the round are not). Left out of
-    ``mix``: its weight goes to the receiver's own message (under push-sum it stays with the sender, whose mass would be
-    lost); of ``average``: the weights are 1/k over those who are there. If all are down the round begins with the first
-    to return. A lost message, or one that a partition stops, is left out of ``mix`` in the same way; its pair skips an
-    ``exchange``; an ``average`` sends it again, and waits until the partition ends. A worker that returns joins the next
-    round; its state is kept, reset, or copied from its lowest-numbered neighbour that it can reach, when it returns. Where all
-    hold one state (``Demand.common_state``: DiLoCo), who missed an ``average`` copies it from one who did not, before it takes
-    part again; behind a partition it waits for that.
+    *Timing.* A round ends when its last gradient has finished and then its last message has arrived. In a ``mix`` or an
+    ``exchange``, each NIC sends its messages one after the other and receives them in the same way. It needs the sum of its
+    transmission times in the busier direction, plus the largest latency of its links. A half-duplex NIC receives after it
+    has sent, and the latency elapses while it sends. The duration of an ``average`` is given by
+    :class:`~decentral.protocol.collectives.Collective`. It overlaps with the round's gradients if the algorithm sends the
+    messages of the previous round (``Demand.sent_before``).
+
+    An algorithm may request several mixing steps per round (``Demand.mixings``), as MSDA and ADOM+ do. They run one after
+    the other among the same workers, and each takes its own time and the next matrix of the schedule.
+
+    *Crashes.* A worker that is down when a round begins does not take part in it. A worker that crashes before the barrier
+    is complete is left out of the communication, and the others stop waiting for it. It loses the gradient in progress but
+    keeps its earlier ones. In a ``mix``, the weight of a missing message goes to the receiver's own message, except that
+    under push-sum it stays with the sender so that no mass is lost. An ``average`` of k remaining workers has weights 1/k.
+    If all workers are down, the next round begins when the first one recovers.
+
+    *Recovery.* A worker that recovers joins the next round. On recovery its state is kept, reset, or copied from its
+    lowest-numbered reachable neighbor, according to ``Faults.on_return``. If all workers hold a common state
+    (``Demand.common_state``, as in DiLoCo), a worker that missed an ``average`` first copies that state from a worker that
+    did not. It sits out until it can reach such a worker.
+
+    *Losses and partitions.* A message that is lost or blocked by a partition is left out of a ``mix`` like that of a crashed
+    worker, and it cancels the ``exchange`` of its pair. An ``average`` retransmits lost messages and waits until a partition
+    ends.
 
     Args:
-        mixing: the schedule, a key of ``SCHEDULES`` or ``"random_pairs"``: a perfect matching per round, drawn (for an odd
-            number of workers one stays alone). Or a matrix W of your own on the topology's links, x_i <- sum_j W_ij x_j: a
-            NumPy array, a SciPy sparse matrix, or the name of a ``.npy``, ``.npz`` or ``.csv`` file
-            (:meth:`Schedule.of <decentral.topology.Schedule.of>`); or a :class:`Schedule`. Its rows sum to one, for push-sum
-            its columns. By default what the algorithm asks for (``"metropolis"``), on a directed topology ``"push_sum"``.
-        local_steps: gradients per round; by default what the algorithm asks for.
-        round_s: seconds to compute per round instead: everyone takes as many gradients as fit, and the one under way is
-            thrown away. A worker that fits none takes none, and still meets.
-        participants: of an ``average``, so many workers, drawn anew for every round, take its steps, and their mean goes to all
-            (FedAvg with sampled clients). It costs an all-reduce among them, whose way back stands for the download of the
-            next ones. Not with crashes.
-        overlap: the messages of a ``mix`` are sent while the gradient is computed, at the same parameters (Lian et al.
-            2017): a round takes the longer of the two, and a worker's gradient is applied after the mix.
-        collective: ``"ring"`` or ``"tree"``, for ``average``.
-        directed: argument of the schedule, like those that follow; None for its own default.
-        k: see ``SCHEDULES``.
-        budget: see ``SCHEDULES``.
-        rounds: see ``SCHEDULES``.
-        radius: see ``SCHEDULES``.
-        mixing_seed: its ``seed``.
-        graphs: lists of edges, for kind ``"list"``.
+        mixing: The mixing schedule. This is a key of ``SCHEDULES``, a :class:`Schedule`, or ``"random_pairs"`` for a new
+            random perfect matching in each round (one worker stays alone if their number is odd). It can also be your own
+            matrix W on the topology's links, for the update x_i <- sum_j W_ij x_j, given as a NumPy array, a SciPy sparse
+            matrix, or the name of a ``.npy``, ``.npz`` or ``.csv`` file (see
+            :meth:`Schedule.of <decentral.topology.Schedule.of>`). Its rows must sum to one, or its columns for push-sum. The
+            default is the algorithm's choice, usually ``"metropolis"``, and ``"push_sum"`` on a directed topology.
+        local_steps: Number of gradients per worker and round. The default is the algorithm's choice.
+        round_s: Compute time per round in seconds, instead of ``local_steps``. Each worker computes as many gradients as fit
+            and discards the one in progress. A worker that finishes none still communicates.
+        participants: Number of workers that are sampled for each round of an ``average``, as in FedAvg with client sampling.
+            Only they compute, and all workers receive their mean. This costs one all-reduce among the participants, whose
+            second half stands for the download by the next participants. It cannot be combined with crashes.
+        overlap: Whether the messages of a ``mix`` are sent while the gradient is computed at the same parameters (Lian et
+            al., 2017). A round then takes the longer of the two times, and each gradient is applied after the mix.
+        collective: The all-reduce algorithm of an ``average``, ``"ring"`` or ``"tree"``.
+        directed: Argument of the schedule, see ``SCHEDULES``. For this and the following arguments, None selects the
+            schedule's default.
+        k: Argument of the schedule.
+        budget: Argument of the schedule.
+        rounds: Argument of the schedule.
+        radius: Argument of the schedule.
+        mixing_seed: The schedule's argument ``seed``.
+        graphs: One list of edges per round, for ``mixing="list"``.
 
     References:
         Lian et al.: Can decentralized algorithms outperform centralized algorithms? (NeurIPS 2017); Stich: Local SGD
-        converges fast and communicates little (ICLR 2019); Assran et al.: Stochastic gradient push (ICML 2019); all
-        recalled.
+        converges fast and communicates little (ICLR 2019); Assran et al.: Stochastic gradient push (ICML 2019). All are
+        cited from memory.
     """
 
     needs: ClassVar[Needs] = {
@@ -221,6 +134,7 @@ class Rounds(Synchronous):
             lambda self, network: not network.demand.common_state,
         ),
     }
+    waits: ClassVar = True
     mixing: str | Schedule | np.ndarray | sp.sparray | None = None
     local_steps: int | None = None
     round_s: float | None = None
@@ -272,7 +186,7 @@ class Rounds(Synchronous):
 
     @cached_property
     def _own(self) -> Schedule | None:
-        """The schedule that was given itself, or lies in a file."""
+        """The schedule that the user passed as an object or a file, or None."""
         if isinstance(self.mixing, str) and self.mixing.endswith((".npy", ".npz", ".csv")):
             return Schedule.load(self.mixing)
         return self.mixing if isinstance(self.mixing, Schedule) else None
@@ -286,14 +200,14 @@ class Rounds(Synchronous):
         return {name: value for name, value in given.items() if value is not None}
 
     def schedule(self, topology: Topology | DirectedTopology, default: str = "metropolis") -> Schedule | None:
-        """The mixing matrices in turn; None for random pairs.
+        """Return the sequence of mixing matrices, or None for random pairs.
 
         Args:
-            topology: the graph.
-            default: what the algorithm asks for.
+            topology: The communication graph.
+            default: The algorithm's choice, which applies if ``mixing`` is None.
 
         Raises:
-            InvalidInput: the schedule cannot be made on that topology, or never connects it.
+            InvalidInput: The schedule cannot be built on this topology, or never connects it.
         """
         if self._own is not None:
             if self._own.n != topology.n:
@@ -310,15 +224,16 @@ class Rounds(Synchronous):
         directed = isinstance(topology, DirectedTopology) and mixing == "metropolis"
         return SCHEDULES["push_sum" if directed else mixing](topology, **self._arguments)
 
-    def _meeting(self, demand: Demand, schedule: Schedule | None) -> str:
+    def _pattern(self, demand: Demand, schedule: Schedule | None) -> str:
+        """Return the communication pattern of a run, after checking that the settings suit the algorithm."""
         offered = ["average", "pairs"]
         if schedule is not None:
             mean = "mix" in demand.meetings and schedule.row_stochastic
             offered.append("mix" if mean or "push_sum" not in demand.meetings else "push_sum")
         if schedule is None or schedule.matchings_only:
             offered.append("exchange")
-        meeting = demand.choose("rounds", tuple(offered))
-        if demand.fixed_weights and meeting == "mix" and schedule is not None and schedule.period > 1:
+        pattern = demand.choose("rounds", tuple(offered))
+        if demand.fixed_weights and pattern == "mix" and schedule is not None and schedule.period > 1:
             raise InvalidInput(
                 "protocol.mixing", f"{schedule.name}, {schedule.period} matrices in turn", "one matrix for every round",
                 f"This algorithm needs the same weights every time: mixing = {demand.mixing!r}.",
@@ -332,11 +247,11 @@ class Rounds(Synchronous):
                 f"Its recursion takes {demand.local_steps} gradient of every worker, then mixes.",
             )  # fmt: skip
         once = self._steps(demand) == demand.mixings == 1
-        if self.overlap and (meeting not in ("mix", "push_sum") or not once):
-            got = f"{demand.mixings} {meeting} after {self._steps(demand)} gradients"
+        if self.overlap and (pattern not in ("mix", "push_sum") or not once):
+            got = f"{demand.mixings} {pattern} after {self._steps(demand)} gradients"
             advice = "Messages are sent once, while one gradient is computed at the parameters they carry."
             raise InvalidInput("protocol.overlap", got, "mix after 1 gradient", advice)
-        return meeting
+        return pattern
 
     def _steps(self, demand: Demand) -> int:
         return demand.local_steps if self.local_steps is None else self.local_steps
@@ -349,12 +264,12 @@ class Rounds(Synchronous):
     def network(
         self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
     ) -> Network:
-        """The clocks: gradients at the rate of workers that never wait, which is an upper bound of what comes about.
+        """Return the rates of a run. The gradient rate is that of workers that never wait, and thus an upper bound.
 
-        The topology's rates are those of the schedule's links, means over its period, per gradient of a worker.
+        The topology's rates are those of the schedule's links per gradient of a worker, averaged over the schedule's period.
 
         Raises:
-            InvalidInput: no common way to meet; a schedule that never connects the graph.
+            InvalidInput: The algorithm supports none of the communication patterns, or the schedule never connects the graph.
         """
         cluster = Cluster() if cluster is None else cluster
         if self.participants is not None:
@@ -370,8 +285,8 @@ class Rounds(Synchronous):
                 )
                 raise InvalidInput("protocol.participants", self.participants, allowed)
         schedule = self.schedule(topology, demand.mixing)
-        meeting = self._meeting(demand, schedule)
-        if schedule is not None and meeting in ("mix", "push_sum"):
+        pattern = self._pattern(demand, schedule)
+        if schedule is not None and pattern in ("mix", "push_sum"):
             _check_weights(schedule, demand, own=self._own is not None)
         faults = cluster.faults
         if (demand.fixed_weights or demand.exact_rounds) and (
@@ -382,14 +297,14 @@ class Rounds(Synchronous):
                 "Its recursion needs every worker and every message. Those of dpsgd, local_sgd and diloco do not.",
             )  # fmt: skip
         demand.check_sum(
-            cluster, "rounds of 'mix' with lost messages" if meeting == "mix" and faults.mean_loss else ""
+            cluster, "rounds of 'mix' with lost messages" if pattern == "mix" and faults.mean_loss else ""
         )
-        demand = dataclasses.replace(demand, meetings=(meeting,))
+        demand = dataclasses.replace(demand, meetings=(pattern,))
         n = topology.n
         time_unit_s = 1 / cluster.gradient_rate(n)
-        mixed = schedule if meeting == "mix" else None
+        mixed = schedule if pattern == "mix" else None
         network = Network(topology, 1 / time_unit_s, time_unit_s, demand, cluster, schedule=mixed)
-        if meeting in ("average", "pairs") or schedule is None:
+        if pattern in ("average", "pairs") or schedule is None:
             links, own = n // 2, topology
         elif schedule.symmetric:
             links = sum(len(schedule.pairs(r)) for r in range(schedule.period)) / schedule.period
@@ -404,31 +319,26 @@ class Rounds(Synchronous):
         return dataclasses.replace(network, topology=own)
 
     def events_per_gradient(self, network: Network) -> float:
-        """One (two with overlap) and its share of the meetings."""
+        """Return the expected events per gradient: one (two with overlap), plus a share of the synchronizations."""
         demand = network.demand
-        meeting = self._meeting(demand, self.schedule(network.topology, demand.mixing))
-        per_round = network.topology.n / 2 if meeting in ("exchange", "pairs") else demand.mixings
+        pattern = self._pattern(demand, self.schedule(network.topology, demand.mixing))
+        per_round = network.topology.n / 2 if pattern in ("exchange", "pairs") else demand.mixings
         gradients = network.topology.n * self._gradients_per_round(network)
         return 1 + self.overlap + per_round / gradients
 
-    @property
-    def ops(self) -> tuple[Op, ...]:
-        """The last one is that of the meetings: :meth:`meetings` knows which."""
-        return (*GRADIENT_OPS, GRADIENT)
+    def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:
+        """Simulate one run, see :meth:`ClusterProtocol.run <decentral.protocol.cluster_protocol.ClusterProtocol.run>`.
 
-    def links(self, network: Network, seed: int) -> np.ndarray:
-        """Those of the graph, where who returns takes a neighbour's state."""
-        faults = (network.cluster or Cluster()).faults
-        copies = faults.outage and faults.on_return == "copy"
-        return LoopProtocol.links(self, network, seed) if copies else super().links(network, seed)
-
-    def meetings(self, network: Network, loop: Loop) -> _Meetings:
-        """Those of a run."""
-        return _Meetings(self, network, loop)
+        Raises:
+            RunFailed: An all-reduce waits for a partition that never ends.
+        """
+        schedule = self.schedule(network.topology, network.demand.mixing)
+        pattern = self._pattern(network.demand, schedule)
+        return RoundsRun(self, pattern, schedule, network, seed, horizon_s, events).pieces()
 
 
 def _check_weights(schedule: Schedule, demand: Demand, own: bool) -> None:
-    """Refuse a matrix of another convention than the algorithm's: it would run, and go elsewhere."""
+    """Reject a matrix that is not normalized as the algorithm expects, because the run would converge to a wrong point."""
     rows, columns = schedule.row_stochastic, schedule.column_stochastic
     pushes = "push_sum" in demand.meetings
     got = f"{schedule.name}: its {'rows' if rows else 'columns'} sum to one, its {'columns' if rows else 'rows'} do not"
@@ -451,203 +361,3 @@ def _check_weights(schedule: Schedule, demand: Demand, own: bool) -> None:
             "objectives.",
             stacklevel=3,
         )
-
-
-class _Meetings(Meetings):
-    """The meetings of a run of :class:`Rounds`."""
-
-    def __init__(self, protocol: Rounds, network: Network, loop: Loop) -> None:
-        n, demand, cluster = network.topology.n, network.demand, network.cluster or Cluster()
-        schedule = protocol.schedule(network.topology, demand.mixing)
-        self.meeting = protocol._meeting(demand, schedule)
-        self.schedule = None if self.meeting == "pairs" else schedule
-        self.paired = self.meeting in ("exchange", "pairs")
-        self.random = self.paired and self.schedule is None
-        if self.random and cluster.faults.burst_start > 0:
-            raise InvalidInput(
-                "cluster.faults.burst_start", cluster.faults.burst_start, "0 with random pairs",
-                "Their links are new in every round and remember no bursts; use loss.",
-            )  # fmt: skip
-        self.bytes = demand.message_bytes
-        all_reduces = NO_ALL_REDUCES
-        if self.meeting == "average":
-            kind = "gather" if demand.gathered else protocol.collective
-            self.collective = Collective(cluster, n, kind, self.bytes, loop.chances.seed)
-            optimizer_ns = round(demand.optimizer_s * 1e9)
-            all_reduces = AllReduces(
-                self.collective.by_number, float(demand.sent_before), optimizer_ns, 1, _MEET
-            )
-        rules = Rules(
-            steps=np.full(n, protocol._steps(demand)),
-            first=n,
-            window_ns=0 if protocol.round_s is None else max(round(protocol.round_s * 1e9), 1),
-            gradient=_GRADIENT,
-            stopped=-1,
-            results=np.full((max(n // 2, 1), 4), -1),
-            routes=NO_ROUTES
-            if self.meeting == "average"
-            else self._routes(cluster, n, loop.chances.seed, demand.mixings),
-            all_reduces=all_reduces,
-        )
-        super().__init__(network, loop, rules)
-        self.common_state, self.participants = demand.common_state, protocol.participants or n
-        self.steps, self.averages = rules.steps.copy(), 0
-        self._choose(0)
-        if protocol.overlap:
-            self.events = _overlapping
-        overlap, outage = protocol.overlap, cluster.faults.outage
-        restores = "copy" if demand.common_state else cluster.faults.on_return
-        copies, resets = (outage and restores == how for how in ("copy", "reset"))
-        # Of the ops in the log, those that can occur.
-        occur = [overlap, overlap, overlap and outage, copies, resets, not overlap, True]
-        self.codes = np.flatnonzero(occur)
-        mean = GATHER if demand.gathered else AVERAGE
-        meet = EXCHANGE if self.paired else mean if self.meeting == "average" else MIX
-        self.ops = tuple((*protocol.ops, meet)[code] for code in self.codes)
-        self.tables: dict[int, tuple[np.ndarray, ...]] = {}
-        # Tables of meetings at which all is well come first.
-        self.well = self.number = (
-            1 if self.schedule is None or self.meeting == "average" else self.schedule.period
-        )
-
-    def _routes(self, cluster: Cluster, n: int, seed: int, steps: int) -> Routes:
-        """Links and weights of each round of the schedule's period; one that is used in several rounds is the same."""
-        common = {"members": np.zeros(n, bool), "steps": steps, "op": _MEET, "paired": self.paired}
-        if self.random:
-            order = np.arange(n // 2 * 2)
-            start, arrived = np.array([0, len(order)]), np.zeros(len(order), bool)
-            return Routes(np.zeros(len(order), LINK), order, start, arrived, drawn=True, **common)
-        schedule = self.schedule
-        assert schedule is not None
-        self.rounds = [Mixing.of(schedule, k, paired=self.paired) for k in range(len(schedule.rounds))]
-        keys = [mixing.source * n + mixing.target for mixing in self.rounds]
-        used, order = np.unique(np.concatenate(keys), return_inverse=True)
-        start = np.cumsum([0, *(len(key) for key in keys)])
-        return Routes(
-            links_between(cluster.links, used // n, used % n, self.bytes, seed),
-            order, start, np.zeros(np.diff(start).max(), bool), drawn=False, **common,
-        )  # fmt: skip
-
-    def meet(self, loop: Loop) -> None:
-        """Some are missing in a mean; some messages did not come, which needs a table of its own; or pairs are to be drawn."""
-        number, routes = int(loop.counters[MEETINGS]), self.rules.routes
-        if self.meeting == "average":
-            self._average(loop, int(loop.counters[NOW]))
-        elif self.random:
-            self._draw_pairs(number, routes)
-            push(loop.queue, loop.counters, loop.counters[NOW], LATER, 0, SEND)
-        else:
-            k = (number - 1) % len(self.rounds)
-            arrived = routes.arrived[: len(self.rounds[k][0])]
-            self.rules.results[0, :3] = _MEET, 0, self._new(self.rounds[k].table(arrived, routes.members))
-            loop.counters[RESULTS] = 1
-            end_ns = min(int(loop.counters[NOW] + loop.counters[RESULT_NS]), LONGEST_NS)
-            push(loop.queue, loop.counters, end_ns, LATER, 0, OVER)
-
-    def _new(self, table: tuple[np.ndarray, ...]) -> int:
-        """The number of one meeting's own table."""
-        self.number += 1
-        self.tables[self.number - 1] = table
-        return self.number - 1
-
-    def _table(self, number: int) -> tuple[np.ndarray, ...]:
-        """``(receiver, sender, weight)``. One meeting's own is not needed again."""
-        if number >= self.well:
-            return self.tables.pop(number)
-        if number not in self.tables:
-            everyone = np.ones(self.n, bool)
-            self.tables[number] = _mean(everyone, everyone) if self.meeting == "average" else self.rounds[number].table(
-                np.ones(len(self.rounds[number][0]), bool), everyone
-            )  # fmt: skip
-        return self.tables[number]
-
-    def read(self, log: np.ndarray, batch: np.ndarray) -> Trace:
-        """What happened, from the next log."""
-        if self.paired:
-            return read_log(log, batch, self.ops, self.n, self.codes)
-        met = log["op"] == _MEET
-        numbers = log["operands"][met, 1].tolist()
-        place = {number: k for k, number in enumerate(dict.fromkeys(numbers))}
-        groups = Groups.of([self._table(number) for number in place])
-        trace = read_log(log, batch, self.ops, self.n, self.codes, groups)
-        trace.operands[met, 1] = [place[number] for number in numbers]
-        return trace
-
-    def _draw_pairs(self, number: int, routes: Routes) -> None:
-        pairs = random_pairs(self.seed, self.n, number)
-        source, target = pairs.ravel(), pairs[:, ::-1].ravel()
-        routes.links[:] = links_between(self.cluster.links, source, target, self.bytes, self.seed)
-        routes.links["count"] = number
-
-    def _choose(self, number: int) -> None:
-        """Who takes part in a round."""
-        if self.participants < self.n:
-            sits_out = _shuffled(self.seed, self.n, Purpose.PARTICIPANTS, number)[self.participants :]
-            self.rules.steps[:] = self.steps
-            self.rules.steps[sits_out] = 0
-
-    def _average(self, loop: Loop, now: int) -> None:
-        members = loop.workers["ready"].copy()
-        hear = members if self.participants == self.n else loop.workers["up"].copy()
-        if self.common_state and members.any():
-            loop.workers["behind"] = ~hear
-        table = 0 if members.all() or not members.any() else self._new(_mean(members, hear))
-        all_reduce(loop, self.rules, together_ns(loop, now, hear), self.collective.ns(members), table)
-        self.averages += 1
-        self._choose(self.averages)
-
-
-class Mixing(NamedTuple):
-    """The messages of one mixing step.
-
-    Attributes:
-        target, source, weight: (messages,).
-        own: (n,), what each worker's own message weighs.
-        push_sum: the weight of a lost message stays with its sender, not its receiver.
-    """
-
-    target: np.ndarray
-    source: np.ndarray
-    weight: np.ndarray
-    own: np.ndarray
-    push_sum: bool
-
-    @classmethod
-    def of(cls, schedule: Schedule, k: int, *, paired: bool = False) -> Mixing:
-        """Of a schedule's matrix k; ``paired``: i -> j and j -> i stand side by side."""
-        entries = schedule.rounds[k].tocoo()
-        target, source = entries.row.astype(np.int64), entries.col.astype(np.int64)
-        order = np.arange(len(target))
-        if paired:
-            order = np.lexsort((source, np.maximum(source, target), np.minimum(source, target)))
-        away = order[target[order] != source[order]]
-        push_sum = schedule.name == "push_sum" or not schedule.row_stochastic
-        return cls(target[away], source[away], entries.data[away], entries.diagonal(), push_sum)
-
-    def table(self, arrived: np.ndarray, members: np.ndarray) -> tuple[np.ndarray, ...]:
-        """``(receiver, sender, weight)`` without the messages that did not come; masks (messages,) and (n,)."""
-        own, rest = self.own.copy(), np.flatnonzero(members)
-        np.add.at(own, (self.source if self.push_sum else self.target)[~arrived], self.weight[~arrived])
-        return (
-            np.concatenate([self.target[arrived], rest]),
-            np.concatenate([self.source[arrived], rest]),
-            np.concatenate([self.weight[arrived], own[rest]]),
-        )
-
-
-def _shuffled(seed: int, n: int, purpose: Purpose, number: int) -> np.ndarray:
-    """The workers in the random order of one round."""
-    workers = np.arange(n)
-    drawn = uniform_runs(seed, int(purpose), workers, workers, 0 * workers + number, 0 * workers + 1)
-    return np.argsort(drawn, kind="stable")
-
-
-def random_pairs(seed: int, n: int, number: int) -> np.ndarray:
-    """(n // 2, 2): who meets whom in one round."""
-    return np.sort(_shuffled(seed, n, Purpose.ROUND_PAIRS, number)[: n // 2 * 2].reshape(-1, 2), axis=1)
-
-
-def _mean(members: np.ndarray, hear: np.ndarray) -> tuple[np.ndarray, ...]:
-    """The table of the mean of some, which those who ``hear`` get."""
-    who = np.flatnonzero(hear)
-    return who, who, members[who] / members.sum()

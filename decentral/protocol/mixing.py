@@ -1,0 +1,242 @@
+"""Mixing steps of synchronous rounds: which messages are sent, how long they take and which of them arrive."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.engine.ops import EXCHANGE, MIX
+from decentral.errors import InvalidInput
+from decentral.protocol.round_log import RoundLog
+from decentral.protocol.synchronous import NEVER, SynchronousRun
+from decentral.timing import Cluster, Purpose
+from decentral.timing.compute import LONGEST_NS
+from decentral.timing.tapes import uniform_runs
+from decentral.timing.transport import NO_NIC, LinkTable
+from decentral.topology import Schedule
+
+
+class Mixing(NamedTuple):
+    """The messages and weights of one mixing step.
+
+    Attributes:
+        target: Receiver of each message, shape ``(messages,)``.
+        source: Sender of each message.
+        weight: Weight of each message at its receiver.
+        own: Weight that each worker gives to its own message, shape ``(n,)``.
+        push_sum: Whether the weight of a lost message returns to its sender instead of going to its receiver.
+    """
+
+    target: np.ndarray
+    source: np.ndarray
+    weight: np.ndarray
+    own: np.ndarray
+    push_sum: bool
+
+    @classmethod
+    def of(cls, schedule: Schedule, k: int, *, paired: bool = False) -> Mixing:
+        """Return the step of matrix ``k`` of a schedule. With ``paired``, each message is followed by its reverse."""
+        entries = schedule.rounds[k].tocoo()
+        target, source = entries.row.astype(np.int64), entries.col.astype(np.int64)
+        order = np.arange(len(target))
+        if paired:
+            order = np.lexsort((source, np.maximum(source, target), np.minimum(source, target)))
+        away = order[target[order] != source[order]]
+        push_sum = schedule.name == "push_sum" or not schedule.row_stochastic
+        return cls(target[away], source[away], entries.data[away], entries.diagonal(), push_sum)
+
+    def table(self, arrived: np.ndarray, members: np.ndarray) -> tuple[np.ndarray, ...]:
+        """Return the group table ``(receiver, sender, weight)`` of the step.
+
+        Args:
+            arrived: Mask of the messages that arrived, shape ``(messages,)``.
+            members: Mask of the workers that take part, shape ``(n,)``.
+        """
+        own, present = self.own.copy(), np.flatnonzero(members)
+        np.add.at(own, (self.source if self.push_sum else self.target)[~arrived], self.weight[~arrived])
+        return (
+            np.concatenate([self.target[arrived], present]),
+            np.concatenate([self.source[arrived], present]),
+            np.concatenate([self.weight[arrived], own[present]]),
+        )
+
+
+def shuffled(seed: int, n: int, purpose: Purpose, number: int) -> np.ndarray:
+    """Return permutation ``number`` of the workers from the random stream of ``purpose``."""
+    workers = np.arange(n)
+    drawn = uniform_runs(seed, int(purpose), workers, workers, np.full(n, number), np.ones(n, np.int64))
+    return np.argsort(drawn, kind="stable")
+
+
+def random_pairs(seed: int, n: int, number: int) -> np.ndarray:
+    """Return the random matching of mixing step ``number``, shape ``(n // 2, 2)``."""
+    return np.sort(shuffled(seed, n, Purpose.ROUND_PAIRS, number)[: n // 2 * 2].reshape(-1, 2), axis=1)
+
+
+class MixingLinks:
+    """Links on which all messages of a mixing step are sent at the same time.
+
+    Args:
+        table: The links.
+        cluster: Jitter and loss models.
+        seed: Seed of the links' random streams.
+        first_message: Position in each link's random streams at which to begin.
+
+    Attributes:
+        is_random: Whether messages have jitter or can be lost.
+    """
+
+    def __init__(self, table: LinkTable, cluster: Cluster, seed: int, first_message: int = 0) -> None:
+        self.table, self._cluster, self._seed = table, cluster, seed
+        self._lossy, self._jittery = cluster.faults.mean_loss > 0, cluster.links.jitter != "none"
+        self.is_random = self._lossy or self._jittery
+        self._messages = np.full(len(table), first_message)
+        self._in_burst = np.zeros(len(table), bool)
+
+    def send(self, links: np.ndarray, members: np.ndarray, cuts: list[int]) -> tuple[int, np.ndarray]:
+        """Send one message on each of some links, unless one end is absent or a partition separates the ends.
+
+        Args:
+            links: Rows of the link table.
+            members: Mask of the workers that take part, shape ``(n,)``.
+            cuts: For each active partition, the first worker of its second side.
+
+        Returns:
+            The duration of the step in nanoseconds, and a mask of the ``links`` whose message arrived. A lost message takes
+            as long as one that arrives.
+        """
+        source, target = self.table.source[links], self.table.target[links]
+        arrived = members[source] & members[target]
+        for k in cuts:
+            arrived &= (source < k) == (target < k)
+        used = links[arrived]
+        transmission_ns = self.table.transmission_ns[used]
+        if self._jittery:
+            uniforms = self._uniforms(Purpose.LINK_JITTER, used)
+            transmission_ns = transmission_ns * self._cluster.links.jitter_factor(uniforms)
+        if self._lossy:
+            lost, self._in_burst[used] = self._cluster.faults.step_losses(
+                self._uniforms(Purpose.LOSS, used), self._messages[used] == 0, self._in_burst[used]
+            )
+            arrived[arrived.nonzero()[0][lost]] = False
+        self._messages[used] += 1
+        return self._duration_ns(used, transmission_ns, len(members)), arrived
+
+    def _uniforms(self, purpose: Purpose, links: np.ndarray) -> np.ndarray:
+        """Return the first two draws of each link's next block of four, shape ``(2, links)``."""
+        source, target, first = self.table.source[links], self.table.target[links], 4 * self._messages[links]
+        return (
+            uniform_runs(self._seed, int(purpose), source, target, first, np.full(len(links), 2))
+            .reshape(-1, 2)
+            .T
+        )
+
+    def _duration_ns(self, links: np.ndarray, transmission_ns: np.ndarray, n: int) -> int:
+        """Return the time until the last message has arrived.
+
+        Each NIC transmits its messages one after the other. A half-duplex NIC starts to receive when it has sent everything
+        and the first byte has arrived.
+        """
+        latency_ns = self.table.latency_ns[links]
+        # Bin 0 collects the link ends that have no NIC queue. There are at most 2 n queues.
+        out_nic, in_nic = self.table.out_nic[links] - NO_NIC, self.table.in_nic[links] - NO_NIC
+        sending_ns = np.bincount(out_nic, transmission_ns, minlength=2 * n + 1)
+        receiving_ns = np.bincount(in_nic, transmission_ns, minlength=2 * n + 1)
+        sending_ns[0] = receiving_ns[0] = 0
+        sent_ns = np.maximum(sending_ns[out_nic], transmission_ns) + latency_ns
+        received_ns = np.maximum(sending_ns[in_nic], latency_ns) + receiving_ns[in_nic]
+        return round(min(float(np.maximum(sent_ns, received_ns).max(initial=0)), LONGEST_NS))
+
+
+class ScheduledMixing:
+    """Mixing steps that cycle through the matrices of a schedule.
+
+    Args:
+        run: The run to which the steps belong.
+        schedule: The mixing matrices.
+        message_bytes: Size of one message.
+        paired: Whether a step is logged as one ``exchange`` per pair instead of one ``mix``.
+    """
+
+    def __init__(self, run: SynchronousRun, schedule: Schedule, message_bytes: float, paired: bool) -> None:
+        self._run, self._paired = run, paired
+        self._steps = [Mixing.of(schedule, k, paired=paired) for k in range(len(schedule.rounds))]
+        # A link that occurs in several matrices has one random stream and one loss state.
+        keys = [step.source * run.n + step.target for step in self._steps]
+        unique, rows = np.unique(np.concatenate(keys), return_inverse=True)
+        self._rows = np.split(rows, np.cumsum([len(key) for key in keys])[:-1])
+        table = LinkTable.between(run.cluster.links, unique // run.n, unique % run.n, message_bytes, run.seed)
+        self._links = MixingLinks(table, run.cluster, run.seed)
+        # Steps without faults or randomness always take the same time, and complete steps have the same table.
+        self._fault_free: dict[int, tuple[int, np.ndarray]] = {}
+        self._complete_tables: dict[int, int] = {}
+
+    def step(self, number: int, members: np.ndarray, start_ns: int) -> int:
+        """Log mixing step ``number`` among the workers ``members`` and return the time at which it ends."""
+        run, k = self._run, number % len(self._steps)
+        mixing, cuts, everyone = self._steps[k], run.cuts(start_ns), len(members) == run.n
+        fault_free = everyone and not cuts and not self._links.is_random
+        if fault_free and k in self._fault_free:
+            duration_ns, arrived = self._fault_free[k]
+        else:
+            duration_ns, arrived = self._links.send(self._rows[k], mask_of(members, run.n), cuts)
+            if fault_free:
+                self._fault_free[k] = duration_ns, arrived
+        end_ns = min(start_ns + duration_ns, NEVER)
+
+        if self._paired:
+            _log_exchanges(run.log, mixing.source, mixing.target, arrived, end_ns, duration_ns)
+            return end_ns
+        if fault_free or (everyone and arrived.all()):
+            if k not in self._complete_tables:
+                columns = mixing.table(arrived, mask_of(members, run.n))
+                self._complete_tables[k] = run.log.add_table(*columns, reusable=True)
+            table = self._complete_tables[k]
+        else:
+            table = run.log.add_table(*mixing.table(arrived, mask_of(members, run.n)))
+        run.log.add(MIX, end_ns, 0, table, duration_ns=duration_ns)
+        return end_ns
+
+
+class RandomPairMixing:
+    """Mixing steps in which the pairs of a new random matching exchange their messages.
+
+    Raises:
+        InvalidInput: Losses come in bursts, which requires links that persist from step to step.
+    """
+
+    def __init__(self, run: SynchronousRun, message_bytes: float) -> None:
+        if run.cluster.faults.burst_start > 0:
+            raise InvalidInput(
+                "cluster.faults.burst_start", run.cluster.faults.burst_start, "0 with random pairs",
+                "Their links are new in every round and remember no bursts; use loss.",
+            )  # fmt: skip
+        self._run, self._message_bytes = run, message_bytes
+
+    def step(self, number: int, members: np.ndarray, start_ns: int) -> int:
+        """Log mixing step ``number`` among the workers ``members`` and return the time at which it ends."""
+        run = self._run
+        pairs = random_pairs(run.seed, run.n, number)
+        source, target = pairs.ravel(), pairs[:, ::-1].ravel()
+        table = LinkTable.between(run.cluster.links, source, target, self._message_bytes, run.seed)
+        links = MixingLinks(table, run.cluster, run.seed, first_message=number)
+        duration_ns, arrived = links.send(np.arange(len(table)), mask_of(members, run.n), run.cuts(start_ns))
+        end_ns = min(start_ns + duration_ns, NEVER)
+        _log_exchanges(run.log, source, target, arrived, end_ns, duration_ns)
+        return end_ns
+
+
+def mask_of(workers: np.ndarray, n: int) -> np.ndarray:
+    """Return a mask of shape ``(n,)`` that is true for the given workers."""
+    mask = np.zeros(n, bool)
+    mask[workers] = True
+    return mask
+
+
+def _log_exchanges(
+    log: RoundLog, source: np.ndarray, target: np.ndarray, arrived: np.ndarray, end_ns: int, duration_ns: int
+) -> None:
+    """Log an exchange for each pair of consecutive messages of which both arrived."""
+    both = arrived[::2] & arrived[1::2]
+    log.add_many(EXCHANGE, end_ns, source[::2][both], target[::2][both], duration_ns=duration_ns)

@@ -1,0 +1,162 @@
+"""The event log of synchronous protocols, which sorts events by time and cuts them into pieces of a trace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from decentral.engine.groups import NO_GROUPS, Groups
+from decentral.engine.ops import Op
+from decentral.engine.trace import Trace
+
+COMPUTE, CRASH, RECOVERY, SYNC = range(4)
+"""The phases of one instant: gradients finish, workers crash, workers recover, and then the protocol acts.
+
+Within the first three phases, events are ordered by worker. In ``SYNC`` they keep the order in which they were added.
+"""
+_TIME, _PRIORITY, _DURATION, _OP, _OPERANDS = range(5)
+"""Columns of the log. The operands take all columns from ``_OPERANDS`` on."""
+
+
+class RoundLog:
+    """A buffer for the events of one run, which may be added in any order of time.
+
+    Args:
+        ops: The ops of the trace. Only the last one may be a group op.
+        n: Number of workers.
+        piece_size: Number of events per piece. Each entry of a group table that is used only once counts as an event.
+    """
+
+    def __init__(self, ops: tuple[Op, ...], n: int, piece_size: int) -> None:
+        self._ops, self._n, self._piece_size = ops, n, piece_size
+        self._codes = {op.name: code for code, op in enumerate(ops)}
+        self._unused = (-1,) * max(len(op.operands) for op in ops)
+        self._chunks: list = [np.empty((0, _OPERANDS + len(self._unused)), np.int64)]
+        self._size = 0
+        self._tables: dict[int, tuple[np.ndarray, ...]] = {}
+        self._single_use_sizes: dict[int, int] = {}
+        self._next_table = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the log holds enough events for a piece."""
+        return self._size >= self._piece_size
+
+    def add(self, op: Op, time_ns: int, *operands: int, duration_ns: int = 0, phase: int = SYNC) -> None:
+        """Add one event. The last operand of a group op is a number returned by :meth:`add_table`."""
+        priority = phase * self._n + (0 if phase == SYNC else operands[0])
+        row = (
+            time_ns,
+            priority,
+            duration_ns,
+            self._codes[op.name],
+            *operands,
+            *self._unused[len(operands) :],
+        )
+        if isinstance(self._chunks[-1], list):
+            self._chunks[-1].append(row)
+        else:
+            self._chunks.append([row])
+        self._size += 1
+
+    def add_many(
+        self,
+        op: Op,
+        time_ns: int | np.ndarray,
+        workers: np.ndarray,
+        second: np.ndarray | None = None,
+        *,
+        duration_ns: int | np.ndarray = 0,
+        phase: int = SYNC,
+    ) -> None:
+        """Add one event for each element of ``workers``, with ``second`` as its second operand.
+
+        The arguments are broadcast to the shape of ``time_ns`` if that is an array.
+        """
+        shape = time_ns.shape if isinstance(time_ns, np.ndarray) else workers.shape
+        rows = np.empty((*shape, _OPERANDS + len(self._unused)), np.int64)
+        rows[..., _TIME] = time_ns
+        rows[..., _PRIORITY] = phase * self._n + (0 if phase == SYNC else workers)
+        rows[..., _DURATION] = duration_ns
+        rows[..., _OP] = self._codes[op.name]
+        rows[..., _OPERANDS] = workers
+        rows[..., _OPERANDS + 1 :] = -1 if second is None else second[:, None]
+        rows = rows.reshape(-1, rows.shape[-1])
+        self._chunks.append(rows)
+        self._size += len(rows)
+
+    def add_table(self, *columns: np.ndarray, reusable: bool = False) -> int:
+        """Store the table of a group op and return its number.
+
+        Args:
+            *columns: ``(worker, duration_ns)`` of each gradient if the op is a reduction, and
+                ``(receiver, sender, weight)`` otherwise.
+            reusable: Whether the table is kept for the whole run. By default it is dropped after its first event.
+        """
+        number = self._next_table
+        self._next_table += 1
+        self._tables[number] = columns
+        if not reusable:
+            self._single_use_sizes[number] = len(columns[0])
+            self._size += len(columns[0])
+        return number
+
+    def pieces(self, before_ns: int, *, last: bool = False) -> Iterator[Trace]:
+        """Remove events earlier than ``before_ns`` from the log and yield them as pieces of a trace.
+
+        Args:
+            before_ns: A time such that no earlier event will be added any more.
+            last: Whether the run ends here. If so, the remainder is yielded as well, even if it is empty. Otherwise it
+                stays in the log until it fills a piece.
+        """
+        rows = np.concatenate(self._chunks)
+        rows = rows.take(np.lexsort((rows[:, _PRIORITY], rows[:, _TIME])), axis=0)
+        complete = rows[: np.searchsorted(rows[:, _TIME], before_ns)]
+        # sizes[k] is the size of the first k events, including their tables.
+        sizes = np.concatenate([[0], np.cumsum(self._sizes(complete))])
+        start = 0
+        while sizes[-1] - sizes[start] >= self._piece_size:
+            fitting = int(np.searchsorted(sizes, sizes[start] + self._piece_size, side="right")) - 1
+            stop = max(fitting, start + 1)
+            yield self._trace(complete[start:stop])
+            start = stop
+        if last and (start < len(complete) or start == 0):
+            yield self._trace(complete[start:])
+        self._chunks = [rows[start:].copy()]
+        self._size -= int(sizes[start])
+
+    def _group_events(self, rows: np.ndarray) -> tuple[np.ndarray, list[int]]:
+        """Return the indices of the rows that hold a group op, and the numbers of their tables."""
+        op = self._ops[-1]
+        indices = np.flatnonzero((rows[:, _OP] == len(self._ops) - 1) & op.is_group)
+        return indices, rows[indices, _OPERANDS + len(op.operands) - 1].tolist()
+
+    def _sizes(self, rows: np.ndarray) -> np.ndarray:
+        """Return how much each event counts toward the size of a piece."""
+        sizes = np.ones(len(rows), np.int64)
+        indices, numbers = self._group_events(rows)
+        sizes[indices] = [1 + self._single_use_sizes.get(number, 0) for number in numbers]
+        return sizes
+
+    def _trace(self, rows: np.ndarray) -> Trace:
+        """Convert sorted rows to a trace that holds only their own tables."""
+        operands = rows[:, _OPERANDS:].astype(np.int32)
+        indices, numbers = self._group_events(rows)
+        renumbered = {number: k for k, number in enumerate(dict.fromkeys(numbers))}
+        operands[indices, len(self._ops[-1].operands) - 1] = [renumbered[number] for number in numbers]
+        groups = self._groups([self._tables[number] for number in renumbered])
+        for number in renumbered.keys() & self._single_use_sizes.keys():
+            del self._tables[number], self._single_use_sizes[number]
+        time_s, duration_s = rows[:, _TIME] / 1e9, rows[:, _DURATION] / 1e9
+        codes = rows[:, _OP].astype(np.uint8)
+        return Trace(time_s, codes, operands, self._ops, self._n, groups=groups, duration_s=duration_s)
+
+    def _groups(self, tables: list[tuple[np.ndarray, ...]]) -> Groups:
+        if not tables:
+            return NO_GROUPS
+        if not self._ops[-1].is_reduction:
+            return Groups.of(tables)
+        workers, durations_ns = zip(*tables, strict=True)
+        sizes = np.array([len(column) for column in workers])
+        return Groups.means(sizes, np.concatenate(workers), np.concatenate(durations_ns) / 1e9)

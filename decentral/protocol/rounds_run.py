@@ -1,0 +1,255 @@
+"""The simulation of :class:`~decentral.protocol.rounds.Rounds`: local steps, then a synchronization, round after round."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from decentral.engine.ops import (
+    ABANDON,
+    AVERAGE,
+    COPY,
+    EXCHANGE,
+    GATHER,
+    GRADIENT,
+    GRADIENT_COMMIT,
+    GRADIENT_START,
+    MIX,
+    RESET,
+    Op,
+)
+from decentral.protocol.base import Network
+from decentral.protocol.collectives import Collective, exposed_ns
+from decentral.protocol.mixing import RandomPairMixing, ScheduledMixing, mask_of, shuffled
+from decentral.protocol.round_log import COMPUTE, CRASH, RECOVERY
+from decentral.protocol.synchronous import NEVER, SynchronousRun, barrier
+from decentral.timing import Cluster, Purpose
+from decentral.topology import Schedule, neighbours
+
+if TYPE_CHECKING:
+    from decentral.protocol.rounds import Rounds
+
+
+def _ops(protocol: Rounds, network: Network, pattern: str) -> tuple[Op, ...]:
+    """Return the ops that can occur in a run. The last one is the synchronization."""
+    demand, faults = network.demand, (network.cluster or Cluster()).faults
+    ops = []
+    if protocol.overlap:
+        ops += [GRADIENT_START, GRADIENT_COMMIT, *([ABANDON] if faults.outage else [])]
+    if faults.outage:
+        ops += {"keep": [], "copy": [COPY], "reset": [RESET]}[
+            "copy" if demand.common_state else faults.on_return
+        ]
+    if not protocol.overlap:
+        ops.append(GRADIENT)
+    if pattern == "average":
+        return (*ops, GATHER if demand.gathered else AVERAGE)
+    return (*ops, EXCHANGE if pattern in ("exchange", "pairs") else MIX)
+
+
+class RoundsRun(SynchronousRun):
+    """One run of :class:`~decentral.protocol.rounds.Rounds`.
+
+    Args:
+        protocol: The settings.
+        pattern: The communication pattern, a key of :data:`~decentral.protocol.MEETINGS`.
+        schedule: The mixing matrices, or None for random pairs.
+        network: Topology, cluster and the algorithm's requirements.
+        seed: Seed of all random streams.
+        horizon_s: End of the run in simulated seconds.
+        events: Approximate number of events per piece.
+    """
+
+    def __init__(
+        self,
+        protocol: Rounds,
+        pattern: str,
+        schedule: Schedule | None,
+        network: Network,
+        seed: int,
+        horizon_s: float,
+        events: int,
+    ) -> None:
+        ops = _ops(protocol, network, pattern)
+        super().__init__(network, seed, horizon_s, ops, events)
+        n, demand = self.n, network.demand
+        self.demand, self.overlap, self.pattern, self.sync_op = demand, protocol.overlap, pattern, ops[-1]
+        self.local_steps = int(protocol.local_steps or demand.local_steps)
+        self.round_ns = None if protocol.round_s is None else max(round(protocol.round_s * 1e9), 1)
+        self.participants = protocol.participants or n
+        # Long rounds are simulated in slices of time that are expected to fill one piece each.
+        self.slice_ns = 1 + int(min(1e9 * max(events, n) / self.compute_times.gradients_per_s, NEVER / 2))
+        self.number = 0  # rounds that have been completed
+        self.gradients_started = 0  # numbers the gradients of overlapped rounds
+        self.outdated = np.zeros(n, bool)  # workers that have missed an average of the common state
+        self.on_return = "keep" if demand.common_state else self.cluster.faults.on_return
+        if self.on_return == "copy":
+            self.first_neighbor, self.neighbors = neighbours(network.topology)
+
+        if pattern == "average":
+            kind = "gather" if demand.gathered else protocol.collective
+            self.collective = Collective(self.cluster, n, kind, demand.message_bytes, seed)
+            self.optimizer_ns = round(demand.optimizer_s * 1e9)
+            self.mean_of_all = self.log.add_table(
+                np.arange(n), np.arange(n), np.full(n, 1 / n), reusable=True
+            )
+        elif pattern == "pairs" or schedule is None:
+            self.mixing = RandomPairMixing(self, demand.message_bytes)
+        else:
+            self.mixing = ScheduledMixing(self, schedule, demand.message_bytes, paired=pattern == "exchange")
+
+    def rounds(self) -> Iterator[int]:
+        """Simulate round after round, see :meth:`SynchronousRun.rounds`."""
+        now_ns = 0
+        while True:
+            yield now_ns
+            workers = self._select_workers(now_ns)
+            if len(workers) == 0:
+                now_ns = self.outages.next_change_ns
+                continue
+            if self.overlap:
+                now_ns = self._compute_while_mixing(workers, now_ns)
+            else:
+                barrier_ns, members = yield from self._take_local_steps(workers, now_ns)
+                if len(members) == 0:
+                    now_ns = barrier_ns
+                elif self.pattern == "average":
+                    now_ns = self._average(members, barrier_ns, compute_ns=barrier_ns - now_ns)
+                else:
+                    now_ns = self._mix(members, barrier_ns)
+            self.number += 1
+
+    def _select_workers(self, now_ns: int) -> np.ndarray:
+        """Return the workers that take part in the round that begins now, in increasing order."""
+        if self.participants < self.n:
+            return np.sort(
+                shuffled(self.seed, self.n, Purpose.PARTICIPANTS, self.number)[: self.participants]
+            )
+        if self.demand.common_state and self.outdated.any():
+            self._copy_common_state(now_ns)
+            return np.flatnonzero(self.outages.up & ~self.outdated)
+        return self.outages.up_workers
+
+    # -- computation ------------------------------------------------------------------------------------------------------
+
+    def _take_local_steps(
+        self, workers: np.ndarray, start_ns: int
+    ) -> Generator[int, None, tuple[int, np.ndarray]]:
+        """Log the gradients of a round, and return the time of the barrier and the workers that pass it."""
+        if self.round_ns is None and self.local_steps <= self.compute_times.block:
+            durations, ends = self.compute_times.peek(workers, start_ns, self.local_steps)
+            barrier_ns = int(ends[-1].max())
+            if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
+                self.compute_times.consume(workers, self.local_steps)
+                self.log.add_many(GRADIENT, ends, workers, duration_ns=durations, phase=COMPUTE)
+                return barrier_ns, workers
+
+        crash_ns = self.outages.crash_ns[workers]
+        deadline_ns = NEVER if self.round_ns is None else start_ns + self.round_ns
+        stop_ns = np.minimum(crash_ns, deadline_ns)
+        clock_ns = np.full(len(workers), start_ns)
+        remaining = np.full(len(workers), self.local_steps if self.round_ns is None else NEVER)
+        now_ns = start_ns
+        while True:
+            until_ns = np.minimum(stop_ns, now_ns + self.slice_ns)
+            owner, durations, ends = self.compute_times.compute(workers, clock_ns, remaining, until_ns)
+            done = ends <= stop_ns[owner]
+            self.log.add_many(
+                GRADIENT, ends[done], workers[owner[done]], duration_ns=durations[done], phase=COMPUTE
+            )
+            busy = (remaining > 0) & (clock_ns < stop_ns)
+            if not busy.any():
+                break
+            now_ns = int(clock_ns[busy].min())
+            yield now_ns
+        barrier_ns, passed = barrier(np.where(remaining == 0, clock_ns, deadline_ns), crash_ns)
+        return barrier_ns, workers[passed]
+
+    def _compute_while_mixing(self, workers: np.ndarray, start_ns: int) -> int:
+        """Log a round in which each worker computes one gradient during the mixing step, and return its end."""
+        slots = np.arange(self.gradients_started, self.gradients_started + len(workers))
+        self.gradients_started += len(workers)
+        self.log.add_many(GRADIENT_START, start_ns, workers, slots)
+        (durations,), (ends,) = self.compute_times.peek(workers, start_ns, 1)
+        self.compute_times.consume(workers, 1)
+        mixed_ns = self._mix(workers, start_ns)
+
+        # A gradient is applied after the mix or when it ends, whichever is later. A crash before that loses it.
+        crash_ns = self.outages.crash_ns[workers]
+        early = (ends <= mixed_ns) & (mixed_ns < crash_ns)
+        late = (ends > mixed_ns) & (ends <= crash_ns)
+        self.log.add_many(
+            GRADIENT_COMMIT, mixed_ns, workers[early], slots[early], duration_ns=durations[early]
+        )
+        self.log.add_many(
+            GRADIENT_COMMIT,
+            ends[late],
+            workers[late],
+            slots[late],
+            duration_ns=durations[late],
+            phase=COMPUTE,
+        )
+        if self.cluster.faults.outage:
+            lost = ~(early | late)
+            self.log.add_many(ABANDON, crash_ns[lost], workers[lost], slots[lost], phase=CRASH)
+        return max(mixed_ns, int(np.minimum(ends, crash_ns).max()))
+
+    # -- synchronization --------------------------------------------------------------------------------------------------
+
+    def _mix(self, members: np.ndarray, now_ns: int) -> int:
+        """Log the mixing steps of a round, and return the time at which the last one ends."""
+        for step in range(self.demand.mixings):
+            now_ns = self.mixing.step(self.number * self.demand.mixings + step, members, now_ns)
+        return now_ns
+
+    def _average(self, members: np.ndarray, barrier_ns: int, compute_ns: int) -> int:
+        """Log the all-reduce of a round, and return the time at which its result is applied."""
+        receivers = members if self.participants == self.n else self.outages.up_workers
+        if len(members) == self.n:
+            table = self.mean_of_all
+        else:
+            weights = mask_of(members, self.n)[receivers] / len(members)
+            table = self.log.add_table(receivers, receivers, weights)
+            if self.demand.common_state:
+                self.outdated = ~mask_of(receivers, self.n)
+        collective_ns = self.collective.ns_among(members)
+        hidden_ns = compute_ns if self.demand.sent_before else 0
+        start_ns = self.connected_ns(receivers, barrier_ns)
+        end_ns = min(start_ns + exposed_ns(collective_ns, hidden_ns) + self.optimizer_ns, NEVER)
+        self.log.add(
+            self.sync_op, end_ns, 0, table, duration_ns=min(collective_ns + self.optimizer_ns, NEVER)
+        )
+        return end_ns
+
+    # -- recovery ---------------------------------------------------------------------------------------------------------
+
+    def on_recovery(self, worker: int, time_ns: int) -> None:
+        """Reset a recovered worker's state or copy it from a neighbor, as ``Faults.on_return`` specifies."""
+        if self.on_return == "reset":
+            self.log.add(RESET, time_ns, worker, phase=RECOVERY)
+        elif self.on_return == "copy":
+            neighbors = self.neighbors[self.first_neighbor[worker] : self.first_neighbor[worker + 1]]
+            source = self._first_reachable(worker, neighbors, time_ns)
+            if source is not None:
+                self.log.add(COPY, time_ns, worker, source, phase=RECOVERY)
+
+    def _copy_common_state(self, now_ns: int) -> None:
+        """Let outdated workers copy the common state from the first up-to-date worker that they can reach."""
+        up_workers = self.outages.up_workers
+        if len(up_workers) and self.outdated[up_workers].all():
+            # Every worker that has the common state is down, so the state of the first worker that is up replaces it.
+            self.outdated[up_workers[0]] = False
+        for worker in up_workers[self.outdated[up_workers]].tolist():
+            source = self._first_reachable(worker, np.flatnonzero(~self.outdated), now_ns)
+            if source is not None:
+                self.log.add(COPY, now_ns, worker, source)
+                self.outdated[worker] = False
+
+    def _first_reachable(self, worker: int, candidates: np.ndarray, time_ns: int) -> int | None:
+        """Return the first candidate that is up and not separated from ``worker`` by a partition, or None."""
+        reachable = self.outages.up[candidates]
+        for k in self.cuts(time_ns):
+            reachable &= (candidates < k) == (worker < k)
+        return int(candidates[reachable.argmax()]) if reachable.any() else None
