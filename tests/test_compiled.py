@@ -1,10 +1,8 @@
 """What was compiled is read back by the next run, and never harms it."""
 
 import os
-import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import jax
 import pytest
@@ -82,31 +80,24 @@ def test_an_optimum_is_found_once(tmp_path):
 
 
 EVENTS = """
-from decentral import Mailbox, Time, topology
-from decentral.protocol import Demand
-mailbox = Mailbox()
-network = mailbox.network(topology.named("ring", n=4), Demand(meetings=("push",), message_bytes=1))
-print(mailbox.timeline(network, Time(2.0), 0).counts["send"])
+import decentral
+gossip, ring = decentral.Gossip({"kind": "sgd", "learning_rate": 0.1}), decentral.topology.named("ring", n=4)
+cluster = decentral.Cluster(decentral.timing.compute.Exponential(), faults=decentral.Faults(loss=0.2, crash_every_s=3.0))
+quadratic = decentral.problem.quadratic(n=4, d=2, dtype="float32")
+result = decentral.simulate(quadratic, ring, gossip, decentral.Rendezvous(), cluster=cluster, stop=5.0)
+print(result.trace.hash, result.metrics["loss"][0, -1])
 """
 
 
 @pytest.mark.slow
-def test_a_protocol_is_compiled_again_when_the_loop_has_changed(tmp_path):
-    """numba alone looks at the protocol's own file."""
-    shutil.copytree(Path(decentral.__file__).parent, tmp_path / "decentral")
-    environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path / "cache"), "PYTHONPATH": str(tmp_path)}
+def test_a_run_is_the_same_with_numba_switched_off():
+    """``NUMBA_DISABLE_JIT=1`` is how a debugger gets into the planner."""
 
-    def sends():
-        command = [sys.executable, "-c", EVENTS]
-        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, check=True)
-        return int(done.stdout)
+    def run(**environment):
+        command = [sys.executable, "-W", "error::RuntimeWarning", "-c", EVENTS]
+        return subprocess.run(command, env=os.environ | environment, capture_output=True, check=True).stdout
 
-    before = sends()
-    loop = tmp_path / "decentral" / "protocol" / "loop.py"
-    text = loop.read_text()
-    assert text.count("now + took_ns, COMPUTED") == 1
-    loop.write_text(text.replace("now + took_ns, COMPUTED", "now + 2 * took_ns, COMPUTED"))
-    assert sends() < before
+    assert run(NUMBA_DISABLE_JIT="1") == run()
 
 
 def test_a_run_with_another_learning_rate_compiles_nothing(caplog):

@@ -10,7 +10,7 @@ from decentral.analysis.timeline import bytes_per_link
 from decentral.errors import InvalidInput
 from decentral.protocol.base import Demand, Gradients
 from decentral.protocol.mailbox import Mailbox
-from decentral.timing import Cluster, Faults, Links, NodeLinks, jitter_factor
+from decentral.timing import Cluster, Faults, Links, NodeLinks, Purpose, uniforms
 from decentral.timing.compute import Constant, Exponential, Recorded
 from decentral.topology import named, named_directed
 
@@ -155,8 +155,9 @@ def test_poisson_arrivals_wait_as_in_mm1(load):
         for worker in range(2):
             waits = []
             received = np.flatnonzero((trace.op == 6) & (trace.operands[:, 0] == worker))
+            draws = uniforms(seed, Purpose.LINK_JITTER, (1 - worker, worker), 0, 4 * len(received))
             for count, event in enumerate(received):
-                transmission = load * jitter_factor(1, 0.0, seed, 1 - worker, worker, count)
+                transmission = -load * np.log1p(-draws[4 * count])
                 if trace.time_s[event] > 100:
                     waits.append(trace.duration_s[event] - transmission)
             means.append(np.mean(waits))
@@ -176,9 +177,7 @@ def test_nothing_is_faster_than_a_card():
         cluster = Cluster(compute=Exponential(1.0), links=links)
         if kind == "star":
             # 8 messages of 0.25 s each second for the hub
-            with pytest.warns(
-                UserWarning, match="NIC of worker 0 is offered 2 s of transmission per second"
-            ):
+            with pytest.warns(UserWarning, match="NIC of worker 0 is offered 2 s of transmission per second"):
                 trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)
         else:
             trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)

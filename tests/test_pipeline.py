@@ -491,7 +491,7 @@ def test_two_seeds_in_one_trace():
 
 
 def test_errors_go_to_forty_stages_at_once():
-    """More messages in one turn of the event loop than most protocols send."""
+    """The last stage sends more messages at one instant than a node of most protocols does."""
     pipeline = named("pipelines", n=40, stages=40, broadcast=True)
     kinds = StageShape("stem", "", "x"), *[StageShape("block", "x", "x")] * 38, StageShape("head", "x", "")
     demand = Demand(meetings=("feedback",), stages=kinds, token_bytes=((8, 8),) * 39, error_bytes=8)

@@ -31,9 +31,18 @@ from decentral.experiment.record import Record
 from decentral.experiment.run import resume, run
 from decentral.experiment.simulation import Simulation
 from decentral.experiment.spec import validate
-from decentral.protocol import Demand, Gradients, Mailbox, Poisson, Rendezvous, Time, loop
+from decentral.protocol import (
+    Demand,
+    Gradients,
+    Mailbox,
+    Poisson,
+    Rendezvous,
+    Time,
+    cluster_protocol,
+    synchronous,
+)
 from decentral.protocol.service import Service
-from decentral.timing import Cluster, Faults, Links, NodeLinks
+from decentral.timing import Cluster, Faults, Links, NodeLinks, durations
 from decentral.timing.compute import Constant, Exponential, LogNormal, Markov, Pareto, Recorded
 
 RING = topology.named("ring", n=8)
@@ -80,10 +89,15 @@ def clocks(protocol, cluster, graph=RING, message_bytes=100, **demand):
     )
 
 
+def draw_few(monkeypatch):
+    """Buffer only 16 compute times per worker, so that a run refills the buffers several times."""
+    monkeypatch.setattr(durations, "BUFFERED_DRAWS", 1)
+    monkeypatch.setattr(synchronous, "BUFFERED_DRAWS", 1)
+
+
 @pytest.fixture
 def few_drawn(monkeypatch):
-    """Rings of 16 durations each: a run goes through them several times, and stops wherever one is empty."""
-    monkeypatch.setattr(loop, "MOST_DRAWN", 1)
+    draw_few(monkeypatch)
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -103,8 +117,8 @@ def test_pieces_are_the_timeline(name, monkeypatch):
 def same_in_pieces(protocol, network, stop, monkeypatch):
     whole = protocol.timeline(network, stop, 3)
     with monkeypatch.context() as patch:
-        patch.setattr(loop, "MOST_DRAWN", 1)
-        patch.setattr(loop, "MOST_LOGGED", 50)
+        draw_few(patch)
+        patch.setattr(cluster_protocol, "PIECE_EVENTS", 50)
         source = protocol.stream(network, stop, 3)
         for events in (5, 40):
             parts, digest = list(source.pieces(events)), ColumnHash()
@@ -115,7 +129,7 @@ def same_in_pieces(protocol, network, stop, monkeypatch):
             for name in COLUMNS:
                 np.testing.assert_array_equal(getattr(again, name), getattr(whole, name), err_msg=name)
             np.testing.assert_array_equal(again.groups.duration_s, whole.groups.duration_s)
-            assert max(map(len, parts)) <= events + 2 * loop.ROOM or protocol == golden.LOG
+            assert max(map(len, parts)) <= 2 * events + golden.N or protocol == golden.LOG
     assert source.horizon_s == whole.horizon_s
     assert sum(map(len, source.pieces(10**6))) == len(whole)  # as often as asked
 
@@ -152,7 +166,7 @@ def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, wind
 
 def test_messages_that_have_arrived_take_no_room(monkeypatch):
     """A stream ten times as long needs the memory of a short one."""
-    monkeypatch.setattr(loop, "MOST_DRAWN", 1)
+    draw_few(monkeypatch)
     network, peaks = clocks(Mailbox(), Cluster(Exponential(1.0), Links(latency_s=0.4))), []
     for time_s in (2e3, 2e3, 2e4):
         tracemalloc.start()

@@ -16,7 +16,6 @@ import pytest
 from cases import durations_ns
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from numba import njit
 from scipy import stats
 
 from decentral import InvalidInput
@@ -27,11 +26,10 @@ from decentral.timing import (
     Faults,
     Links,
     NodeLinks,
+    Purpose,
     TableLinks,
     cluster_from,
-    jitter_factor,
-    lost,
-    separated,
+    uniforms,
 )
 from decentral.timing.compute import (
     LONGEST_NS,
@@ -46,6 +44,8 @@ from decentral.timing.compute import (
     Recorded,
     ShiftedExponential,
 )
+from decentral.timing.faults import Partitions
+from decentral.timing.transport import Link, LinkTable
 
 LOG = (0.5, 2.0, 1.0, 4.0, 0.25)
 MODELS = {
@@ -283,25 +283,23 @@ def test_latency_is_drawn_once_per_directed_link():
 @pytest.mark.parametrize(("jitter", "law"), [("exponential", stats.expon()), ("log_normal", None)])
 def test_jitter_has_mean_1_and_its_law(jitter, law):
     """Kolmogorov-Smirnov of 100,000 messages: false-alarm rate 1e-4."""
-    links = Links(jitter=jitter, jitter_sigma=0.6)
+    links = Links(bandwidth_bytes_per_s=1.0, jitter=jitter, jitter_sigma=0.6)
     law = law or stats.lognorm(0.6, scale=math.exp(-0.18))
-    factors = _factors(links.jitter_code, links.jitter_sigma, 3, 1, 2, 100_000)
+    factors = _messages(Cluster(links=links), 3, 1, 2, 100_000)[0]
     assert law.mean() == pytest.approx(1.0)
     assert stats.kstest(factors, law.cdf).pvalue > 1e-4
-    assert factors[77] == jitter_factor(links.jitter_code, 0.6, 3, 1, 2, 77)
-    assert factors[77] != jitter_factor(links.jitter_code, 0.6, 3, 2, 1, 77)
+    assert factors[77] != _messages(Cluster(links=links), 3, 2, 1, 78)[0][77]
 
 
-@njit
-def _factors(kind, sigma, seed, i, j, messages):
-    out = np.empty(messages)
-    for count in range(messages):
-        out[count] = jitter_factor(kind, sigma, seed, i, j, count)
-    return out
+def _messages(cluster, seed, i, j, count):
+    """Return the seconds that each of a link's messages of one byte takes to transmit, and whether it is lost."""
+    link = Link(LinkTable.between(cluster.links, [i], [j], 1, seed), 0, cluster, seed)
+    transmission_ns, lost = np.array([link.draw() for _ in range(count)]).T
+    return transmission_ns / 1e9, lost.astype(bool)
 
 
 def test_no_jitter_is_1():
-    assert jitter_factor(Links().jitter_code, 0.3, 0, 1, 2, 3) == 1.0
+    assert (_messages(Cluster(links=Links(bandwidth_bytes_per_s=1.0)), 0, 1, 2, 3)[0] == 1.0).all()
 
 
 def test_nodes():
@@ -377,31 +375,32 @@ def test_bad_links_are_refused(build):
 # -- losses ------------------------------------------------------------------------------------------------------------
 
 
-@njit
-def _losses(chances, seed, i, j, messages):
-    out, states = np.empty(messages, np.bool_), np.empty(messages, np.bool_)
-    chain = np.zeros(1, np.uint8)
-    for count in range(messages):
-        out[count], state = lost(chances, seed, i, j, count, chain[0])
-        states[count] = state
-        chain[0] = state
-    return out, states
+def _losses(faults, seed, i, j, messages):
+    """Return whether each of a link's messages is lost, and whether it is in a burst."""
+    found = [(False, False)]
+    for count, draws in enumerate(
+        uniforms(seed, Purpose.LOSS, (i, j), 0, 4 * messages).reshape(-1, 4).tolist()
+    ):
+        found.append(faults.step_losses(draws, count == 0, found[-1][1]))
+    lost, in_burst = np.array(found[1:]).T
+    np.testing.assert_array_equal(lost[:100], _messages(Cluster(faults=faults), seed, i, j, 100)[1])
+    return lost, in_burst
 
 
 def test_independent_losses():
     """100,000 messages on each of two links, 5 sigma; no memory."""
     for i, j in ((0, 1), (1, 0)):
-        gone, states = _losses(Faults(loss=0.1).loss_chances, 1, i, j, 100_000)
+        gone, states = _losses(Faults(loss=0.1), 1, i, j, 100_000)
         assert abs(gone.mean() - 0.1) < 5 * math.sqrt(0.09 / gone.size)
         assert not states.any()
         assert abs(np.corrcoef(gone[1:], gone[:-1])[0, 1]) < 5 / math.sqrt(gone.size)
-    assert not _losses(Faults().loss_chances, 1, 0, 1, 100)[0].any()
+    assert not _losses(Faults(), 1, 0, 1, 100)[0].any()
 
 
 def test_gilbert_and_elliotts_chain():
     """Stationary share of bursts and of losses, rates and mean burst length; 400,000 messages, 5 standard errors."""
     faults = Faults(loss=0.01, burst_start=0.02, burst_end=0.1, burst_loss=0.8)
-    gone, bad = _losses(faults.loss_chances, 2, 3, 4, 400_000)
+    gone, bad = _losses(faults, 2, 3, 4, 400_000)
     share, memory = 0.02 / 0.12, math.sqrt((1 + 0.88) / (1 - 0.88))
     assert faults.mean_loss == pytest.approx(share * 0.8 + (1 - share) * 0.01)
     error = memory * math.sqrt(share * (1 - share) / bad.size)
@@ -415,8 +414,8 @@ def test_gilbert_and_elliotts_chain():
 
 def test_the_chain_starts_stationary():
     """First messages of 20,000 links, 5 sigma."""
-    numbers = Faults(burst_start=0.1, burst_end=0.3).loss_chances
-    first = np.array([lost(numbers, 0, i, i + 1, 0, False)[1] for i in range(20_000)])
+    draws = np.random.default_rng(0).random((4, 20_000))
+    first = Faults(burst_start=0.1, burst_end=0.3).step_losses(draws, True, False)[1]
     assert abs(first.mean() - 0.25) < 5 * math.sqrt(0.25 * 0.75 / first.size)
 
 
@@ -475,10 +474,10 @@ def test_explicit_outages():
 
 
 def test_partitions():
-    columns = Faults(partitions=((1.0, 2.0, 2), (1.5, math.inf, 3))).partition_arrays(4)
+    partitions = Partitions(Faults(partitions=((1.0, 2.0, 2), (1.5, math.inf, 3))), 4)
 
     def apart(i, j, time_s):
-        return separated(*columns, i, j, int(time_s * 1e9))
+        return partitions.healed_ns(int(time_s * 1e9), i, j) > int(time_s * 1e9)
 
     assert not apart(1, 2, 0.999)
     assert apart(1, 2, 1.0)
@@ -486,7 +485,8 @@ def test_partitions():
     assert not apart(1, 2, 2.0)
     assert not apart(0, 1, 1.7)
     assert apart(2, 3, 1e6)
-    assert not separated(*Faults().partition_arrays(4), 0, 3, 0)
+    assert partitions.healed_ns(10**9, 1, 2) == 2 * 10**9
+    assert partitions.healed_ns(10**9, 0, 3) == LONGEST_NS
 
 
 @pytest.mark.parametrize(
@@ -521,7 +521,7 @@ def test_faults_that_fit_no_cluster_of_this_size_are_refused():
     with pytest.raises(InvalidInput, match="from 0 to 2"):
         Faults(down=((3, 0.0, 1.0),)).outages(0, 3, 10.0)
     with pytest.raises(InvalidInput, match="from 1 to 3"):
-        Faults(partitions=((0.0, 1.0, 4),)).partition_arrays(4)
+        Partitions(Faults(partitions=((0.0, 1.0, 4),)), 4)
     everyone = Faults(down=((0, 3.0, math.inf), (1, 2.0, 7.0), (1, 6.0, 50.0)))
     with pytest.raises(InvalidInput, match="up at the end"):
         everyone.outages(0, 2, 10.0)

@@ -175,7 +175,7 @@ class AllReduce(ClusterProtocol):
         """Return the number of gradients that each worker computes before an all-reduce, shape ``(n,)``."""
         n = network.topology.n
         if self.batches == "speed":
-            return shares((network.cluster or Cluster()).speed_of(n, seed), self.per_round or n)
+            return shares(network.cluster_or_default.speed_of(n, seed), self.per_round or n)
         return np.full(n, self.accumulate if self.no_sync else 1)
 
     def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:

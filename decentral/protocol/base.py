@@ -407,7 +407,7 @@ def until(stop: Stop, network: Network, build: Callable[[float], S]) -> S:
     """
     if isinstance(stop, Time):
         return build(float(stop.time_s))
-    faults, n = (network.cluster or Cluster()).faults, network.topology.n
+    faults, n = network.cluster_or_default.faults, network.topology.n
     rate = network.gradients_per_s * n
     if rate <= 0:
         raise InvalidInput("stop.gradients", stop.gradients, "a stop by time where workers take no gradients")

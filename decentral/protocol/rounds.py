@@ -27,13 +27,10 @@ from decentral.errors import (
 from decentral.protocol.base import Demand, Network
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.collectives import COLLECTIVES, MEAN_LINKS
-from decentral.protocol.mixing import Mixing, random_pairs
 from decentral.protocol.rounds_run import RoundsRun
 from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
-
-__all__ = ["Mixing", "Rounds", "random_pairs"]
 
 ON_GRAPH = ("metropolis", "uniform_neighbours", "laplacian", "push_sum", "matchings", "matcha")
 """The schedules that mix along the topology's edges. The others build their own graphs."""

@@ -25,7 +25,7 @@ from decentral.protocol.collectives import Collective, exposed_ns
 from decentral.protocol.mixing import RandomPairMixing, ScheduledMixing, mask_of, shuffled
 from decentral.protocol.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.protocol.synchronous import NEVER, SynchronousRun, barrier
-from decentral.timing import Cluster, Purpose
+from decentral.timing import Purpose
 from decentral.topology import Schedule, neighbours
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 def _ops(protocol: Rounds, network: Network, pattern: str) -> tuple[Op, ...]:
     """Return the ops that can occur in a run. The last one is the synchronization."""
-    demand, faults = network.demand, (network.cluster or Cluster()).faults
+    demand, faults = network.demand, network.cluster_or_default.faults
     ops = []
     if protocol.overlap:
         ops += [GRADIENT_START, GRADIENT_COMMIT, *([ABANDON] if faults.outage else [])]

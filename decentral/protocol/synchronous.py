@@ -77,7 +77,7 @@ class StartedGradients(NamedTuple):
     """Gradients that some workers have started, as arrays of shape ``(gradients,)``.
 
     Attributes:
-        owner: Position of the gradient's worker in the array of workers that was passed to :meth:`ComputeTimes.compute`.
+        owner: Position of the gradient's worker in the array of workers that was passed to :meth:`ComputeTimeBuffer.compute`.
         duration_ns: Compute time of the gradient.
         end_ns: Time at which the gradient ends, unless it is interrupted.
     """
@@ -96,7 +96,7 @@ class StartedGradients(NamedTuple):
         )
 
 
-class ComputeTimes:
+class ComputeTimeBuffer:
     """The random streams of the workers' compute times.
 
     The k-th gradient that a worker starts takes draw k of its stream, whether or not the gradient is completed. Draws are
@@ -194,7 +194,7 @@ class ComputeTimes:
 
 
 def count_started(end_ns: np.ndarray, until_ns: np.ndarray) -> np.ndarray:
-    """Return how many gradients each worker starts before ``until_ns``, given their end times from :meth:`ComputeTimes.peek`.
+    """Return how many gradients each worker starts before ``until_ns``, given their end times from :meth:`ComputeTimeBuffer.peek`.
 
     The first gradient always counts as started.
     """
@@ -235,11 +235,11 @@ class SynchronousRun:
         self, network: Network, seed: int, horizon_s: float, ops: tuple[Op, ...], events: int
     ) -> None:
         self.n, self.seed = network.topology.n, seed
-        self.cluster = network.cluster or Cluster()
+        self.cluster = network.cluster_or_default
         self.horizon_ns = horizon_of(horizon_s)
         self.outages = Outages(self.cluster.faults, self.n, seed, horizon_s)
         self.partitions = Partitions(self.cluster.faults, self.n)
-        self.compute_times = ComputeTimes(self.cluster, self.n, seed, horizon_s)
+        self.compute_times = ComputeTimeBuffer(self.cluster, self.n, seed, horizon_s)
         self.log = RoundLog(ops, self.n, events)
 
     def rounds(self) -> Iterator[int]:

@@ -32,8 +32,8 @@ from decentral.protocol import Network, Node, NodeProtocol
 from decentral.protocol.collectives import Collective
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
+from decentral.protocol.mixing import Mixing, random_pairs
 from decentral.protocol.node import GRADIENT_OPS
-from decentral.protocol.rounds import Mixing, random_pairs
 from decentral.runtime.coordinator import Coordinator
 from decentral.runtime.host import Host
 from decentral.runtime.job import Tensors

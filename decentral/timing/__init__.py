@@ -2,8 +2,8 @@
 
 from decentral.timing.cluster import CLUSTERS, Cluster, cluster_from
 from decentral.timing.compute import COMPUTE, ComputeModel
-from decentral.timing.faults import Faults, lost, separated
-from decentral.timing.links import LINKS, LinkModel, Links, NodeLinks, TableLinks, jitter_factor
+from decentral.timing.faults import Faults
+from decentral.timing.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
 from decentral.timing.tapes import PoissonClocks, Purpose, poisson_ticks, uniforms
 
 __all__ = [
@@ -20,9 +20,6 @@ __all__ = [
     "Purpose",
     "TableLinks",
     "cluster_from",
-    "jitter_factor",
-    "lost",
     "poisson_ticks",
-    "separated",
     "uniforms",
 ]

@@ -17,7 +17,6 @@ import numpy as np
 from scipy.special import gammaincinv, ndtri
 
 from decentral import files
-from decentral.compiling import njit
 from decentral.errors import InvalidInput, check_number
 from decentral.hardware import device
 from decentral.timing.tapes import LONGEST_S, Purpose, uniform_runs
@@ -232,29 +231,6 @@ class Pareto(_Inverse):
         return shortest * np.exp(np.log1p(-uniform) / -self.alpha)
 
 
-@njit
-def _slow_draws(uniform, workers, begin, first, end, slow, to_slow, to_fast):
-    """Whether the chain is in its slow state, for draws ``first`` to ``end - 1`` of each worker.
-
-    It was ``slow`` (n,) before draw ``begin``, from which on ``uniform`` steps it; ``slow`` is brought up to date.
-    """
-    out = np.empty((end - first).sum(), np.bool_)
-    read, written = 0, 0
-    for r in range(workers.size):
-        state = slow[workers[r]]
-        for count in range(begin[r], end[r]):
-            if count == 0:
-                state = uniform[read] < to_slow / (to_slow + to_fast)
-            else:
-                state = uniform[read] >= to_fast if state else uniform[read] < to_slow
-            read += 1
-            if count >= first[r]:
-                out[written] = state
-                written += 1
-        slow[workers[r]] = state
-    return out
-
-
 @dataclass(frozen=True)
 class Markov(ComputeModel):
     """Stragglers that come and go: a chain of two states per worker, stepped once per gradient.
@@ -300,9 +276,20 @@ class Markov(ComputeModel):
         begin, end = np.where(stepped[workers] <= first, stepped[workers], 0), first + draws
         uniform = uniform_runs(seed, _COMPUTE, workers, workers, begin, end - begin)
         stepped[workers] = end
-        chances = float(self.to_slow), float(self.to_fast)
-        slow = _slow_draws(uniform, workers, begin, first, end, slow, *chances)
-        return np.where(slow, float(self.slow_s), float(self.fast_s))
+        steps, is_slow = iter(uniform.tolist()), []
+        for worker, stepped_from, wanted_from, until in zip(
+            *np.stack([workers, begin, first, end]).tolist(), strict=True
+        ):
+            state = bool(slow[worker])
+            for count, draw in zip(range(stepped_from, until), steps, strict=False):
+                if count == 0:
+                    state = draw < self.to_slow / (self.to_slow + self.to_fast)
+                else:
+                    state = draw >= self.to_fast if state else draw < self.to_slow
+                if count >= wanted_from:
+                    is_slow.append(state)
+            slow[worker] = state
+        return np.where(np.array(is_slow, bool), float(self.slow_s), float(self.fast_s))
 
 
 @dataclass(frozen=True)

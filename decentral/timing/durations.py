@@ -12,7 +12,7 @@ from decentral.timing.cluster import Cluster
 from decentral.timing.compute import duration_ns
 
 _FIRST_BLOCK, _LARGEST_BLOCK = 16, 1024
-_MOST_BUFFERED = 2**17
+BUFFERED_DRAWS = 2**17
 """The number of draws that all workers together keep in advance, unless that is less than one first block each."""
 
 
@@ -41,7 +41,7 @@ class ComputeTimes:
     def draws_s(self, worker: int) -> Iterator[np.ndarray]:
         """Yield consecutive blocks of a worker's draws, in seconds at relative speed 1."""
         yield self._first_blocks[worker]
-        drawn, largest = _FIRST_BLOCK, min(max(_MOST_BUFFERED // self._n, _FIRST_BLOCK), _LARGEST_BLOCK)
+        drawn, largest = _FIRST_BLOCK, min(max(BUFFERED_DRAWS // self._n, _FIRST_BLOCK), _LARGEST_BLOCK)
         while True:
             size = min(4 * drawn, largest)
             yield self._compute.draw(self._seed, worker, drawn, size, self._n)

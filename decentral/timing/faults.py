@@ -12,78 +12,29 @@ from typing import ClassVar
 
 import numpy as np
 
-from decentral.compiling import njit
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
 from decentral.timing.compute import LONGEST_NS, check_draws, to_ns
-from decentral.timing.tapes import Purpose, four_uniforms
+from decentral.timing.tapes import Purpose, uniforms
 
 ON_RETURN = ("keep", "reset", "copy")
-_LOSS, _OUTAGE = int(Purpose.LOSS), int(Purpose.OUTAGE)
 
 
-@njit
-def lost(chances, seed, i, j, count, bad):
-    """Whether message ``count`` on link i -> j is lost, by Gilbert and Elliott's chain. For numba loops.
-
-    The chain of a link is stepped before each message and starts in its stationary distribution.
-
-    Args:
-        chances: :attr:`Faults.loss_chances`.
-        seed: the tape's seed.
-        i: the sender.
-        j: the receiver.
-        count: number of the message among those from i to j, from 0 and without gaps.
-        bad: the chain's state after the message before; anything for message 0.
-
-    Returns:
-        ``(lost, bad)``: two booleans.
-    """
-    loss, burst_start, burst_end, burst_loss = chances
-    if loss == 0.0 and burst_start == 0.0:
-        return False, False
-    step, chance, _, _ = four_uniforms(seed, _LOSS, i, j, count)
-    if count == 0:
-        now_bad = step < burst_start / (burst_start + burst_end)
-    elif bad:
-        now_bad = step >= burst_end
-    else:
-        now_bad = step < burst_start
-    return chance < (burst_loss if now_bad else loss), now_bad
-
-
-@njit
-def separated(from_ns, until_ns, first, i, j, time_ns):
-    """Whether a partition is between workers i and j at a time (from <= time < until). For numba loops.
-
-    The first three are what :meth:`Faults.partition_arrays` returns.
-    """
-    for p in range(first.size):  # noqa: SIM110  compiled
-        if from_ns[p] <= time_ns < until_ns[p] and (i < first[p]) != (j < first[p]):
-            return True
-    return False
-
-
-@njit(inline="always")
-def _wait_ns(uniform, mean_s):
-    wait = -np.log1p(-uniform) * mean_s * 1e9
-    return np.int64(min(max(np.rint(wait), 1.0), float(LONGEST_NS)))
-
-
-@njit
-def _crashes(seed, worker, up_s, down_s, horizon_ns, down, up):
-    """Outages of one worker that start before the horizon; written where there is room. Returns how many."""
-    now, count = np.int64(0), 0
+def _crashes(seed: int, worker: int, up_s: float, down_s: float, horizon_ns: int) -> np.ndarray:
+    """Return a worker's random outages that begin before the horizon, as int64 ``(outages, 2)`` of starts and ends."""
+    pairs = int(1.2 * horizon_ns / 1e9 / (up_s + down_s)) + 8
     while True:
-        # Draws 2 count and 2 count + 1: the time up, then the time down.
-        block = four_uniforms(seed, _OUTAGE, worker, worker, count // 2)
-        which = 2 * (count % 2)
-        crash = now + _wait_ns(block[which], up_s)
-        if crash >= horizon_ns:
-            return count
-        now = min(crash + _wait_ns(block[which + 1], down_s), LONGEST_NS)
-        if down.size:
-            down[count], up[count] = crash, now
-        count += 1
+        # Draws 2 k and 2 k + 1 give the time up and the time down of outage k.
+        waits_s = -np.log1p(-uniforms(seed, Purpose.OUTAGE, (worker, worker), 0, 2 * pairs)).reshape(
+            -1, 2
+        ) * (up_s, down_s)
+        waits_ns = np.clip(np.rint(waits_s * 1e9), 1, LONGEST_NS).astype(np.int64).ravel()
+        # The sum is exact until it first reaches the limit, and may overflow later.
+        times_ns = np.cumsum(waits_ns)
+        times_ns[np.maximum.accumulate(times_ns >= LONGEST_NS)] = LONGEST_NS
+        outages = times_ns.reshape(-1, 2)
+        if outages[-1, 0] >= min(horizon_ns, LONGEST_NS):
+            return outages[outages[:, 0] < min(horizon_ns, LONGEST_NS)]
+        pairs *= 2
 
 
 def _ns(seconds: float) -> int:
@@ -170,18 +121,13 @@ class Faults:
                     raise InvalidInput(name, one, "an interval that ends after it starts, in seconds")
         check_choice("cluster.faults.on_return", self.on_return, ON_RETURN)
 
-    @property
-    def loss_chances(self) -> tuple[float, float, float, float]:
-        """``loss``, ``burst_start``, ``burst_end`` and ``burst_loss``."""
-        return float(self.loss), float(self.burst_start), float(self.burst_end), float(self.burst_loss)
-
-    def step_losses(self, uniforms, is_first, in_burst):
+    def step_losses(self, draws, is_first, in_burst):
         """Advance the Gilbert-Elliott chain of a link by one message.
 
         The arguments are either scalars for one link or arrays with one entry per link.
 
         Args:
-            uniforms: The message's block of the stream ``Purpose.LOSS``. Its first two draws are used.
+            draws: The message's block of the stream ``Purpose.LOSS``. Its first two draws are used.
             is_first: Whether this is the link's first message. The chain starts in its stationary distribution.
             in_burst: State of the chain after the previous message, and False for the first message.
 
@@ -189,9 +135,9 @@ class Faults:
             ``(lost, in_burst)``: whether the message is lost, and the new state of the chain.
         """
         stationary = self.burst_start / (self.burst_start + self.burst_end)
-        starts = uniforms[0] < is_first * stationary + (1 - is_first) * self.burst_start
-        in_burst = (in_burst & (uniforms[0] >= self.burst_end)) | ((in_burst ^ True) & starts)
-        return uniforms[1] < in_burst * self.burst_loss + (1 - in_burst) * self.loss, in_burst
+        starts = draws[0] < is_first * stationary + (1 - is_first) * self.burst_start
+        in_burst = (in_burst & (draws[0] >= self.burst_end)) | ((in_burst ^ True) & starts)
+        return draws[1] < in_burst * self.burst_loss + (1 - in_burst) * self.loss, in_burst
 
     @property
     def outage(self) -> bool:
@@ -252,26 +198,12 @@ class Faults:
             expected = n * horizon_s / (self.crash_every_s + self.down_s)
             check_draws("cluster.faults.crash_every_s", self.crash_every_s, expected)
             for worker in range(n):
-                arguments = seed, worker, float(self.crash_every_s), float(self.down_s), horizon_ns
-                crashes = np.empty((2, _crashes(*arguments, *np.empty((2, 0), np.int64))), np.int64)
+                crashes = _crashes(seed, worker, self.crash_every_s, self.down_s, horizon_ns)
                 if crashes.size:
-                    _crashes(*arguments, *crashes)
-                    given[worker] = _merged(np.concatenate([given[worker], crashes.T]))
+                    given[worker] = _merged(np.concatenate([given[worker], crashes]))
         start = np.concatenate([[0], np.cumsum([len(mine) for mine in given])])
         every = np.concatenate(given)
         return start, np.ascontiguousarray(every[:, 0]), np.ascontiguousarray(every[:, 1])
-
-    def partition_arrays(self, n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """``(from_ns, until_ns, k)``, int64, shapes (partitions,): the first three arguments of :func:`separated`.
-
-        Raises:
-            InvalidInput: a k that leaves one side without a worker.
-        """
-        for _, _, k in self.partitions:
-            check_integer("cluster.faults.partitions", k, 1, n - 1)
-        table = [(_ns(from_s), _ns(until_s), k) for from_s, until_s, k in self.partitions]
-        from_ns, until_ns, first = np.array(table, np.int64).reshape(-1, 3).T.copy()
-        return from_ns, until_ns, first
 
 
 class Partitions:

@@ -1,7 +1,7 @@
 """How long a message takes: latency plus transmission, per directed link.
 
 The latency of a link i -> j is drawn once and kept, so messages on a link stay in order; what varies from message to
-message is the transmission, bytes x ns_per_byte x jitter. Queues (links, NICs) are the event loop's.
+message is the transmission, bytes x ns_per_byte x jitter. The queues at NICs are in :mod:`decentral.timing.transport`.
 """
 
 from __future__ import annotations
@@ -14,37 +14,13 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from decentral.compiling import njit
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
 from decentral.timing.compute import LONGEST_NS, WIDEST_SIGMA, log_normal
-from decentral.timing.tapes import Purpose, four_uniforms, uniform_runs
+from decentral.timing.tapes import Purpose, uniform_runs
 from decentral.topology.units import link_numbers
 
-JITTERS = {"none": 0, "exponential": 1, "log_normal": 2}
-"""The kinds of jitter and their codes in :func:`jitter_factor`."""
-_LINK_JITTER = int(Purpose.LINK_JITTER)
-
-
-@njit
-def jitter_factor(kind, sigma, seed, i, j, count):
-    """By how much the transmission of message ``count`` on link i -> j is longer: a factor of mean 1. For numba loops.
-
-    Args:
-        kind: a value of ``JITTERS``; :attr:`LinkModel.jitter_code`.
-        sigma: standard deviation of the logarithm, for kind 2.
-        seed: the tape's seed.
-        i: the sender.
-        j: the receiver.
-        count: number of the message among those from i to j, from 0. A message has a block of the tape to itself.
-    """
-    if kind == 0:
-        return 1.0
-    first, second, _, _ = four_uniforms(seed, _LINK_JITTER, i, j, count)
-    exponential = -np.log1p(-first)
-    if kind == 1:
-        return exponential
-    normal = np.sqrt(2 * exponential) * np.cos(2 * np.pi * second)  # Box and Muller
-    return np.exp(sigma * normal - sigma * sigma / 2)
+JITTERS = ("none", "exponential", "log_normal")
+"""The distributions of the factor on a message's transmission time."""
 
 
 def _each(value: float | tuple[float, ...], workers: np.ndarray) -> np.ndarray:
@@ -97,11 +73,6 @@ class LinkModel:
                 value = getattr(self, field.name)
                 several = isinstance(value, tuple) and "tuple" in str(field.type)
                 link_numbers(f"cluster.links.{field.name}", value, *([] if several else [()]))
-
-    @property
-    def jitter_code(self) -> int:
-        """``kind`` of :func:`jitter_factor`."""
-        return JITTERS[self.jitter]
 
     def jitter_factor(self, uniforms):
         """Return the factor, of mean 1, on the transmission time of a message.

@@ -77,7 +77,7 @@ def _uniform(word):
 
 @njit
 def four_uniforms(seed, purpose, entity_0, entity_1, block):
-    """Draws ``4 * block`` to ``4 * block + 3`` of an entity, as in :func:`uniforms`. For numba loops."""
+    """Draws ``4 * block`` to ``4 * block + 3`` of an entity, as in :func:`uniforms`."""
     words = philox(
         np.uint64(seed),
         np.uint64(purpose),
