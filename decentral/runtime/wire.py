@@ -18,6 +18,12 @@ from decentral.errors import InvalidInput
 
 LINGER_MS = 200
 """How long last messages may take to leave."""
+FRAME_BYTES = 2**15
+"""Largest payload of one ZeroMQ frame. Longer messages are split, so this does not limit the size of a model."""
+FRAME_OVERHEAD_BYTES = 64
+"""Allowance for the nonce and authentication tag that encryption adds to a frame."""
+HANDSHAKE_MS = 5_000
+"""Time after which a peer that has not authenticated is disconnected. A legitimate peer reconnects automatically."""
 
 
 def new_key() -> bytes:
@@ -76,6 +82,8 @@ class Wire:
         made = self._context.socket(kind)
         made.curve_secretkey, made.curve_publickey = self._secret, self._public
         made.hwm = 0  # two that wait until the other reads would wait for ever
+        # ZeroMQ buffers a whole frame before it checks the key, so these limits bound what a stranger can make us store.
+        made.maxmsgsize, made.handshake_ivl = FRAME_BYTES + FRAME_OVERHEAD_BYTES, HANDSHAKE_MS
         return made
 
     def connect(self, address: str) -> zmq.Socket:
@@ -94,7 +102,9 @@ class Wire:
     def send(self, address: str, header: dict[str, Any], arrays: Sequence[np.ndarray] = ()) -> None:
         """Send a message; it never waits."""
         text = json.dumps([header, [(str(array.dtype), array.shape) for array in arrays]])
-        self.connect(address).send_multipart([text.encode(), b"".join(array.tobytes() for array in arrays)])
+        data = memoryview(b"".join([text.encode(), b"\n", *(array.tobytes() for array in arrays)]))
+        frames = [data[start : start + FRAME_BYTES] for start in range(0, len(data), FRAME_BYTES)]
+        self.connect(address).send_multipart(frames)
 
     def receive(self, timeout_s: float) -> tuple[dict[str, Any], list[np.ndarray]] | None:
         """The next header and its arrays; None after that time, or earlier. Waiting takes no processor."""
@@ -104,9 +114,10 @@ class Wire:
                 self._woken.recv(4096)
             if not self._inbox.get(zmq.EVENTS):
                 return None
-        text, data = self._inbox.recv_multipart()
-        header, shapes = json.loads(text)
-        arrays, start = [], 0
+        data = b"".join(self._inbox.recv_multipart())
+        start = data.index(b"\n") + 1  # JSON escapes newlines, so the first one ends the header.
+        header, shapes = json.loads(data[:start])
+        arrays = []
         for dtype, shape in shapes:
             arrays.append(np.frombuffer(data, dtype, math.prod(shape), start).reshape(shape).copy())
             start += arrays[-1].nbytes
