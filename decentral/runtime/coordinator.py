@@ -14,6 +14,7 @@ from decentral.protocol import Time
 from decentral.runtime.job import COORDINATOR, Job, Tensors
 from decentral.runtime.log import GONE, read_lines
 from decentral.runtime.node import BEAT_S, SILENT_S, Node, Over, Peer
+from decentral.runtime.watchdog import Watchdog
 from decentral.runtime.wire import Wire
 
 LIVES = 3
@@ -54,6 +55,7 @@ class Coordinator(Node):
         self._heard_s: dict[int, float] = {}
         self._deaths, self._running = Counter[int](), False
         self._progress = 0, time.monotonic()
+        self._watchdog = Watchdog(max_step_s=2 * BEAT_S)
 
     def run(self) -> dict[int, Tensors]:
         """The whole run; returns the last states of those who lived to its end.
@@ -73,6 +75,7 @@ class Coordinator(Node):
             time.sleep(BEAT_S)  # handshakes are no part of the first messages' time
             self.clock.start()
             self._running, self._progress = True, (0, time.monotonic())
+            self._watchdog.tick(time.monotonic())
             self._tell_all("start", peers=self._known(), late=False)
             with contextlib.suppress(Over):
                 self.lead()
@@ -91,17 +94,20 @@ class Coordinator(Node):
     def _finish(self) -> None:
         """Wait for the last states; a process that only starts now is sent home."""
         self._tell_all("stop")
-        deadline_s = time.monotonic() + SILENT_S
+        self._watchdog.tick(time.monotonic())
+        deadline_s, took_part = time.monotonic() + SILENT_S, set(self.peers)
         while self._futures and time.monotonic() < deadline_s:
             self._ended()
             message = self.wire.receive(BEAT_S / 10)
             if message and message[0]["what"] == "hello":
                 self.peers[message[0]["sender"]] = Peer(**message[0]["fields"])
                 self.tell(message[0]["sender"], "stop")
-        for node in self._futures.keys() & self.peers.keys():
-            warnings.warn(
-                f"live: {self._name(node)} has not ended {SILENT_S:g} s after the stop.", stacklevel=2
-            )
+        advice = "Check whether it was suspended, swapping or cut off from the network, and run again."
+        for node, silent_s in self._watchdog.frozen().items():
+            span = f"{silent_s:.1f} s of a run of {self._watchdog.elapsed_s:.1f} s"
+            raise RunFailed(f"live: {self._name(node)} did not respond for {span}. {advice}")
+        for node in sorted(self._futures.keys() & took_part):
+            raise RunFailed(f"live: {self._name(node)} did not respond to the stop within {SILENT_S:g} s. {advice}")
 
     def _name(self, node: int) -> str:
         return "the server" if node == self.job.n else f"worker {node}"
@@ -121,16 +127,20 @@ class Coordinator(Node):
                 answer = self._futures.pop(node).result()
             except Exception:  # each executor has its own
                 died.append(node)
+                self._watchdog.died(node)
                 continue
             if answer.error is not None:
                 raise RunFailed(f"live: {self._name(node)} failed: {answer.error}")
             self._heard_s.pop(node, None)
+            self._watchdog.ended(node)
             self._final |= {} if answer.value is None else {node: answer.value}
         return died
 
     def beat(self) -> None:
         """Who has died or hangs, and whether there are enough gradients."""
         now_s, stop = time.monotonic(), self.job.stop
+        if self._running:
+            self._watchdog.tick(now_s)
         for node in self._ended():
             self._bury(node)
             if self._deaths[node] < LIVES:
@@ -175,6 +185,7 @@ class Coordinator(Node):
         if node in self.peers:
             self.wire.forget(self.peers.pop(node).address)
             self._heard_s.pop(node, None)
+            self._watchdog.died(node)
             for line in read_lines(self.job.folder, node)[-1:]:
                 self.clock.hear(line["time_ns"])
             self.log(self.stamp(), GONE, node)
@@ -191,6 +202,8 @@ class Coordinator(Node):
         if (header["what"] == "hello" and header["sender"] in self._futures) or self.knows(header):
             super().handle(header, tensors)
             self._heard_s[header["sender"]] = time.monotonic()
+            if header["sender"] in self._futures:
+                self._watchdog.heard(header["sender"])
 
     def on_hello(self, node: int, address: str, life: str) -> None:
         """A process is ready."""

@@ -1,0 +1,64 @@
+"""Detection of processes that were unresponsive for most of a live run."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+MIN_GAP_S = 1.0
+"""Silences shorter than this are attributed to a busy machine."""
+MIN_GAP_SHARE = 0.2
+"""Silences shorter than this share of the run are attributed to slow operations on a large model."""
+MAX_SILENT_SHARE = 0.5
+"""A process whose remaining silences add up to more than this share of the run counts as frozen."""
+
+
+class Watchdog:
+    """A record of the gaps between the messages of each process.
+
+    A process sends heartbeats while it waits, while it computes a gradient and during a planned outage, so a long gap means that
+    it was not running. A fixed timeout cannot detect this in a run that is shorter than the timeout.
+
+    Args:
+        max_step_s: The most that one call of :meth:`tick` advances the watchdog's clock. If the coordinator itself is delayed,
+            for example because the whole machine stalls, the delay is not blamed on the other processes.
+
+    Attributes:
+        elapsed_s: The time for which the run has been observed.
+    """
+
+    def __init__(self, max_step_s: float) -> None:
+        self.elapsed_s, self._max_step_s = 0.0, max_step_s
+        self._tick_s: float | None = None
+        self._heard_s: dict[int, float] = {}
+        self._gaps_s = defaultdict[int, list[float]](list)
+
+    def tick(self, now_s: float) -> None:
+        """Advance the clock to the monotonic time ``now_s``. The first call starts it."""
+        if self._tick_s is not None:
+            self.elapsed_s += min(now_s - self._tick_s, self._max_step_s)
+        self._tick_s = now_s
+
+    def heard(self, node: int) -> None:
+        """Record a message from a node."""
+        if (gap_s := self.elapsed_s - self._heard_s.get(node, self.elapsed_s)) >= MIN_GAP_S:
+            self._gaps_s[node].append(gap_s)
+        self._heard_s[node] = self.elapsed_s
+
+    def ended(self, node: int) -> None:
+        """Stop watching a process that has finished. Its silence until now counts."""
+        self.heard(node)
+        del self._heard_s[node]
+
+    def died(self, node: int) -> None:
+        """Stop watching a process that has died. Its last silence does not count, because the death explains it."""
+        self._heard_s.pop(node, None)
+
+    def frozen(self) -> dict[int, float]:
+        """Return the nodes that were silent for most of the run, with the seconds of silence of each."""
+        shortest_s, found = max(MIN_GAP_S, MIN_GAP_SHARE * self.elapsed_s), {}
+        for node in sorted(self._heard_s.keys() | self._gaps_s.keys()):
+            gaps_s = [*self._gaps_s[node], self.elapsed_s - self._heard_s.get(node, self.elapsed_s)]
+            silent_s = sum(gap_s for gap_s in gaps_s if gap_s >= shortest_s)
+            if silent_s > MAX_SILENT_SHARE * self.elapsed_s:
+                found[node] = silent_s
+        return found
