@@ -30,6 +30,7 @@ from decentral.errors import (
     suggest,
 )
 from decentral.experiment import interruption
+from decentral.experiment.safe_path import safe_path
 
 # NumPy's BLAS beside XLA's own threads: on few cores they get in each other's way (a 65 x 65 eigvalsh then takes a second).
 # Read when NumPy is first imported, which the commands below do.
@@ -666,7 +667,8 @@ class _Escaping:
 def _carry_out(arguments: list[str]) -> int:
     options = parser().parse_args(arguments)
     options.command_line = ["decentral", *arguments]
-    with interruption.interruptible(), warnings.catch_warnings():
+    # Libraries start processes too: on macOS a progress bar starts multiprocessing's resource tracker.
+    with interruption.interruptible(), warnings.catch_warnings(), safe_path():
         warnings.showwarning = _show_once()
         if getattr(options, "executor", "inline") != "inline":
             # This process has nothing to compute and leaves the accelerator's memory alone.

@@ -14,6 +14,7 @@ import math
 import multiprocessing
 import os
 import platform
+import shlex
 import signal
 import sys
 import threading
@@ -31,6 +32,7 @@ from urllib.parse import parse_qsl
 from decentral.cache import keep_compiled
 from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
 from decentral.experiment.imports import import_module, modules
+from decentral.experiment.safe_path import safe_path
 
 FORMS = "inline, spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60&jobs=8"
 ONE_THREAD = {
@@ -116,7 +118,8 @@ def submit(executor: Executor, function: str, *arguments: Any) -> Any:
     # Dask would give an old answer to what it has been asked before.
     caller = {"imports": modules(), "versions": _versions(), "id": uuid.uuid4().hex}
     try:
-        return executor.submit(perform, caller, function, *arguments)
+        with safe_path():
+            return executor.submit(perform, caller, function, *arguments)
     except KeyboardInterrupt:
         raise
     except Exception as error:
@@ -275,8 +278,11 @@ def _dask(address: str) -> Iterator[Any]:
 
 def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
     submitit = _installed("submitit", "The executor submitit")
+    # submitit unpickles result files whose names can be guessed, so it must not use a directory that existed before.
+    fresh = folder.absolute() / uuid.uuid4().hex
+    python = f"{shlex.quote(sys.executable)} -P"  # SLURM may be configured not to export PYTHONSAFEPATH.
     try:
-        executor = submitit.AutoExecutor(str(folder.absolute()), cluster=arguments.pop("cluster", None))
+        executor = submitit.AutoExecutor(str(fresh), cluster=arguments.pop("cluster", None), slurm_python=python)
         executor.update_parameters(**arguments)
     except (NameError, TypeError, ValueError, RuntimeError) as error:
         advice = f"submitit says: {error}"

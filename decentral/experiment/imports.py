@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib
+import importlib.machinery
+import importlib.util
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -19,7 +21,7 @@ _registered: dict[tuple[str, str], Any] = {}
 _code: dict[Any, str] = {}
 """Class or function -> the text that it was made from: its module's, or its own in a script or notebook."""
 _imported: dict[str, str] = {}
-"""Module that was asked for by :func:`import_module` -> the folder it was looked for in."""
+"""Module that was asked for by :func:`import_module` -> the folder it was imported from."""
 
 
 def register(room: str, name: str | None = None) -> Callable[[Thing], Thing]:
@@ -85,27 +87,47 @@ def import_module(words: str, folder: str | None = None) -> None:
     path = Path(words).absolute()
     is_file = path.suffix == ".py"
     name, folder = (path.stem, str(path.parent)) if is_file else (words, folder or str(Path.cwd()))
-    if folder not in sys.path:
-        sys.path.append(folder)  # last: a file there never takes the place of an installed module
     try:
+        make_importable(name, folder)
         module = importlib.import_module(name)
     except Exception as error:
         allowed = "a module that can be imported, or the path of a .py file"
         raise InvalidInput("--import", words, allowed, described(error)) from error
     if is_file and Path(getattr(module, "__file__", None) or "").resolve() != path.resolve():
         raise InvalidInput("--import", words, f"a file of another name: {name} is a module already")
-    _imported[name] = folder
+    _imported[name] = home_of(name) or folder
+
+
+def make_importable(name: str, folder: str) -> None:
+    """Append a folder to ``sys.path`` if the module ``name`` is in it and cannot be found otherwise.
+
+    The folder is not added for an installed module. Libraries try to import optional modules, and would execute files with
+    those names even from the last entry of the path.
+    """
+    top = name.partition(".")[0]
+    if top in sys.modules or folder in sys.path:
+        return
+    found = importlib.util.find_spec(top)
+    # A directory without __init__.py is found as a namespace package, but a module in the folder takes precedence over it.
+    own = importlib.machinery.PathFinder.find_spec(top, [folder])
+    if own is not None and (found is None or (found.origin is None and own.origin is not None)):
+        sys.path.append(folder)
+
+
+def home_of(name: str) -> str | None:
+    """Return the ``sys.path`` entry from which a module was imported, or None if it has no file."""
+    file = getattr(sys.modules.get(name), "__file__", None)
+    if not isinstance(file, str):
+        return None
+    path = Path(file).absolute()
+    depth = name.count(".") + (path.stem == "__init__")
+    return str(path.parents[min(depth, len(path.parents) - 1)])
 
 
 def modules() -> list[tuple[str, str]]:
     """What another process has to give to :func:`import_module` to know what this one knows: names and folders."""
-    homes = {
-        thing.__module__: str(
-            Path(getattr(sys.modules[thing.__module__], "__file__", None) or "x").absolute().parent
-        )
-        for thing in _registered.values()
-    }
-    return [(name, folder) for name, folder in (homes | _imported).items() if name != "__main__"]
+    homes = {thing.__module__: home_of(thing.__module__) for thing in _registered.values()}
+    return [(name, folder) for name, folder in (homes | _imported).items() if folder and name != "__main__"]
 
 
 def named_in(tables: Any) -> list[Any]:
