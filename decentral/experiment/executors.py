@@ -32,6 +32,7 @@ from urllib.parse import parse_qsl
 from decentral.cache import keep_compiled
 from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
 from decentral.experiment.imports import import_module, modules
+from decentral.experiment.packing import pack, unpack
 from decentral.experiment.safe_path import safe_path
 
 FORMS = "inline, spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60&jobs=8"
@@ -117,6 +118,8 @@ def submit(executor: Executor, function: str, *arguments: Any) -> Any:
     """The future of one task's :class:`Answer`; arguments and errors as of :func:`carry_out`."""
     # Dask would give an old answer to what it has been asked before.
     caller = {"imports": modules(), "versions": _versions(), "id": uuid.uuid4().hex}
+    if not isinstance(executor, _Inline):
+        arguments = tuple(map(pack, arguments))
     try:
         with safe_path():
             return executor.submit(perform, caller, function, *arguments)
@@ -140,7 +143,7 @@ def perform(caller: dict[str, Any], function: str, *arguments: Any) -> Answer:
         for name, folder in caller["imports"]:
             import_module(name, folder)
         module, _, name = function.partition(":")
-        return Answer(getattr(importlib.import_module(module), name)(*arguments))
+        return Answer(getattr(importlib.import_module(module), name)(*map(unpack, arguments)))
     except KeyboardInterrupt:
         raise
     except Exception as error:
