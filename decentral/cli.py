@@ -499,7 +499,7 @@ def parser() -> argparse.ArgumentParser:
         own_code=True,
     )  # fmt: skip
     command(
-        verify, "verify", "replay a live run event by event: are the states those of its processes, to the bit?",
+        verify, "verify", "replay a live run, check that its states are complete and bit-equal, and check its metrics",
         "dir DIR: the run folder",
         "--executor E: where to replay, if the run was on other machines (default: spawn)",
         own_code=True,

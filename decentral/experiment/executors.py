@@ -285,7 +285,9 @@ def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
     fresh = folder.absolute() / uuid.uuid4().hex
     python = f"{shlex.quote(sys.executable)} -P"  # SLURM may be configured not to export PYTHONSAFEPATH.
     try:
-        executor = submitit.AutoExecutor(str(fresh), cluster=arguments.pop("cluster", None), slurm_python=python)
+        executor = submitit.AutoExecutor(
+            str(fresh), cluster=arguments.pop("cluster", None), slurm_python=python
+        )
         executor.update_parameters(**arguments)
     except (NameError, TypeError, ValueError, RuntimeError) as error:
         advice = f"submitit says: {error}"

@@ -214,7 +214,7 @@ def write_bytes(path: Path, content: bytes) -> None:
 
 def write_json(path: Path, data: Mapping[str, Any]) -> None:
     """Readable JSON; NaN, which JSON does not have, becomes null, and infinity a number that is read as infinity."""
-    text = json.dumps(_in_json(data), indent=2)
+    text = json.dumps(in_json(data), indent=2)
     # Not where a string says so.
     text = _INFINITE.sub(lambda found: found[0] if found[0][0] == '"' else f"{found[1]}1e999", text)
     write_bytes(path, (text + "\n").encode())
@@ -366,11 +366,12 @@ def _commit() -> dict[str, Any] | None:
 _INFINITE = re.compile(r'"(?:[^"\\]|\\.)*"|(-?)Infinity')
 
 
-def _in_json(value):
+def in_json(value: Any) -> Any:
+    """Return a value as :func:`write_json` stores it: with lists for tuples, None for NaN, and no NumPy scalars."""
     if isinstance(value, Mapping):
-        return {str(key): _in_json(item) for key, item in value.items()}
+        return {str(key): in_json(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_in_json(item) for item in value]
+        return [in_json(item) for item in value]
     if isinstance(value, float | np.floating):
         return None if np.isnan(value) else float(value)
     return value.item() if isinstance(value, np.generic) else value

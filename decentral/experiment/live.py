@@ -105,7 +105,9 @@ def live(
     decided = processes.run(decided, lambda name, trace, states: kept.update(states), progress=progress)
     result = decided.simulation(name).run(progress=progress)
     assert result.session is not None
-    return dataclasses.replace(result, session=dataclasses.replace(result.session, kept=kept))
+    return dataclasses.replace(
+        result, session=dataclasses.replace(result.session, kept=kept, record=run.record)
+    )
 
 
 @dataclass(frozen=True)

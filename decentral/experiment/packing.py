@@ -60,7 +60,9 @@ def pack(value: Any) -> Any:
         pickler.dump(value)
     except (pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError) as error:
         advice = f"Serialization failed: {error}. Create files, locks and connections inside the methods that use them."
-        raise InvalidInput("task argument", type(value).__name__, "an object that can be pickled", advice) from error
+        raise InvalidInput(
+            "task argument", type(value).__name__, "an object that can be pickled", advice
+        ) from error
     homes = {name: home_of(name) for name in sorted(pickler.modules - {"__main__"})}
     return Packed(file.getvalue(), {name: home for name, home in homes.items() if home})
 

@@ -37,6 +37,7 @@ class Session:
     final: Any
     networks: tuple[Any, ...] = ()
     kept: dict[int, Any] | None = None  # of a live run: seed -> what its processes held
+    record: Any = None  # of a live run: the Record with which verify recomputes its metrics
 
     @cached_property
     def problem_hash(self) -> str:

@@ -107,7 +107,9 @@ class Coordinator(Node):
             span = f"{silent_s:.1f} s of a run of {self._watchdog.elapsed_s:.1f} s"
             raise RunFailed(f"live: {self._name(node)} did not respond for {span}. {advice}")
         for node in sorted(self._futures.keys() & took_part):
-            raise RunFailed(f"live: {self._name(node)} did not respond to the stop within {SILENT_S:g} s. {advice}")
+            raise RunFailed(
+                f"live: {self._name(node)} did not respond to the stop within {SILENT_S:g} s. {advice}"
+            )
 
     def _name(self, node: int) -> str:
         return "the server" if node == self.job.n else f"worker {node}"

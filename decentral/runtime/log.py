@@ -14,7 +14,8 @@ import numpy as np
 from decentral.engine.groups import Groups
 from decentral.engine.ops import MATCH, OFFER, OPS, Op
 from decentral.engine.trace import Trace
-from decentral.protocol import Time
+from decentral.protocol import AllReduce, Time
+from decentral.runtime.completeness import required_states
 from decentral.runtime.job import Job, Tensors
 
 Line = dict[str, Any]
@@ -54,17 +55,21 @@ class Kept(NamedTuple):
         node: int64 ``(states,)``: who; n is the server.
         checksums: uint64 ``(states, most tensors)``, 0 beyond a state's own.
         final: node -> its last state in full; not of who died, or went on beyond a stop by gradients.
+        unapplied: int64 ``(k, 2)``: event and worker of each collective that the worker did not apply before it died or stopped.
+        unfinished: int64 ``(k,)``: the nodes that logged states but have no entry in ``final``.
     """
 
     event: np.ndarray
     node: np.ndarray
     checksums: np.ndarray
     final: dict[int, Tensors]
+    unapplied: np.ndarray
+    unfinished: np.ndarray
 
     def arrays(self, seed: int) -> dict[str, np.ndarray]:
         """For an npz."""
         final = {f"final/{node}/{k}": x for node, state in self.final.items() for k, x in enumerate(state)}
-        columns = {name: getattr(self, name) for name in self._fields[:-1]}
+        columns = {name: getattr(self, name) for name in self._fields if name != "final"}
         return {f"{seed}/{name}": array for name, array in (columns | final).items()}
 
     @classmethod
@@ -74,7 +79,7 @@ class Kept(NamedTuple):
         places = (tuple(map(int, key.split("/")[2:])) for key in arrays if key.startswith(f"{seed}/final/"))
         for node, k in sorted(places):
             final.setdefault(node, []).append(arrays[f"{seed}/final/{node}/{k}"])
-        return cls(arrays[f"{seed}/event"], arrays[f"{seed}/node"], arrays[f"{seed}/checksums"], final)
+        return cls(final=final, **{name: arrays[f"{seed}/{name}"] for name in cls._fields if name != "final"})
 
 
 def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[Trace, Kept]:
@@ -115,17 +120,22 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
         warnings.warn(
             f"live: no gradient was applied after {last_s:.3g} of {trace.horizon_s:g} s.", stacklevel=2
         )
-    return trace, _kept(sorted(states), final, len(trace))
+    return trace, _kept(sorted(states), final, trace, isinstance(job.protocol, AllReduce))
 
 
-def _kept(states: list[tuple[int, int, list[int]]], final: Mapping[int, Tensors], events: int) -> Kept:
-    last = {node: event for event, node, _ in states}
+def _kept(
+    states: list[tuple[int, int, list[int]]], final: Mapping[int, Tensors], trace: Trace, replicated: bool
+) -> Kept:
+    last, events = {node: event for event, node, _ in states}, len(trace)
     states = [state for state in states if state[0] < events]
     sums = np.zeros((len(states), max((len(state[2]) for state in states), default=0)), np.uint64)
     for row, (_, _, own) in zip(sums, states, strict=True):
         row[: len(own)] = own
     event, node = (np.array([state[k] for state in states], np.int64) for k in (0, 1))
-    return Kept(event, node, sums, {k: state for k, state in final.items() if last.get(k, events) < events})
+    final = {k: state for k, state in final.items() if last.get(k, events) < events}
+    unapplied = sorted(required_states(trace, replicated).keys() - {state[:2] for state in states})
+    unfinished = np.setdiff1d(node, np.array(list(final), np.int64))
+    return Kept(event, node, sums, final, np.array(unapplied, np.int64).reshape(-1, 2), unfinished)
 
 
 def _matched(lines: list[Line]) -> Iterator[Line]:

@@ -5,6 +5,7 @@ Times since the last write and counts of draws come from the trace, by the eager
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -42,13 +43,22 @@ def first_difference(
     for row, (event, node) in enumerate(zip(kept.event.tolist(), kept.node.tolist(), strict=True)):
         done = replay.advance(done, event + 1)
         state = replay.elements[place_of(node, initial)]
-        same = np.array(checksums(state), np.uint64) == kept.checksums[row, : len(state)]
-        if row == last[node] and node in kept.final:
-            same &= [a.tobytes() == b.tobytes() for a, b in zip(state, kept.final[node], strict=True)]
-        if not same.all():
-            return Difference(event, node, int(same.argmin())), replay.elements
+        tensor = _first_unequal(checksums(state), kept.checksums[row, : len(state)].tolist())
+        if tensor is None and row == last[node] and node in kept.final:
+            tensor = _first_unequal(_contents(state), _contents(kept.final[node]))
+        if tensor is not None:
+            return Difference(event, node, min(tensor, len(state) - 1)), replay.elements
     replay.advance(done, len(trace))
     return None, replay.elements
+
+
+def _first_unequal(ours: list, theirs: list) -> int | None:
+    """Return the first index at which two lists differ or only one of them has an item."""
+    return next((k for k, (a, b) in enumerate(zip_longest(ours, theirs)) if a != b), None)
+
+
+def _contents(state: Tensors) -> list[tuple[tuple[int, ...], bytes]]:
+    return [(tensor.shape, tensor.tobytes()) for tensor in state]
 
 
 class _Replay:
