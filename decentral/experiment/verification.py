@@ -350,6 +350,8 @@ def _compare_states(executor: Executor, claim: _Claim, trace: Trace, k: int) -> 
         place_of(node, initial) not in initial for node in np.unique(kept.node).tolist()
     ):
         return missing[1], {}
+    if missing is not None:  # A final state would be compared at the wrong event.
+        kept = kept._replace(final={})
     task = code, initial, weighed(trace, worker_weights([problem], trace.n_workers)), kept
     ((_, answer),) = carry_out(executor, 1, "decentral.runtime.replay:first_difference", {claim.name: task})
     if answer.error is not None:
