@@ -156,7 +156,7 @@ def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn
         )  # fmt: skip
         with _replay_executor(executor, Path()) as where:
             return Verification(tuple(_check(where, claim)[0]))
-    folder = RunFolder(run.place.run.path if isinstance(run, Result) and run.place else run)
+    folder = RunFolder(run.place.run.path if isinstance(run, Result) and run.place else str(run))
     if "live" not in folder.manifest or not (folder.finished or folder.diverged):
         advice = "This one was simulated; decentral live SPEC makes one."
         advice = "This one was cut off." if "live" in folder.manifest else advice
@@ -280,10 +280,14 @@ def _json_differences(stored: Any, replayed: Any, tolerance: float, path: tuple[
     elif isinstance(stored, list) and isinstance(replayed, list) and len(stored) == len(replayed):
         for index, pair in enumerate(zip(stored, replayed, strict=True)):
             yield from _json_differences(*pair, tolerance, (*path, str(index)))
-    elif stored != replayed:
-        floats = isinstance(stored, float) and isinstance(replayed, float)
-        if not (floats and math.isclose(stored, replayed, rel_tol=tolerance)):
-            yield f"summary.json has {'.'.join(path)} = {stored!r}, but the replay gives {replayed!r}."
+    elif not _agree(stored, replayed, tolerance):
+        yield f"summary.json has {'.'.join(path)} = {stored!r}, but the replay gives {replayed!r}."
+
+
+def _agree(stored: Any, replayed: Any, tolerance: float) -> bool:
+    if isinstance(stored, float) and isinstance(replayed, float):
+        return math.isclose(stored, replayed, rel_tol=tolerance)
+    return stored == replayed
 
 
 # -- one algorithm ------------------------------------------------------------------------------------------------------
@@ -441,7 +445,8 @@ def _compare_metrics(
         start = np.abs(np.nan_to_num(ours[:1], posinf=0.0, neginf=0.0)).sum()
         rtol, atol = (0.0, 0.0) if name in COUNTS else (math.sqrt(eps), 4 * eps * start)
         for record in np.flatnonzero(~np.isclose(theirs, ours, rtol, atol, equal_nan=True)):
-            return f"in the metric {name} at record {record}: it is {theirs[record]:.10g}, but the replay gives {ours[record]:.10g}"
+            values = f"it is {theirs[record]:.12g}, but the replay gives {ours[record]:.12g}"
+            return f"in the metric {name} at record {record}: {values}"
     return None
 
 
