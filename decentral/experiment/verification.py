@@ -78,7 +78,7 @@ class Checked(NamedTuple):
         if self.difference is not None:
             return f"{self.name}, seed {self.seed}: DIFFERS {self.difference}"
         text = f"{self.name}, seed {self.seed}: equal to the bit, {self.states:,} states over {self.events:,} events"
-        text += f" ({self.finals} final states in full"
+        text += f" ({self.finals} stored in full"
         text += f"; a death or the stop interrupted {self.unapplied} more updates)" if self.unapplied else ")"
         if self.rounding is None:
             return f"{text}; the metrics were not compared"
