@@ -142,11 +142,14 @@ def test_importing_an_installed_module_leaves_the_path_alone(tmp_path, monkeypat
 
 @slow
 def test_submitit_does_not_load_a_planted_result(tmp_path):
+    from submitit.core.utils import UncompletedJobError
+
     with executor_from(SUBMITIT, tmp_path) as (executor, _):
-        job = submit(executor, "operator:add", 1, 2)
+        job = submit(executor, "os:_exit", 1)  # A job that dies writes no result of its own.
         # An attacker would guess the job's number, which is a process ID.
         (tmp_path / job.paths.result_pickle.name).write_bytes(pickle.dumps(("success", "planted")))
-        assert job.result().value == 3
+        with pytest.raises(UncompletedJobError):
+            job.result()
 
 
 # -- the user's own classes ---------------------------------------------------------------------------------------------
@@ -237,6 +240,11 @@ def scale(key, factor):
     return lambda data: data.update({key: data[key] * factor})
 
 
+def leave_one_state(data):
+    keep_rows([0])(data)
+    drop("1/final")(data)
+
+
 def excuse_a_state_that_is_read_later(data):
     event = data["1/event"]
     row = np.flatnonzero(event[1:] == event[:-1])[0]  # Only a collective writes two states.
@@ -253,7 +261,7 @@ def drop_a_seed_of_the_trace(path):
 
 
 FORGERIES = {
-    "one state left": (states(keep_rows([0])), r"seed 1: DIFFERS after event \d+ .* has no state"),
+    "one state left": (states(leave_one_state), r"seed 1: DIFFERS after event \d+ .* has no state"),
     "no state left": (states(keep_rows(slice(0))), r"(\S+) of \1 states are missing"),
     "last state removed": (states(keep_rows(slice(-1))), "has no state"),
     "false excuse": (states(excuse_a_state_that_is_read_later), r"\(average at .* has no state"),
