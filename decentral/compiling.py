@@ -11,6 +11,7 @@ from typing import Any
 
 import numba
 import numpy as np
+from numba.core import config as numba_config
 
 from decentral.cache import cache_root
 
@@ -20,7 +21,7 @@ def njit(function: Callable) -> Any:
 
     With ``NUMBA_DISABLE_JIT=1`` the function runs as plain Python, so that a debugger can step into it.
     """
-    config: Any = numba.config
+    config: Any = numba_config
     if (
         config.DISABLE_JIT
     ):  # Random streams and hashes rely on integers that wrap around, as compiled ones do silently.

@@ -28,7 +28,7 @@ from decentral.analysis.calibration import write_cluster
 from decentral.analysis.timeline import summary_of
 from decentral.cli import main
 from decentral.experiment.executors import executor_from
-from decentral.runtime.node import Clock
+from decentral.runtime.process import Clock
 from decentral.runtime.wire import Wire, new_key
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Constant, Gamma
@@ -134,6 +134,26 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
     event, worker = trace.applied
     assert trace.time_s[event[worker == 2]].min() > 0.1
     assert trace.time_s[event[worker == 0]].max() > 0.45
+
+
+@slow
+def test_a_reply_that_arrives_in_an_outage_crosses_the_link_again(pool):
+    cluster = d.Cluster(Constant(0.01), d.Links(latency_s=1.0), d.Faults(down=((1, 1.9, 4.5),)))
+    trace = checked(pool, d.AsyncLocalSGD(MOMENTUM), d.Federated(local_steps=1), cluster, stop=7.0).trace
+    names, of_worker = np.array([op.name for op in trace.ops])[trace.op], trace.operands[:, 0] == 1
+    assert np.count_nonzero(of_worker & (names == "answer_again")) == 1
+    assert trace.time_s[of_worker & (names == "accept")].min() >= 4.5 + 1.0
+
+
+@slow
+def test_the_server_takes_the_time_of_its_optimizer(pool):
+    @dataclasses.dataclass(frozen=True)
+    class SlowServer(d.Server):
+        def network(self, topology, demand, cluster=None):
+            return super().network(topology, dataclasses.replace(demand, optimizer_s=0.05), cluster)
+
+    trace = checked(pool, d.SGD(MOMENTUM), SlowServer(), stop=d.Gradients(30)).trace
+    assert trace.time_s[trace.applied[0]].max() >= 30 * 0.05
 
 
 @slow

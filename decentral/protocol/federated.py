@@ -92,16 +92,24 @@ class Client(Endpoint):
         self.server, self.steps, self.done = server, steps, 0
         self.slot: Slot | None = None
 
-    def upload_if_due(self, op: Op, *operands: int) -> None:
+    def record(self, op: Op, took_ns: int = 0) -> None:
+        """Execute an op on this client's state and the slot of its message."""
+        ctx = self.ctx
+        if ctx.rank < ctx.n_workers:
+            ctx.execute(op, ctx.rank, self.slot, took_ns=took_ns)
+        else:
+            ctx.execute(op, self.place_of(ctx.rank), ctx.rank - ctx.n_workers, self.slot, took_ns=took_ns)
+
+    def upload_if_due(self, op: Op) -> None:
         """Compute and send the message by ``op``, if all steps are done and no reply is awaited."""
         if self.done >= self.steps and self.slot is None:
             self.done, self.slot = 0, self.ctx.new_slot("message")
-            self.ctx.execute(op, *operands, self.slot)
+            self.record(op)
             self.send_reliably(self.server, self.slot, self.ctx.rank)
 
-    def take_reply(self, message: Message, op: Op, *operands: int) -> None:
+    def take_reply(self, message: Message, op: Op) -> None:
         """Apply the server's reply by ``op``."""
-        self.ctx.execute(op, *operands, self.slot, took_ns=self.ctx.now_ns - message.tag[1])
+        self.record(op, self.ctx.now_ns - message.tag[1])
         self.slot = None
         if self.ctx.network.demand.restarts:
             self.done = 0
@@ -124,7 +132,7 @@ class FederatedWorker(Client):
         if self._instant and self.done >= self.steps:
             self.done = 0
             self.ctx.execute(SYNC, self.ctx.rank, 0)
-        self.upload_if_due(UPLOAD, self.ctx.rank)
+        self.upload_if_due(UPLOAD)
         if self.done < self.steps and (self.slot is None or self.protocol.overlap):
             self.ctx.compute()
 
@@ -138,7 +146,7 @@ class FederatedWorker(Client):
         elif ctx.recovery_ns(ctx.rank) > ctx.now_ns:
             self._missed = message
         else:
-            self.take_reply(message, ACCEPT, ctx.rank)
+            self.take_reply(message, ACCEPT)
             self._advance()
 
     def on_returned(self, message: Message) -> None:
@@ -209,14 +217,12 @@ class RegionalServer(FederatedServer, Client):
 
     def on_arrival(self, message: Message) -> None:
         """Serve a worker of the region, or apply the global server's reply."""
-        ctx = self.ctx
-        operands = self.place_of(ctx.rank), ctx.rank - ctx.n_workers
         if message.sender == self.server and not message.lost:
-            self.take_reply(message, ADOPT, *operands)
+            self.take_reply(message, ADOPT)
         else:
             super().on_arrival(message)
             self.done += not message.lost
-        self.upload_if_due(RELAY, *operands)
+        self.upload_if_due(RELAY)
 
     def on_returned(self, message: Message) -> None:
         """Send a message to the global server, or a reply to a worker, again."""

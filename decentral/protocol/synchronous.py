@@ -194,7 +194,7 @@ class ComputeTimeBuffer:
 
 
 def count_started(end_ns: np.ndarray, until_ns: np.ndarray) -> np.ndarray:
-    """Return how many gradients each worker starts before ``until_ns``, given their end times from :meth:`ComputeTimeBuffer.peek`.
+    """Return how many gradients each worker starts before ``until_ns``, given the end times that ``peek`` returns.
 
     The first gradient always counts as started.
     """

@@ -1,5 +1,6 @@
-"""Real processes that compute and exchange, and write down what they did: see :func:`decentral.live`.
+"""Live runs: real processes that compute, exchange messages and log what they did. See :func:`decentral.live`.
 
-``wire`` carries messages. ``node`` is what every process does whatever the protocol, ``coordinator`` what the calling one does.
-``gossip``, ``servers`` and ``rounds`` are the protocols, ``kernels`` the numbers. ``log`` makes a trace, ``replay`` checks it.
+``wire`` carries messages. ``process`` is the event loop of every process, on which ``coordinator`` and ``worker`` build.
+``host`` runs the nodes of a message-driven protocol, ``rounds`` implements real collectives, and ``kernels`` does the
+arithmetic. ``log`` turns the processes' logs into a trace, and ``replay`` checks it.
 """

@@ -14,7 +14,7 @@ from decentral.protocol import Time
 from decentral.protocol.context import COORDINATOR
 from decentral.runtime.job import Job, Tensors
 from decentral.runtime.log import GONE, read_lines
-from decentral.runtime.node import BEAT_S, SILENT_S, Node, Over, Peer
+from decentral.runtime.process import BEAT_S, SILENT_S, Over, Peer, Process
 from decentral.runtime.watchdog import Watchdog
 from decentral.runtime.wire import Wire
 
@@ -40,7 +40,7 @@ class Caller(NamedTuple):
     progress: Callable[[float], Any]
 
 
-class Coordinator(Node):
+class Coordinator(Process):
     """Of a protocol whose workers need nobody to meet.
 
     Attributes:

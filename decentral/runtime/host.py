@@ -15,7 +15,7 @@ from decentral.protocol.context import Context, Message, Slot, plain_copy
 from decentral.runtime.coordinator import Coordinator
 from decentral.runtime.job import Tensors
 from decentral.runtime.kernels import parts_of, weighted_sum
-from decentral.runtime.node import Node as Process
+from decentral.runtime.process import Process
 from decentral.runtime.worker import Holder, Worker
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.transport import Link

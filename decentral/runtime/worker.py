@@ -16,14 +16,14 @@ from decentral.protocol.context import COORDINATOR
 from decentral.runtime.job import Job, Tensors
 from decentral.runtime.kernels import Kernels
 from decentral.runtime.log import checksums, read_lines
-from decentral.runtime.node import SILENT_S, Node, Over, Peer
+from decentral.runtime.process import SILENT_S, Over, Peer, Process
 from decentral.runtime.wire import Wire
 from decentral.timing.durations import ComputeTimes
 from decentral.timing.tapes import four_uniforms
 from decentral.timing.transport import NO_NIC, Link
 
 
-class Holder(Node):
+class Holder(Process):
     """A worker or a server.
 
     Attributes:

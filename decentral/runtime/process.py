@@ -64,7 +64,7 @@ class Peer(NamedTuple):
     life: str
 
 
-class Node:
+class Process:
     """A process of a run. All but gradients happens in one thread, one thing after the other.
 
     Attributes:
