@@ -11,7 +11,7 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.protocol import Demand
+from decentral.protocol import Demand, simulator
 from decentral.timing.compute import Constant, LogNormal
 
 RING = topology.named("ring", n=4)
@@ -327,10 +327,38 @@ def test_the_debugger_stops_in_the_handler():
     assert "('rank', 0, 1.0)" in shown.getvalue()
 
 
-def test_a_misspelled_handler_is_rejected():
-    with pytest.raises(d.ProtocolError, match="Did you mean on_gradient_done"):
-        protocol_of(on_gradient=lambda self: None)
-    protocol_of(on_timer=lambda self, tag: None, on_timeout=lambda self: None)
+def waits_like_simpy(self):
+    yield
+
+
+@pytest.mark.parametrize(
+    ("define", "words"),
+    [
+        (lambda: protocol_of(on_receive=greet), "on_receive, which is not a handler.*on_message"),
+        (lambda: protocol_of(on_start=waits_like_simpy), "uses yield or async"),
+        (
+            lambda: type("Custom", (d.NodeProtocol,), {"on_start": greet}),
+            "Move it into the nested class Worker",
+        ),
+    ],
+)
+def test_a_handler_that_would_never_run_is_rejected(define, words):
+    with pytest.raises(d.ProtocolError, match=words):
+        define()
+
+
+def test_randomness_that_does_not_come_from_the_seed_is_detected_in_a_stream():
+    shared = np.random.default_rng(0)
+
+    def on_gradient_done(self):
+        self.ctx.send(shared.choice(self.ctx.neighbors))
+        self.ctx.compute()
+
+    protocol = protocol_of(on_gradient_done=on_gradient_done)
+    source = protocol.stream(protocol.network(RING, Demand()), d.Time(20.0), 0)
+    list(source.pieces(50))
+    with pytest.raises(d.ProtocolError, match=r"only from ctx\.random"):
+        list(source.pieces(50))
 
 
 def test_a_protocol_without_workers_is_rejected():
@@ -338,9 +366,31 @@ def test_a_protocol_without_workers_is_rejected():
         trace_of(d.NodeProtocol())
 
 
-def test_a_deadlock_is_reported_with_its_time():
+@pytest.mark.parametrize("faults", [d.Faults(), d.Faults(down=((1, 3.0, 4.0),), on_return="reset")])
+def test_a_deadlock_is_reported_with_its_time_despite_outages_and_canceled_timers(faults):
+    protocol = protocol_of(on_gradient_done=lambda self: self.ctx.set_timer(100.0).cancel())
     with pytest.raises(d.RunFailed, match=r"deadlocked from 1 s on.*ctx.compute"):
-        trace_of(protocol_of(on_gradient_done=lambda self: None))
+        trace_of(protocol, d.Cluster(faults=faults))
+
+
+def test_a_long_standstill_is_warned_of_if_a_recovery_might_still_end_it():
+    cluster = d.Cluster(faults=d.Faults(down=((1, 9.0, 11.0),)))
+    with pytest.warns(UserWarning, match="no worker has computed or communicated since 1 s"):
+        trace_of(protocol_of(on_gradient_done=lambda self: None), cluster)
+
+
+@pytest.mark.parametrize(
+    ("latency_s", "words"), [(0.0, "does not advance beyond 0 s"), (0.1, "are pending at")]
+)
+def test_flooding_is_stopped_before_it_exhausts_memory(latency_s, words, monkeypatch):
+    def flood(self, *_):
+        for neighbor in self.ctx.neighbors:
+            self.ctx.send(neighbor, model=False)
+
+    monkeypatch.setattr(simulator, "_STEPS_PER_INSTANT", 1000 if latency_s == 0 else 10**9)
+    monkeypatch.setattr(simulator, "_MOST_PENDING", 50_000)
+    with pytest.raises(d.ProtocolError, match=words):
+        trace_of(protocol_of(on_start=flood, on_message=flood), d.Cluster(links=d.Links(latency_s=latency_s)))
 
 
 @pytest.mark.slow
@@ -381,3 +431,21 @@ def test_a_mistake_in_a_live_run_names_the_node_and_the_time():
         d.RunFailed, match=r"Custom: worker 1 failed at time \S+ s in <lambda>.*AttributeError"
     ):
         run_live(protocol)
+
+
+@pytest.mark.slow
+def test_a_worker_that_is_down_at_the_start_gets_the_same_handlers_as_in_a_simulation():
+    def on_start(self):
+        self.seen = ["start"]
+        self.ctx.compute()
+
+    def on_recovery(self):
+        if self.seen == ["start", "crash"]:
+            self.ctx.send(self.ctx.neighbors[0])
+
+    protocol = protocol_of(
+        on_start=on_start, on_crash=lambda self: self.seen.append("crash"), on_recovery=on_recovery
+    )
+    faults = d.Faults(down=((1, 0.0, 0.2),))
+    assert times_of(trace_of(protocol, d.Cluster(faults=faults)), "send", 1) == [0.2]
+    assert len(times_of(run_live(protocol, faults).trace, "send", 1)) == 1

@@ -221,7 +221,7 @@ class Network:
         # Exchanges are in the rates; sums are only asked after.
         demand = dataclasses.replace(self.demand, exchanges_per_s=0.0, conserved_sum=False)
         if self.cluster is None or self.cluster.faults == Faults():
-            demand = dataclasses.replace(demand, common_state=False, returns_lost=False)
+            demand = dataclasses.replace(demand, common_state=False)
         if self.cluster is None:  # messages take no time
             demand = dataclasses.replace(
                 demand, message_bytes=0, reply_bytes=0, model_bytes=0, token_bytes=(), error_bytes=0

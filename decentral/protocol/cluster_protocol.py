@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import warnings
+import zlib
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar
 
 from decentral.engine.trace import Replica, Trace, joined
+from decentral.errors import ProtocolError
 from decentral.protocol.base import Demand, Network, Stop, kind_of, until
 from decentral.protocol.service import gradient_rate
 from decentral.timing.cluster import Cluster
@@ -111,6 +113,7 @@ class Pieces:
         events: Number of events up to ``horizon_s``, or None for all events.
         held: The whole trace, if it is kept and has been simulated already.
         warned: Warnings that have been issued, so that none is repeated.
+        passes: The length and the checksums of the first complete pass, by ``(until_s, events)``.
     """
 
     run: Callable[[float, int], Generator[Trace, None, str | None]]
@@ -121,6 +124,7 @@ class Pieces:
     events: int | None = None
     held: Trace | None = None
     warned: set[str] = field(default_factory=set)
+    passes: dict[tuple, tuple[int, list[int]]] = field(default_factory=dict)
 
     def whole(self) -> Trace:
         """Return all events as one trace."""
@@ -145,17 +149,32 @@ class Pieces:
         return taken, found
 
     def pieces(self, events: int) -> Iterator[Trace]:
-        """Yield the trace from its beginning, in at least one piece of about ``events`` events each."""
+        """Yield the trace from its beginning, in at least one piece of about ``events`` events each.
+
+        Raises:
+            ProtocolError: This pass differs from an earlier one, so the protocol is not a function of the seed.
+        """
         if self.held is not None:
             yield from self.held.pieces(events)
             return
-        left = self.events
+        first_pass, count, checksums = self.passes.get((self.until_s, self.events)), 0, [0, 0, 0]
         for piece in self._run(events):
-            yield self._labeled(piece.part(0, left))
-            if left is not None:
-                left -= min(left, len(piece))
-                if not left:
-                    return
+            piece = piece.part(0, None if self.events is None else self.events - count)
+            count += len(piece)
+            columns = piece.time_s, piece.op, piece.operands[:, 0]
+            checksums = [
+                zlib.crc32(column.tobytes(), so_far)
+                for column, so_far in zip(columns, checksums, strict=True)
+            ]
+            # A reader stops at the number of events that it expects, so the check cannot wait for the end of the run.
+            if first_pass is not None and count >= first_pass[0]:
+                _require_equal(first_pass, (count, checksums))
+            yield self._labeled(piece)
+            if count == self.events:
+                break
+        _require_equal(
+            self.passes.setdefault((self.until_s, self.events), (count, checksums)), (count, checksums)
+        )
 
     def _labeled(self, trace: Trace) -> Trace:
         return dataclasses.replace(trace, replicas=(Replica(self.seed, self.horizon_s),))
@@ -165,3 +184,11 @@ class Pieces:
         if warning is not None and warning not in self.warned:
             self.warned.add(warning)
             warnings.warn(warning, stacklevel=7)
+
+
+def _require_equal(first_pass: tuple, later_pass: tuple) -> None:
+    if first_pass != later_pass:
+        raise ProtocolError(
+            "The protocol produced different events when it was simulated again with the same seed. Draw random numbers "
+            "only from ctx.random, and keep no state in class attributes or global variables."
+        )

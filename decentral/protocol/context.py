@@ -375,7 +375,8 @@ class Context(ABC):
     def notify(self, to: int, method: str, *arguments: Any) -> None:
         """Call a method of another node after the current handler, by a control message that takes no simulated time.
 
-        The arguments must be plain data. Control messages are never lost, and they also reach workers that are down.
+        The arguments must be plain data, like a tag, and neither node may modify them. A control message reaches workers
+        that are down, and is lost only if its receiver's process has died in a live run.
         """
 
     @abstractmethod

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -15,6 +15,7 @@ from decentral.protocol.base import Demand, Network
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
+from decentral.protocol.simulator import Simulator
 from decentral.timing import Cluster, Purpose
 from decentral.timing.transport import NO_NIC
 from decentral.topology import DirectedTopology, Topology
@@ -137,14 +138,11 @@ class Mailbox(NodeProtocol):
         asks = network.demand.service is not None
         return 2 + 2 * asks + 2 * self.messages_per_gradient * (1 + self.replies(network.demand))
 
-    def diagnose(
-        self, network: Network, nodes: Mapping[int, Any], horizon_ns: int, stalled: bool
-    ) -> str | None:
+    def diagnose(self, run: Simulator) -> str | None:
         """Return a warning if a NIC is offered more traffic than it can carry."""
-        cluster, n, environment = network.cluster_or_default, network.topology.n, nodes[0].ctx.environment
-        links = environment.transport.table
+        network, cluster, n, links = run.network, run.cluster, run.n_workers, run.transport.table
         slowdown = network.gradients_per_s / cluster.gradient_rate(n)  # This is 1 without optical units.
-        sends_per_s = self.messages_per_gradient * slowdown / cluster.gradient_s(n, environment.seed)
+        sends_per_s = self.messages_per_gradient * slowdown / cluster.gradient_s(n, run.seed)
         per_neighbor = sends_per_s / np.maximum(np.bincount(links.source, minlength=n), 1)
         messages_per_s = (
             per_neighbor[links.source] + self.replies(network.demand) * per_neighbor[links.target]

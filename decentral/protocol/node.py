@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import difflib
+import inspect
 import math
 import traceback
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -41,8 +41,8 @@ class Node:
     every message that it receives.
 
     Simultaneous events are handled in this order: messages, finished gradients, crashes, recoveries, timers. Gradients
-    that were requested at that instant start last. While a worker is down, none of its handlers runs. Its attributes
-    survive the outage.
+    that were requested at that instant start last. While a worker is down, it gets no messages and its timers wait. Its
+    attributes survive the outage.
 
     Attributes:
         ctx: The node's :class:`~decentral.protocol.Context`.
@@ -54,17 +54,20 @@ class Node:
         self.protocol: Any = ctx.protocol
 
     def __init_subclass__(cls) -> None:
-        # A misspelled handler would never be called, and the run would silently use the default.
-        unused = [
-            name for name in vars(Node) if name[:3] == "on_" and getattr(cls, name) is getattr(Node, name)
-        ]
-        for name in vars(cls):
-            if name[:3] == "on_" and not hasattr(Node, name):
-                for meant in difflib.get_close_matches(name, unused, n=1, cutoff=0.7):
-                    raise ProtocolError(
-                        f"{cls.__qualname__} defines {name}, which is not a handler. Did you mean {meant}? "
-                        "If it is a helper method, give it a name that does not begin with 'on_'."
-                    )
+        # These mistakes would leave a handler uncalled, and the run would silently lack its messages.
+        for name in [name for name in vars(cls) if name.startswith("on_")]:
+            if not hasattr(Node, name):
+                raise ProtocolError(
+                    f"{cls.__qualname__} defines {name}, which is not a handler. The handlers are on_start, "
+                    "on_gradient_done, on_message, on_timer, on_crash and on_recovery. "
+                    "The name of a helper method must not begin with 'on_'."
+                )
+            handler = getattr(cls, name)
+            if inspect.isgeneratorfunction(handler) or inspect.iscoroutinefunction(handler):
+                raise ProtocolError(
+                    f"{cls.__qualname__}.{name} uses yield or async, but a handler must be a plain method that returns at "
+                    "once. To wait, call ctx.set_timer and continue in on_timer."
+                )
 
     def on_start(self) -> None:
         """Handle the start of the run. Set the node's attributes here. The default starts a gradient."""
@@ -153,6 +156,14 @@ class NodeProtocol(ClusterProtocol):
     runs_live: ClassVar[bool] = True
     Worker: ClassVar[type[Node]]
 
+    def __init_subclass__(cls) -> None:
+        for name in vars(cls):
+            if name.startswith("on_") and hasattr(Node, name):
+                raise ProtocolError(
+                    f"{cls.__qualname__} defines the handler {name} itself, where it would never be called. "
+                    "Move it into the nested class Worker(decentral.Node)."
+                )
+
     def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return, for each rank, a function that creates the node from its context.
 
@@ -192,27 +203,29 @@ class NodeProtocol(ClusterProtocol):
         """Return the expected number of events per gradient, which is used to estimate memory."""
         return 4.0 + 2 * (network.demand.service is not None)
 
-    def diagnose(
-        self, network: Network, nodes: Mapping[int, Any], horizon_ns: int, stalled: bool
-    ) -> str | None:
-        """Inspect the nodes at the end of a simulation, and return the text of a warning or None.
-
-        Args:
-            network: Topology, cluster and the algorithm's requirements.
-            nodes: The nodes by rank.
-            horizon_ns: End of the run.
-            stalled: Whether the simulation ran out of events before the horizon.
+    def diagnose(self, run: Simulator) -> str | None:
+        """Inspect a simulation that has reached its end, and return the text of a warning or None.
 
         Raises:
-            RunFailed: The simulation stalled.
+            RunFailed: The nodes are deadlocked.
         """
-        if stalled:
-            since_s = nodes[0].ctx.now_s
+        if not run.is_idle:
+            return None
+        since_s = run.last_activity_ns / 1e9
+        advice = (
+            "Check that a handler calls ctx.compute() again, and that no node waits forever for a lost message or for a "
+            "worker that stays down."
+        )
+        if not run.awaits_recovery:
             raise RunFailed(
                 f"{type(self).__name__}: the run is deadlocked from {since_s:g} s on. No gradient is in progress, no message "
-                "is in flight and no timer is set. Check that a handler calls ctx.compute() again, and that no node waits "
-                "forever for a lost message or for a worker that stays down.",
+                f"is in flight and no timer is set. {advice}",
                 since_s,
+            )
+        # A recovery after the horizon might still revive the run, so this is no proof of a deadlock.
+        if 2 * run.last_activity_ns < run.horizon_ns:
+            return (
+                f"{type(self).__name__}: no worker has computed or communicated since {since_s:g} s. {advice}"
             )
         return None
 
@@ -231,7 +244,7 @@ class NodeProtocol(ClusterProtocol):
         except Exception as error:
             raise_in_node(error, "simulated time")
             raise
-        return self.diagnose(network, simulator.nodes, simulator.horizon_ns, simulator.stalled)
+        return self.diagnose(simulator)
 
 
 def raise_in_node(error: Exception, clock: str) -> None:

@@ -18,6 +18,7 @@ from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
+from decentral.protocol.simulator import Simulator
 from decentral.timing import Cluster, Purpose
 from decentral.timing.transport import NO_NIC, LinkTable
 from decentral.topology import DirectedTopology, Topology
@@ -70,7 +71,7 @@ class RendezvousWorker(ExchangeWorker):
 
     def on_start(self) -> None:
         """Request the first exchange."""
-        self.on_recovery()
+        self.ctx.defer(self._announce)  # An outage may begin at this instant.
         self._request(int(self.ctx.n_workers > 1))
 
     def on_gradient_done(self) -> None:
@@ -89,11 +90,14 @@ class RendezvousWorker(ExchangeWorker):
 
     def on_crash(self) -> None:
         """Withdraw from matching."""
-        self.ctx.notify(COORDINATOR, "set_up", self.ctx.rank, False)
+        self._announce()
 
     def on_recovery(self) -> None:
-        """Take part in matching."""
-        self.ctx.notify(COORDINATOR, "set_up", self.ctx.rank, True)
+        """Take part in matching again."""
+        self._announce()
+
+    def _announce(self) -> None:
+        self.ctx.notify(COORDINATOR, "set_up", self.ctx.rank, self.ctx.is_up)
 
 
 class Matchmaker(ExchangeCoordinator):
@@ -309,13 +313,11 @@ class Rendezvous(NodeProtocol):
             links if shared or network.cluster_or_default.links.duplex == "half" else links.without_queues()
         )
 
-    def diagnose(
-        self, network: Network, nodes: Mapping[int, Any], horizon_ns: int, stalled: bool
-    ) -> str | None:
+    def diagnose(self, run: Simulator) -> str | None:
         """Return a warning about workers that have starved, and raise :class:`~decentral.RunFailed` after a deadlock."""
-        matchmaker: Matchmaker = nodes[COORDINATOR]
+        network, horizon_ns, matchmaker = run.network, run.horizon_ns, run.nodes[COORDINATOR]
         waiting, now_s = matchmaker.waiting, matchmaker.ctx.now_s
-        if stalled and waiting:
+        if run.stalled and waiting:
             some = "; ".join(map(matchmaker.describe, sorted(waiting)[:3]))
             raise RunFailed(f"rendezvous: from {now_s:g} s on nothing happens any more: {some}", now_s)
         late_ns = min(horizon_ns // 2, horizon_ns - round(_STARVED * 1e9 * network.time_unit_s))

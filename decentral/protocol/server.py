@@ -16,6 +16,7 @@ from decentral.protocol.base import Network
 from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
+from decentral.protocol.simulator import Simulator
 from decentral.timing.transport import NO_NIC, LinkTable
 
 
@@ -298,10 +299,10 @@ class Server(NodeProtocol):
         """Return the ops that a ``step`` makes redundant, because it computes all its gradients itself."""
         return () if self.batch is None else (PULL, ABANDON)
 
-    def diagnose(self, network: Network, nodes: Mapping[int, Any], horizon_ns: int, stalled: bool) -> None:
+    def diagnose(self, run: Simulator) -> None:
         """Raise :class:`~decentral.RunFailed` if no worker will ever compute again."""
-        if stalled:
-            n = network.topology.n
+        if run.stalled:
+            n, nodes = run.n_workers, run.nodes
             since_ns = np.maximum(
                 [nodes[worker].idle_since_ns for worker in range(n)], nodes[n].held_since_ns
             )

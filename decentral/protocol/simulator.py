@@ -38,7 +38,7 @@ from decentral.engine.trace import Trace
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Network
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context, Environment, Message, Slot
+from decentral.protocol.context import Context, Environment, Message, Slot, Timer
 from decentral.protocol.service import Service, turn_of
 from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.timing.durations import ComputeTimes
@@ -46,7 +46,7 @@ from decentral.timing.transport import NO_NIC, Link
 from decentral.topology import UnitNode
 
 if TYPE_CHECKING:
-    from decentral.protocol.node import Node, NodeProtocol
+    from decentral.protocol.node import NodeProtocol
 
 # The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap
 # never compares two callbacks.
@@ -60,8 +60,10 @@ _COLUMNS = np.dtype([("time_ns", "<i8"), ("took_ns", "<i8"), ("op", "<i2"), ("op
 _UNRECORDED = -1
 _CHUNK = 4096
 """The number of callbacks between two checks of the log's size and of the run's progress."""
-_CALLS_PER_INSTANT = 2_000_000
-"""More callbacks than this at one instant, plus an allowance for each worker, are taken for an endless loop."""
+_STEPS_PER_INSTANT = 2_000_000
+"""More callbacks and new messages than this at one instant, plus an allowance for each worker, count as an endless loop."""
+_MOST_PENDING = 8_000_000
+"""The limit on messages in flight and timers, plus an allowance for each worker. So many take about 3 GB."""
 
 
 class Simulator(Environment):
@@ -70,13 +72,15 @@ class Simulator(Environment):
     Attributes:
         nodes: The protocol's nodes by rank.
         now_ns: The simulated time.
+        last_activity_ns: The time of the latest gradient or message in the trace so far.
         horizon_ns: The time after which no event is simulated.
     """
 
     def __init__(self, protocol: NodeProtocol, network: Network, seed: int, horizon_s: float) -> None:
         super().__init__(protocol, network, seed)
         self.now_ns, self.horizon_ns = 0, horizon_of(horizon_s)
-        self.nodes: dict[int, Node] = {}
+        self.last_activity_ns = 0
+        self.nodes: dict[int, Any] = {}
         self.contexts: dict[int, SimulatedContext] = {}
 
         # The last entry is never due, so the heap is never empty.
@@ -107,24 +111,54 @@ class Simulator(Environment):
         """Whether no event will ever happen again, although the horizon has not been reached."""
         return self.now_ns < self.horizon_ns and self.heap[0][0] >= LONGEST_NS
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no gradient, message or timer is pending, so that at most a handler of an outage could still act."""
+        for time_ns, _, function, argument in self.heap:
+            is_canceled = isinstance(argument, Timer) and argument.canceled
+            is_outage = getattr(function, "__func__", None) in (
+                SimulatedContext._go_down,
+                SimulatedContext._come_up,
+            )
+            if time_ns < LONGEST_NS and not (is_canceled or is_outage):
+                return False
+        return self.last_activity_ns < self.horizon_ns and not any(
+            ctx.resumes_work for ctx in self.contexts.values()
+        )
+
+    @property
+    def awaits_recovery(self) -> bool:
+        """Whether a worker is down and will recover."""
+        return any(
+            not ctx.is_up and ctx.recovery_ns(rank) < LONGEST_NS for rank, ctx in self.contexts.items()
+        )
+
     def run(self, events: int) -> Iterator[Trace]:
         """Simulate up to the horizon, and yield the trace in pieces of about ``events`` events.
 
         Raises:
-            ProtocolError: The nodes exchange messages or set timers endlessly without any time passing.
+            ProtocolError: The nodes exchange messages or set timers endlessly without any time passing, or the
+                messages in flight multiply without bound.
             InvalidInput: The compute model yields far more gradients than its mean suggests.
         """
         self._create_nodes()
-        chunk, calls_at_instant = min(events, _CHUNK), 0
-        allowed = _CALLS_PER_INSTANT + 1000 * self.n_workers * self.protocol.events_per_gradient(self.network)
+        chunk, steps_at_instant = min(events, _CHUNK), 0
+        allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.network)
         while True:
-            before_ns = self.now_ns
+            before_ns, pending = self.now_ns, len(self.heap)
             if self._advance(chunk):
                 yield self._take_piece()
                 return
-            calls_at_instant = calls_at_instant + chunk if self.now_ns == before_ns else 0
-            if calls_at_instant > allowed:
+            steps = chunk + max(len(self.heap) - pending, 0)
+            steps_at_instant = steps_at_instant + steps if self.now_ns == before_ns else 0
+            if steps_at_instant > _STEPS_PER_INSTANT + allowance:
                 self._report_endless_loop()
+            if len(self.heap) > _MOST_PENDING + allowance:
+                raise ProtocolError(
+                    f"{type(self.protocol).__name__}: {len(self.heap):,} messages and timers are pending at simulated time "
+                    f"{self.now_ns / 1e9:.9g} s. Either a link is saturated, or each message triggers more than one other. "
+                    "Send fewer messages, or stop earlier."
+                )
             speeds = self.compute_times.speeds
             check_surprise(self.cluster.compute, speeds, self.gradients_started, self.horizon_ns / 1e9)
             if len(self.log) // _ROW.size + self.table_entries >= events:
@@ -183,6 +217,9 @@ class Simulator(Environment):
         rows = np.frombuffer(bytes(self.log), _COLUMNS)
         if _UNRECORDED in self.codes.values():
             rows = rows[rows["op"] != _UNRECORDED]
+        restoring = [self.codes[op.name] for op in (COPY, RESET) if op.name in self.codes]
+        active_ns = rows["time_ns"][~np.isin(rows["op"], restoring)]
+        self.last_activity_ns = int(active_ns.max(initial=self.last_activity_ns))
         groups, self.tables, self.table_entries = Groups.of(self.tables), [], 0
         self.log.clear()
         operands = rows["operands"][:, : max(len(op.operands) for op in self.ops)].copy()
@@ -372,6 +409,12 @@ class SimulatedContext(Context):
 
     def recovery_ns(self, worker: int) -> int:
         return max(self._simulator.contexts[worker]._up_ns, self._simulator.now_ns)
+
+    @property
+    def resumes_work(self) -> bool:
+        """Whether the worker is down, and a gradient or a timer is waiting for its recovery."""
+        is_waiting = self._computes_after_outage or any(not timer.canceled for timer in self._overdue)
+        return is_waiting and self._up_ns < LONGEST_NS
 
     def expect_outages(self, outages: Iterator[tuple[int, int]]) -> None:
         """Schedule the next of the worker's outages, which are pairs ``(down_ns, up_ns)``."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from decentral.errors import RunFailed
 from decentral.protocol import Time
 from decentral.protocol.context import COORDINATOR
+from decentral.protocol.node import raise_in_node
 from decentral.runtime.job import Job, Tensors
 from decentral.runtime.log import GONE, read_lines
 from decentral.runtime.process import BEAT_S, SILENT_S, Over, Peer, Process
@@ -81,6 +82,9 @@ class Coordinator(Process):
             with contextlib.suppress(Over):
                 self.lead()
             self._finish()
+        except Exception as error:
+            raise_in_node(error, "time")
+            raise
         finally:
             self._tell_all("stop")
             for end in (self.file.close, *(future.cancel for future in self._futures.values())):
@@ -191,13 +195,13 @@ class Coordinator(Process):
             self._watchdog.died(node)
             for line in read_lines(self.job.folder, node)[-1:]:
                 self.clock.hear(line["time_ns"])
-            self.log(self.stamp(), GONE, node)
+            self.cause_ns = self.stamp()
+            self.log(self.cause_ns, GONE, node)
             self._tell_all("gone", worker=node)
             self.gone(node)
 
     def gone(self, worker: int) -> None:
         """A worker's state is lost."""
-        self.cause_ns = self.clock.now_ns()
         self.on_down(worker)
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:

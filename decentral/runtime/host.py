@@ -284,13 +284,26 @@ class ServerHost(Host, Holder):
 
 
 class WorkerHost(Host, Worker):
-    """The process of a worker. Its node starts when the worker is up for the first time."""
+    """The process of a worker. If it replaces a dead process, its node starts once it has a model."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         ops = self.protocol.ops(self.job.network)
         self._has_model, self._restores = any(op.is_of_workers for op in ops), RESET in ops
         self.ctx.is_up = self._has_started = False
+
+    def begin(self, late: bool) -> None:
+        """Start the node. As in the simulator, it starts and then crashes if an outage begins at time 0."""
+        super().begin(late)
+        if self.in_outage and not late:
+            self.go_on()
+            self.interrupt()
+
+    def gone(self, worker: int) -> None:
+        """Tell the node that a process has died, unless the node has not started and therefore never knew it."""
+        Worker.gone(self, worker)
+        if self._has_started:
+            self.ctx.node.on_process_lost(worker)
 
     def come_back(self, how: str) -> None:
         """Restore the model as the simulator does. A process that replaces a dead one copies a neighbor's."""
