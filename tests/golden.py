@@ -241,67 +241,115 @@ def traces() -> dict[str, Any]:
 
 # -- results -----------------------------------------------------------------------------------------------------------
 
-MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
-ADAM = {"kind": "adam", "learning_rate": 0.3}
+# A value of 0, 1/2 or 1 hides faults: it cannot tell `a` from `1 - a`, or a product from a quotient. Every parameter below
+# therefore has another value in at least one cell. tests/test_sensitivity.py checks this.
+MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.8}
+ADAM = {"kind": "adam", "learning_rate": 0.3, "b1": 0.8, "b2": 0.95, "eps": 0.02}
+OUTER = {"outer_learning_rate": 0.6, "outer_momentum": 0.35, "local_steps": 2}
+CURVATURE = {"mu": 1.1, "L": 2.7}
 ALGORITHMS: dict[str, Any] = {
-    "gossip": Gossip(ADAM, accumulators="average"),
-    "a2cid2": A2CiD2(MOMENTUM, compressor="int8"),
-    "dadao": DADAO(),
+    "gossip": Gossip(ADAM, alpha=0.4, accumulators="average"),
+    "a2cid2": A2CiD2(MOMENTUM, eta=0.3, alpha=0.45, alpha_tilde=0.7, compressor="int8"),
+    "dadao": DADAO(
+        nu=0.6, eta=0.07, alpha=0.13, alpha_tilde=0.05, theta=0.9, beta=0.4, beta_tilde=2.3, gamma=0.11, gamma_tilde=0.21,
+        delta=0.15, delta_tilde=0.8,
+    ),
     "adpsgd": ADPSGD(MOMENTUM, rescale="realised_rate"),
-    "sgp": SGP(MOMENTUM),
-    "noloco": NoLoCo(MOMENTUM, coupling=1.0, local_steps=2),
-    "async_local_sgd": AsyncLocalSGD(
-        MOMENTUM, outer_momentum=0.5, buffer=4, activation=0.1, discount=0.5, local_steps=2
+    "sgp": SGP(MOMENTUM, share=0.7),
+    "noloco": NoLoCo(MOMENTUM, coupling=0.9, **OUTER),
+    "async_local_sgd": AsyncLocalSGD(MOMENTUM, buffer=4, activation=0.1, discount=0.7, **OUTER),
+    "momentum_look_ahead": MomentumLookAhead(MOMENTUM, 0.1, 0.7, local_steps=2),
+    "fedbuff": FedBuff(MOMENTUM, buffer=3, discount=0.7, **OUTER),
+    "halos": HALoS(
+        MOMENTUM, buffer=4, activation=0.1, discount=0.7, global_learning_rate=0.85, global_momentum=0.45, global_buffer=3,
+        merge=0.3, **OUTER,
     ),
-    "momentum_look_ahead": MomentumLookAhead(MOMENTUM, 0.1, local_steps=2),
-    "fedbuff": FedBuff(MOMENTUM, buffer=3, local_steps=2),
-    "halos": HALoS(MOMENTUM, local_steps=2),
-    "decoupled_diloco": DecoupledDiLoCo(MOMENTUM, 0.3, 0.5, local_steps=2),
-    "continuized": Continuized(),
-    "dpsgd": DPSGD(MOMENTUM, accumulators="average"),
+    "decoupled_diloco": DecoupledDiLoCo(MOMENTUM, **OUTER),
+    "continuized": Continuized(eta=0.15, gamma=0.4, gamma_tilde=0.9),
+    "dpsgd": DPSGD(MOMENTUM | {"weight_decay": 0.1}, accumulators="average"),
     "local_sgd": LocalSGD(ADAM, accumulators="average", local_steps=2),
-    "diloco": DiLoCo(ADAM, outer_optimizer=ADAM, accumulators="average", local_steps=2),
+    "diloco": DiLoCo(ADAM, outer_optimizer=ADAM | {"learning_rate": 0.4}, accumulators="average", local_steps=2),
     "sparse_loco": SparseLoCo(
-        MOMENTUM, compressor={"kind": "block_top_k", "side": 2, "bits": 2}, local_steps=2
+        MOMENTUM, compressor={"kind": "block_top_k", "fraction": 0.6, "side": 2, "bits": 2}, error_feedback=0.9,
+        **OUTER | {"outer_learning_rate": 0.75},
     ),
-    "demo": DeMo(outer_optimizer={"kind": "sign_sgd", "learning_rate": 0.05}, error_feedback=0.9),
-    "streaming_diloco": StreamingDiLoCo(MOMENTUM, local_steps=4, fragments=2),
-    "gasloc": GASLoC(MOMENTUM, local_steps=2),
-    "ringleader": Ringleader({"kind": "sgd", "learning_rate": 0.1}),
-    "choco": CHOCO(MOMENTUM, {"kind": "top_k", "fraction": 0.4}, 0.3),
-    "event_triggered": EventTriggered(MOMENTUM, gamma=0.3, threshold=5.0, decay=0.7),
-    "msda": MSDA(),
-    "adom": ADOM(multi_consensus=True),
-    "extra": EXTRA(),
-    "d2": D2(),
+    "demo": DeMo(
+        {"kind": "sgd", "learning_rate": 0.2}, local_steps=2, error_feedback=0.9,
+        outer_optimizer={"kind": "sign_sgd", "learning_rate": 0.35},
+        compressor={"kind": "block_top_k", "fraction": 0.4, "side": 3, "transform": "dct"},
+    ),
+    "streaming_diloco": StreamingDiLoCo(MOMENTUM, fragments=2, keep=0.3, **OUTER | {"local_steps": 4}),
+    "gasloc": GASLoC(MOMENTUM, outer_learning_rate=0.85, gossip_step=1.2, momentum=0.15, local_steps=2),
+    "ringleader": Ringleader(MOMENTUM),
+    "choco": CHOCO(MOMENTUM, {"kind": "top_k", "fraction": 0.6}, 0.4),
+    "event_triggered": EventTriggered(MOMENTUM, gamma=0.4, threshold=5.0, decay=0.7, neighbours=2.5),
+    "msda": MSDA(mixings=3, c_2=1.7, c_3=1.4, eta=0.8, momentum=0.3),
+    "adom": ADOM(
+        multi_consensus=True, mixings=2, scale=0.9, tau_1=0.55, tau_2=0.7, sigma_1=0.04, sigma_2=0.06, eta=0.65,
+        alpha=0.45, beta=0.25, delta=0.03, nu=0.6, gamma=0.35, theta=4.0, zeta=0.4,
+    ),
+    "extra": EXTRA(learning_rate=0.15),
+    "d2": D2(learning_rate=0.3),
     "gradient_tracking": GradientTracking(learning_rate=0.05),
-    "sgd": SGD(MOMENTUM | {"learning_rate": 0.01}),
+    "sgd": SGD(MOMENTUM | {"learning_rate": 0.01, "schedule": {"kind": "cosine", "steps": 30, "final": 0.2}}),
     "acco": ACCO(ADAM),
     "dpu": DPU(MOMENTUM, released=True),
     "wp": WP(MOMENTUM),
     "petra": PETRA(MOMENTUM, accumulate=2),
     "dfa": DFA(MOMENTUM, accumulate=2),
-    "annealed": Annealed(DPSGD(MOMENTUM), until_s=30.0, unit_s=1.0),
-    "monitored": Monitored(DPSGD(MOMENTUM), {"kind": "newma", "window": 20}),
-    "faulty": Faulty(DPSGD(MOMENTUM), worker=1, after=1, fault="noise"),
+    "annealed": Annealed(DPSGD(MOMENTUM), until_s=30.0, unit_s=1.3),
+    "monitored": Monitored(
+        DPSGD(MOMENTUM), {"kind": "newma", "window": 3, "quantile": 0.7, "warmup": 2},
+        features={"kind": "fourier", "rows": 8, "scale": 1.7, "seed": 3}, code={"size": 2, "levels": 15, "seed": 4},
+    ),
+    "faulty": Faulty(DPSGD(MOMENTUM), worker=2, after=3, fault="noise", scale=0.3),
+}  # fmt: skip
+"""Every registered algorithm. Each runs in all the ``WAYS`` that support it."""
+VARIANTS: dict[str, Any] = {
+    "gossip, theory | poisson": Gossip(),
+    "a2cid2, theory | poisson": A2CiD2(order="released"),
+    "dadao, theory | poisson": DADAO(chi_1=1.4, mu_factor=0.8, L_factor=1.2, **CURVATURE),
+    "continuized, theory | poisson": Continuized(**CURVATURE),
+    "msda, theory | rounds": MSDA(**CURVATURE),
+    "adom, theory | rounds": ADOM(multi_consensus=True, chi=2.4, **CURVATURE),
+    "extra, theory | rounds": EXTRA(L=2.7),
+    "d2, theory | rounds": D2(L=2.7),
+    "sgp, theory | rounds": SGP(MOMENTUM),
+    "diloco, compressed | rounds": DiLoCo(
+        MOMENTUM, compressor={"kind": "random_k", "fraction": 0.7}, error_feedback=0.9, **OUTER
+    ),
+    "demo, nesterov | rounds": DeMo(
+        MOMENTUM,
+        outer_optimizer=None,
+        compressor={"kind": "block_top_k", "fraction": 0.6, "transform": "dct"},
+        **OUTER,
+    ),
 }
-"""Every algorithm of the registry, with arguments that use most of it."""
-UNEQUAL = Cluster(COMPUTE, Links(latency_s=0.2, bandwidth_bytes_per_s=1e3), speeds=(2.0, 1.0))
-FAULTS = Faults(loss=0.1, crash_every_s=10.0, down_s=1.0)
+"""Single cells for parameters that have no effect in ``ALGORITHMS``, such as the inputs of the step sizes from theory."""
+UNEQUAL = Cluster(LogNormal(0.9, 0.4), Links(latency_s=0.2, bandwidth_bytes_per_s=1e3), speeds=(1.9, 0.8))
+FAULTS = Faults(loss=0.1, crash_every_s=10.0, down_s=1.3)
+
+
+def failing(**changes: Any) -> Cluster:
+    """Return the cluster ``UNEQUAL`` with ``FAULTS``, modified by ``changes``."""
+    return dataclasses.replace(UNEQUAL, faults=dataclasses.replace(FAULTS, **changes))
+
+
 WAYS: dict[str, tuple[Any, Any]] = {
     "poisson": (Poisson(), Cluster(Constant(0.8))),
-    "rendezvous": (Rendezvous(), dataclasses.replace(UNEQUAL, faults=FAULTS)),
-    "mailbox": (
-        Mailbox(),
-        dataclasses.replace(UNEQUAL, faults=dataclasses.replace(FAULTS, on_return="copy")),
+    "rendezvous": (
+        Rendezvous(1.3),
+        dataclasses.replace(UNEQUAL, faults=Faults(loss=0.1, partitions=((3.0, 5.0, 2),))),
     ),
+    "mailbox": (Mailbox(1.3), failing(on_return="copy")),
     "rounds": (Rounds(), UNEQUAL),
     "pairs": (Rounds("random_pairs"), UNEQUAL),
     "all-reduce": (AllReduce(), UNEQUAL),
     "server": (Server(), UNEQUAL),
     "server, batch": (Server(batch=3), UNEQUAL),
-    "federated": (Federated(overlap=True), dataclasses.replace(UNEQUAL, faults=FAULTS)),
-    "quorum": (Federated(quorum=3, grace_s=0.5), dataclasses.replace(UNEQUAL, faults=FAULTS)),
+    "federated": (Federated(overlap=True), failing()),
+    "regions": (Federated(regions=2, region_steps=2), failing(on_return="reset")),
+    "quorum": (Federated(quorum=3, grace_s=0.4), failing()),
     "spanning tree": (SpanningTree(everyone=True), UNEQUAL),
     "overlapped": (Overlapped(), UNEQUAL),
     "pipeline": (Pipeline(gossip_every=3), Cluster(speeds=(3.0, 2.0))),
@@ -316,19 +364,25 @@ def problem(staged: bool) -> Any:
     if staged:
         return reversible_mlp(N, stages=3, hidden=2, batch_size=4, dtype="float64")
     rows = np.arange(3.0 * N).reshape(N, 3)
-    return Quadratic.of(1 + np.sin(rows) ** 2, 2 * np.cos(3 * rows), noise=0.1)
+    return Quadratic.of(1.2 + np.sin(rows) ** 2, 2 * np.cos(3 * rows), noise=0.1)
+
+
+def algorithm_of(cell: str) -> Any:
+    """Return the algorithm of a cell, ``"algorithm | way"``."""
+    return VARIANTS[cell] if cell in VARIANTS else ALGORITHMS[cell.partition(" | ")[0]]
 
 
 def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) -> Simulation:
-    """The run of a cell, ``"algorithm | protocol"``, before its first event; ``changes``: of the algorithm.
+    """Return the run of a cell before its first event. ``changes`` replace fields of the algorithm.
 
     Raises:
-        InvalidInput: the protocol does not serve the algorithm.
+        InvalidInput: The protocol does not support the algorithm.
     """
-    name, way = cell.split(" | ")
-    algorithm, (protocol, cluster) = dataclasses.replace(ALGORITHMS[name], **changes), WAYS[way]
+    algorithm = dataclasses.replace(algorithm_of(cell), **changes)
+    protocol, cluster = WAYS[cell.partition(" | ")[2]]
     staged = isinstance(protocol, Pipeline)
-    graph = named("pipelines", n=N, stages=3, broadcast=True) if staged else named("ring", n=N)
+    # A grid has unequal degrees, so that mixing weights and effective resistances differ between edges.
+    graph = named("pipelines", n=N, stages=3, broadcast=True) if staged else named("grid", n=N)
     start = 5 + np.cos(np.arange(3.0 * N)).reshape(N, 3)
     if staged:  # the problem would draw with single precision, which is as exact as the compiler likes
         shapes = jax.eval_shape(problem(staged).initial, jax.random.key(0))
@@ -340,18 +394,19 @@ def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) ->
 
 
 def numbers(result: Result) -> dict[str, np.ndarray]:
-    """For every seed ten records of two metrics, and parameters of the workers at the end."""
+    """Return, for every seed, ten records of some metrics and the final parameters of the workers."""
     points = jax.vmap(result.algorithm.estimate)(jax.tree.map(jnp.asarray, result.final))
     parameters = np.asarray(jax.tree.leaves(points)[0]).reshape(len(result.seeds), -1)[:, :12]
-    metrics = {name: result.metrics[name] for name in ("loss", "consensus_distance")}
+    names = "loss", "consensus_distance", "messages", "alarms", "statistic"
+    metrics = {name: result.metrics[name] for name in names if name in result.metrics}
     return metrics | {"parameters": parameters}
 
 
-def plain(cell: str) -> dict[str, np.ndarray]:
+def plain(cell: str, seeds: Sequence[int] = SEEDS, **changes: Any) -> dict[str, np.ndarray]:
     """The numbers of a cell in the plainest way there is: each seed alone, one event after another."""
     alone = []
-    for seed in SEEDS:
-        run = prepared(cell, [seed], trace=True)
+    for seed in seeds:
+        run = prepared(cell, [seed], trace=True, **changes)
         options = {"network": run.networks, "record": run.record, "initial": run.initial, "executor": "eager"}
         alone.append(numbers(replay(run.trace, run.problems, run.algorithms, **options)))
     return {name: np.concatenate([one[name] for one in alone]) for name in alone[0]}
@@ -360,7 +415,7 @@ def plain(cell: str) -> dict[str, np.ndarray]:
 def results() -> dict[str, Any]:
     """``"algorithm | protocol"`` -> :func:`numbers` with 12 digits, wherever the protocol serves the algorithm."""
     found = {}
-    for cell in map(" | ".join, itertools.product(ALGORITHMS, WAYS)):
+    for cell in (*map(" | ".join, itertools.product(ALGORITHMS, WAYS)), *VARIANTS):
         with contextlib.suppress(InvalidInput):
             rows = {name: values.tolist() for name, values in plain(cell).items()}
             found[cell] = {

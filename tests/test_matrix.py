@@ -19,6 +19,7 @@ QUICK = (
     "gossip | poisson", "gossip | mailbox", "a2cid2 | rendezvous", "dadao | poisson", "sgp | mailbox", "noloco | pairs",
     "continuized | poisson", "dpsgd | rounds", "local_sgd | rounds", "diloco | rounds", "choco | rounds", "msda | rounds",
     "extra | rounds", "d2 | rounds", "gradient_tracking | rounds", "sgd | all-reduce", "sgd | server", "acco | overlapped",
+    "halos | regions",
 )  # fmt: skip
 KEEP_THE_MEAN = "gossip", "a2cid2", "adpsgd", "dpsgd", "local_sgd", "choco", "event_triggered"
 
@@ -30,7 +31,9 @@ def test_events_are_those_of_before():
 
 def test_every_algorithm_is_here():
     assert {kind: type(instance) for kind, instance in golden.ALGORITHMS.items()} == ALGORITHMS
-    assert {cell.partition(" | ")[0] for cell in RESULTS} == ALGORITHMS.keys()
+    assert {cell.partition(" | ")[0] for cell in RESULTS.keys() - golden.VARIANTS} == ALGORITHMS.keys()
+    assert golden.VARIANTS.keys() <= RESULTS.keys()
+    assert {cell.partition(" | ")[2] for cell in RESULTS} == golden.WAYS.keys()
 
 
 @pytest.mark.filterwarnings("ignore")
