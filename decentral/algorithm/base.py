@@ -80,7 +80,11 @@ class Algorithm:
         return self
 
     def init(self, params, key) -> Any:
-        """The state of a worker that starts at ``params``."""
+        """Return the state of a worker that starts at ``params``.
+
+        Its structure, shapes and dtypes are fixed for the whole run. A value that later becomes a float must start as
+        ``0.0``, not as ``0``; otherwise the run raises :class:`~decentral.InvalidInput`.
+        """
         raise self._lacks("init(params, key)")
 
     def flow(self, state, dt):

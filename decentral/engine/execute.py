@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import Any, NamedTuple
 
 import jax
@@ -19,6 +19,7 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from decentral.engine.arrays import as_stored, element_of
 from decentral.engine.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor, Draw, meet, reduce, step
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.plan import assign_slots, closed_position, group_entries, lasting_banks
@@ -132,8 +133,11 @@ class Program:
         unit = None if context.feedback_keys is None else context.feedback_keys[worker]
         return actor._replace(batch=batch, stage=stages.kinds[kind], loss=stages.loss, layer=layer, unit=unit)
 
-    def apply(self, op: Op, context: Context, states: tuple, operands, elapsed, count) -> tuple:
-        """One event: the new value of every operand that is written, None for the others."""
+    def apply(self, op: Op, banks: Banks, context: Context, states: tuple, operands, elapsed, count) -> tuple:
+        """Compute one event. Return the new value of every written operand, and None for the others.
+
+        The values are cast to the dtypes of ``banks``, whose contents are not read.
+        """
         arguments = []
         for k, (operand, state) in enumerate(zip(op.operands, states, strict=True)):
             if operand.bank in self.lasting:
@@ -143,7 +147,12 @@ class Program:
             else:
                 arguments.append(state)
         instruction = STAGE_INSTRUCTIONS[op.instruction] if op.kind else INSTRUCTIONS[op.name]
-        return instruction(*arguments)
+        return tuple(
+            as_stored(value, element_of(banks[operand.bank]), op.name, operand.bank)
+            if operand.writes
+            else None
+            for operand, value in zip(op.operands, instruction(*arguments), strict=True)
+        )
 
     def active(self) -> list[Op]:
         """The ops of the rows that occur, in the order of the instruction set."""
@@ -177,7 +186,7 @@ def row_step(program: Program, banks: Banks, row: dict, context: Context) -> Ban
         gathered[bank] = program.laid(values, EVERYWHERE)
         parts = parted(program.laid(gathered[bank], BLOCKS), indices, program.devices)
         taken[bank] = dict(zip(places, parts, strict=True))
-    results = results_of(program, row, taken, context)
+    results = results_of(program, banks, row, taken, context)
     after = {}
     for bank, elements in banks.items():
         places, indices = indices_of(program, row, bank, "writes")
@@ -193,11 +202,14 @@ def row_step(program: Program, banks: Banks, row: dict, context: Context) -> Ban
     return after
 
 
-def results_of(program: Program, row: dict, taken: dict, context: Context) -> dict[tuple[str, int], Any]:
+def results_of(
+    program: Program, banks: Banks, row: dict, taken: dict, context: Context
+) -> dict[tuple[str, int], Any]:
     """What the events of a row make of their operands: ``(op, number of the operand)`` -> values, None where it writes none.
 
     Args:
         program: what to run.
+        banks: The state, of which only shapes and dtypes are used.
         row: as for :func:`row_step`.
         taken: bank -> ``(op, number of the operand)`` -> what was gathered.
         context: data and hyper-parameters.
@@ -211,7 +223,7 @@ def results_of(program: Program, row: dict, taken: dict, context: Context) -> di
         )
 
         def one(states, operands, elapsed, count, op=op):
-            return program.apply(op, context, states, operands, elapsed, count)
+            return program.apply(op, banks, context, states, operands, elapsed, count)
 
         columns = states, events["operands"], events["elapsed"], events["count"]
         outputs = program.laid(jax.vmap(one)(*program.laid(columns, BLOCKS)), BLOCKS)
@@ -244,7 +256,7 @@ def put(elements, index, values, gathered):
 
     def one(leaf, value, before):
         return leaf.at[index if before is None else _after(index, before)].set(
-            value.astype(leaf.dtype), mode="drop", unique_indices=True
+            value, mode="drop", unique_indices=True
         )
 
     leaves = jax.tree.leaves(elements)
@@ -304,8 +316,9 @@ def group_step(program: Program, banks: Banks, row: dict, context: Context) -> B
 
         def kept(leaf, value, active=group["active"]):
             mask = jnp.repeat(active, leaf.shape[0] // active.shape[0])
-            return jnp.where(mask.reshape(-1, *(1,) * (leaf.ndim - 1)), value.astype(leaf.dtype), leaf)
+            return jnp.where(mask.reshape(-1, *(1,) * (leaf.ndim - 1)), value, leaf)
 
+        new = jax.vmap(partial(as_stored, element=element_of(banks[bank]), op=op.name, bank=bank))(new)
         banks[bank] = jax.tree.map(kept, banks[bank], new)
     return banks
 
@@ -431,12 +444,12 @@ class Executor:
                     else None
                     for k, operand in enumerate(op.operands)
                 )
-                outputs = self.program.apply(op, context, states, operands, elapsed, count)
+                outputs = self.program.apply(op, banks, context, states, operands, elapsed, count)
                 after = dict(banks)
                 for k, operand in enumerate(op.operands):
                     if operand.writes:
                         after[operand.bank] = jax.tree.map(
-                            lambda leaf, value, k=k: leaf.at[operands[k]].set(value.astype(leaf.dtype)),
+                            lambda leaf, value, k=k: leaf.at[operands[k]].set(value),
                             after[operand.bank],
                             outputs[k],
                         )

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral.engine.arrays import as_inexact
+
 
 class Draw(IntEnum):
     """What a device draw is for. The values are part of every result: never renumber them."""
@@ -391,6 +393,11 @@ def _mean(slopes, weight):
     return jax.tree.map(lambda leaf: jnp.tensordot(weight.astype(leaf.dtype), leaf, 1), slopes)
 
 
+def summand(actor: Actor, message):
+    """Decode a message that enters a weighted sum. Integer leaves become floats, as the weights are fractions."""
+    return as_inexact(actor.algorithm.decode(message), actor.elapsed.dtype)
+
+
 def meet(workers: Callable, combine: Callable, receives: jax.Array):
     """All workers of a replica send, messages are combined, and those who receive do.
 
@@ -408,7 +415,7 @@ def meet(workers: Callable, combine: Callable, receives: jax.Array):
             state,
             actor.algorithm.flow(actor.state, actor.elapsed),
         )
-        return actor.algorithm.decode(message), kept
+        return summand(actor, message), kept
 
     messages, states = workers(take, receives)
     gets = combine(messages)

@@ -15,6 +15,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from decentral.algorithm import Algorithm
+from decentral.engine.arrays import check_storable
 from decentral.engine.execute import (
     BLOCKS,
     EVERYWHERE,
@@ -207,6 +208,7 @@ class Simulation:
             shapes, theirs = (jax.tree.map(np.shape, tree) for tree in (states, self.given))
             if shapes != theirs:
                 raise InvalidInput("states", theirs, f"the shapes {shapes}")
+            check_storable("states", self.given, states, "Use the dtypes that the algorithm's init returns.")
             given = jax.tree.map(lambda own, value: np.asarray(value, own.dtype), states, self.given)
             states = placed(given, self.mesh, BLOCKS)
         if RESET.name in occurs:

@@ -14,8 +14,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.engine.arrays import as_inexact, as_stored
 from decentral.engine.execute import Context, Program
-from decentral.engine.instructions import INSTRUCTIONS, Actor, apply_gradient
+from decentral.engine.instructions import INSTRUCTIONS, Actor, apply_gradient, summand
 from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
 from decentral.runtime.job import Code, Tensors
 
@@ -29,7 +30,7 @@ MEET = Op("meet", (Operand("worker"), _DECODED, _DECODED))
 
 
 def _decode(worker: Actor, message, slot: None):
-    return None, None, worker.algorithm.decode(message)
+    return None, None, summand(worker, message)
 
 
 def _meet(worker: Actor, theirs, mine):
@@ -56,7 +57,9 @@ def export(program: Program, context: Context, elements: Mapping[str, Any]) -> C
     ]
     ops = {EVALUATE, *itertools.chain(*map(parts_of, program.ops))}
     if DECODE in ops:
-        elements = {**elements, "decoded": jax.eval_shape(context.algorithm.decode, elements["message"])}
+        decode, dtype = context.algorithm.decode, program.problem.dtype
+        decoded = jax.eval_shape(lambda message: as_inexact(decode(message), dtype), elements["message"])
+        elements = {**elements, "decoded": decoded}
 
     def exported(op: Op) -> bytes:
         def kernel(constants, worker, elapsed, count, values):
@@ -69,7 +72,7 @@ def export(program: Program, context: Context, elements: Mapping[str, Any]) -> C
                 arguments.append(program.actor(context, value, worker, elapsed, count) if acts else value)
             results = (INSTRUCTIONS | _PARTS)[op.name](*arguments)
             return [
-                jax.tree.leaves(jax.tree.map(lambda x, like: jnp.asarray(x, like.dtype), result, elements[operand.bank]))
+                jax.tree.leaves(as_stored(result, elements[operand.bank], op.name, operand.bank))
                 for operand, result in zip(op.operands, results, strict=True) if operand.writes
             ]  # fmt: skip
 

@@ -1,0 +1,84 @@
+"""Conversions of the arrays that the engine stores: states, gradients and messages."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.errors import InvalidInput
+
+
+def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
+    """Check that ``value`` can replace ``like`` without truncation or broadcasting.
+
+    Floats may be rounded to another precision, and 64-bit integers may be stored in 32 bits, because JAX widens both
+    when ``jax_enable_x64`` is set. No other conversion may lose information.
+
+    Args:
+        name: Name of the value in the error message.
+        value: Pytree of arrays or scalars, which may be traced.
+        like: Pytree of arrays or ``jax.ShapeDtypeStruct`` objects with the required shapes and dtypes.
+        advice: Last sentence of the error message.
+
+    Raises:
+        InvalidInput: The structures or shapes differ, or a cast would truncate a value.
+    """
+    structure, expected = jax.tree.structure(value), jax.tree.structure(like)
+    if structure != expected:
+        raise InvalidInput(name, structure, f"the structure {expected}", advice)
+    for (path, leaf), stored in zip(jax.tree.leaves_with_path(value), jax.tree.leaves(like), strict=True):
+        leaf = leaf if hasattr(leaf, "dtype") else jnp.asarray(leaf)
+        if leaf.shape != stored.shape or not _is_castable(leaf, stored.dtype):
+            got, allowed = (f"{array.dtype}{list(array.shape)}" for array in (leaf, stored))
+            raise InvalidInput(
+                f"{name}{jax.tree_util.keystr(path)}", got, f"{allowed}, as at the start", advice
+            )
+
+
+def _is_castable(leaf: Any, dtype: Any) -> bool:
+    if leaf.dtype == dtype:
+        return True
+    if jnp.issubdtype(leaf.dtype, jnp.floating):
+        return jnp.issubdtype(dtype, jnp.inexact)
+    if jnp.issubdtype(leaf.dtype, jnp.complexfloating):
+        return jnp.issubdtype(dtype, jnp.complexfloating)
+    if jnp.issubdtype(leaf.dtype, jnp.integer) and jnp.issubdtype(dtype, jnp.integer):
+        return dtype.itemsize >= 4 or getattr(leaf, "weak_type", False) or np.can_cast(leaf.dtype, dtype)
+    return jnp.issubdtype(dtype, jnp.number)
+
+
+def as_stored(value: Any, element: Any, op: str, bank: str) -> Any:
+    """Cast the result of an event to the dtypes of the bank that stores it.
+
+    Args:
+        value: New value of one element.
+        element: Pytree with the shapes and dtypes of one element of the bank.
+        op: Name of the op that computed the value.
+        bank: Name of the bank.
+
+    Raises:
+        InvalidInput: The value does not fit; see :func:`check_storable`.
+    """
+    advice = (
+        f"The event {op!r} returned this value. The structure, shapes and dtypes that init returns must not change. "
+        "For example, a value that becomes a float must start as 0.0, not as 0."
+    )
+    name = "state" if bank.partition(":")[0] in ("worker", "server", "stage") else bank
+    check_storable(name, value, element, advice)
+    return jax.tree.map(lambda leaf, like: jnp.asarray(leaf, like.dtype), value, element)
+
+
+def element_of(bank: Any) -> Any:
+    """Return the shapes and dtypes of one element of a bank."""
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), bank)
+
+
+def as_inexact(tree: Any, dtype: Any) -> Any:
+    """Cast integer and boolean leaves to the float type ``dtype``, so that they can be averaged."""
+    return jax.tree.map(
+        lambda leaf: leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.inexact) else jnp.asarray(leaf, dtype),
+        tree,
+    )
