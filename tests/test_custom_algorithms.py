@@ -1,16 +1,19 @@
 """The engine either computes the right value for a user's algorithm or raises a clear error."""
 
 import dataclasses
+from types import SimpleNamespace
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from chains import reversible_mlp
 
 import decentral
 from decentral import InvalidInput, Record, Trace, problem, replay, simulate, topology
-from decentral.protocol import AllReduce, Demand, Rounds
+from decentral.algorithm import PETRA, Faulty
+from decentral.protocol import AllReduce, Demand, Federated, Mailbox, Pipeline, Rounds
 
 N = 4
 RING = topology.named("ring", n=N)
@@ -114,3 +117,119 @@ class AveragesRanks(Probe):
 def test_the_mean_of_integer_messages_is_not_truncated():
     result = simulate(QUADRATIC, RING, AveragesRanks(meeting="average"), Rounds(), stop=3.0)
     np.testing.assert_array_equal(result.final["seen"], [1.5] * N)
+
+
+# -- random keys are used once -----------------------------------------------------------------------------------------
+
+
+@decentral.pytree
+class Draws(Probe):
+    """Sends a random number. A worker records the numbers it draws when it sends and when it receives."""
+
+    def init(self, params, key):
+        return {"x": params, "sent": jnp.zeros(8), "mine": jnp.zeros(8)}
+
+    def message(self, state, local, key):
+        number = jax.random.uniform(key)
+        return number, state | {"sent": appended(state["sent"], number)}
+
+    def receive(self, state, message, mine, weight):
+        return state | {"mine": appended(state["mine"], mine)}
+
+    def serve(self, server, message, key):
+        return server, message
+
+
+def appended(log, number):
+    """Store a number at the first zero of ``log``, unless the log is full."""
+    return log.at[jnp.sum(log != 0)].set(number, mode="drop")
+
+
+def test_a_message_key_is_independent_of_the_gradient_noise():
+    @decentral.pytree
+    class Compares(Probe):
+        def message(self, state, local, key):
+            noise = local.gradient(jnp.zeros(1))[0]
+            return state["x"], state | {"seen": jnp.stack([noise, jax.random.normal(key, (1,))[0]])}
+
+        def init(self, params, key):
+            return {"x": params, "seen": jnp.zeros(2)}
+
+    n = 400
+    pairs = np.arange(n).reshape(-1, 2)
+    trace = Trace.from_arrays(np.ones(n // 2), np.ones(n // 2, int), pairs, n_workers=n, seed=0)
+    centered = problem.Quadratic.of(np.ones((n, 1)), np.zeros((n, 1)), noise=1.0)
+    noise, drawn = replay(trace, centered, Compares()).final["seen"].T
+    # Both bounds are at four standard errors or more, so the false-alarm rate is below 1e-4.
+    assert abs(noise.std() - 1) < 0.15
+    assert abs(np.corrcoef(noise, drawn)[0, 1]) < 0.21
+
+
+def test_receiving_does_not_repeat_the_keys_of_sending():
+    final = simulate(QUADRATIC, RING, Draws(meeting="push"), Mailbox(), stop=40.0).final
+    assert np.unique([final["sent"], final["mine"]]).size == 2 * 8 * N
+
+
+def test_servers_do_not_repeat_the_keys_of_workers():
+    drawn = []
+
+    @decentral.pytree
+    class Reports(Probe):
+        def init(self, params, key):
+            jax.debug.callback(lambda words: drawn.append(tuple(words.tolist())), jax.random.key_data(key))
+            return super().init(params, key)
+
+        def message(self, state, local, key):
+            return jax.random.uniform(key), state
+
+        def serve(self, server, message, key):
+            jax.debug.callback(lambda number: drawn.append(float(number)), message)
+            return server, message
+
+    protocol = Federated(regions=2, region_steps=1)
+    trace = simulate(QUADRATIC, RING, Draws(meeting="sync"), protocol, stop=5.0).trace
+    assert trace.counts["relay"] > 0
+    replay(trace, QUADRATIC, Reports(meeting="sync"), executor="eager")
+    assert len(set(drawn)) == len(drawn) == N + 3 + trace.counts["answer"]
+
+
+@pytest.mark.slow
+def test_pipeline_stages_do_not_share_message_keys():
+    drawn = []
+
+    @decentral.pytree
+    class Reports(PETRA):
+        def message(self, state, local, key):
+            jax.debug.callback(lambda number: drawn.append(float(number)), jax.random.uniform(key))
+            return super().message(state, local, key)
+
+    model, graph = reversible_mlp(6, stages=3, hidden=2), topology.named("pipelines", n=6, stages=3)
+    optimizer = {"kind": "sgd", "learning_rate": 0.01}
+    trace = simulate(model, graph, PETRA(optimizer), Pipeline(gossip_every=2), stop=20.0).trace
+    replay(trace, model, Reports(optimizer), executor="eager")
+    exchanges = sum(count for name, count in trace.counts.items() if name.startswith("exchange"))
+    assert len(set(drawn)) == len(drawn) == 2 * exchanges > 0
+
+
+def test_optimizer_noise_is_independent_of_the_keys_of_init():
+    @decentral.pytree
+    class KeepsKeys(Probe):
+        def init(self, params, key):
+            noisy = decentral.Optimizer("noisy_sgd", learning_rate=0.1).transformation().init(params)
+            return {"x": params, "seen": jax.random.key_data(jax.random.split(key)), "optimizer": noisy}
+
+    final = replay(GRADIENTS, QUADRATIC, KeepsKeys()).final
+    keys = np.concatenate([final["seen"].reshape(-1, 2), final["optimizer"][0].rng_key])
+    assert len(np.unique(keys, axis=0)) == 3 * N
+
+
+def test_a_fault_is_independent_of_the_keys_of_the_inner_algorithm():
+    @decentral.pytree
+    class SendsBits(Probe):
+        def message(self, state, local, key):
+            return jax.vmap(lambda key: jax.random.bits(key, (), jnp.uint32))(jax.random.split(key, 8)), state
+
+    faulty, key = Faulty(SendsBits(), fault="noise"), jax.random.key(0)
+    message, _ = faulty.message(faulty.init(jnp.zeros(3), key), SimpleNamespace(worker=0), key)
+    assert message.draw > 0
+    assert message.draw not in message.payload | 1

@@ -21,6 +21,8 @@ from decentral.protocol.base import Demand, Network
 FAULTS = ("zeros", "noise", "negated")
 STREAMS = ("gradient", "consensus")
 WINDOW = 100
+_FAULT_STREAM = 0xFA017
+"""Folded into a message's key. A small number would give a key that the inner algorithm gets from ``jax.random.split``."""
 
 
 class WrapperState(NamedTuple):
@@ -235,7 +237,9 @@ class Faulty(Wrapper):
         payload, inner = self.inner.message(state.inner, local, key)
         broken = (local.worker == self.worker) & (state.own >= self.after)
         # Odd: 0 is for what is sound.
-        draw = jnp.where(broken, jax.random.bits(jax.random.fold_in(key, 1), (), jnp.uint32) | 1, 0)
+        draw = jnp.where(
+            broken, jax.random.bits(jax.random.fold_in(key, _FAULT_STREAM), (), jnp.uint32) | 1, 0
+        )
         return OnWire(payload, draw.astype(jnp.uint32)), WrapperState(inner, state.own + 1)
 
     def decode(self, message):

@@ -27,6 +27,12 @@ class Draw(IntEnum):
     FEEDBACK = 5
     JUDGED = 7
     SERVED = 8
+    MESSAGE_GRADIENT = 9
+    UNSENT_MESSAGE = 10
+    RELAYED_MESSAGE = 11
+    STAGE_MESSAGE = 12
+    INITIAL_SERVER_STATE = 13
+    OPTIMIZER_NOISE = 14
 
 
 class Actor(NamedTuple):
@@ -70,6 +76,14 @@ class Actor(NamedTuple):
         """The key of this event's draw for one purpose."""
         return jax.random.fold_in(self.stream(purpose), self.count)
 
+    def forked(self, purpose: Draw, index: Any = 0) -> Actor:
+        """Return this actor with independent random streams.
+
+        Counts are kept per op and element. Two ops, or two elements, that use one worker's key for the same purpose would
+        therefore repeat each other's draws.
+        """
+        return self._replace(key=jax.random.fold_in(self.stream(purpose), index))
+
 
 class Pair(NamedTuple):
     """What one end of an exchange under way keeps: the message (or a server's reply) that comes, and the one it sent."""
@@ -90,8 +104,12 @@ class Local:
         self.worker = jnp.asarray(actor.number, jnp.int32)
 
     def gradient(self, params):
-        """A stochastic gradient of the worker's objective, drawn from the worker's keys for messages."""
-        return self._actor.oracle(params, self._actor.stream(Draw.MESSAGE), self._actor.count)
+        """Return a stochastic gradient of the worker's objective.
+
+        Its mini-batch and noise are independent of the ``key`` that ``message`` receives. All calls for one message use the
+        same mini-batch, as variance reduction requires.
+        """
+        return self._actor.oracle(params, self._actor.stream(Draw.MESSAGE_GRADIENT), self._actor.count)
 
 
 def gradient(worker: Actor) -> tuple[Any]:
@@ -180,7 +198,8 @@ def receive(worker: Actor, message) -> tuple[Any, None]:
     """A message arrives and meets the state of now (``stale``): ``mine`` is what the worker would send now."""
     algorithm = worker.algorithm
     state = algorithm.flow(worker.state, worker.elapsed)
-    mine, _ = algorithm.message(state, Local(worker), worker.draw(Draw.MESSAGE))
+    unsent = worker.forked(Draw.UNSENT_MESSAGE)
+    mine, _ = algorithm.message(state, Local(unsent), unsent.draw(Draw.MESSAGE))
     return _receive(worker, state, message, mine), None
 
 
@@ -248,7 +267,7 @@ def accept(worker: Actor, pair: Pair) -> tuple[Any, None]:
 
 def relay(worker: Actor, server: Actor, slot: None) -> tuple[None, Any, Any]:
     """A server puts a message on the wire, to the server above it."""
-    return None, *send(server, slot)
+    return None, *send(server.forked(Draw.RELAYED_MESSAGE), slot)
 
 
 def adopt(worker: Actor, server: Actor, pair: Pair) -> tuple[None, Any, None]:
@@ -324,7 +343,9 @@ def update(worker: Actor, stage: Actor, error, stash) -> tuple[Any, ...]:
 
 def exchange_stages(worker: Actor, first: Actor, second: Actor) -> tuple[None, Any, Any]:
     """Instantaneous gossip of the same stage of two models."""
-    return None, *exchange(first, second)
+    # Both ends act with the key of the event's worker, which all stages of its model share.
+    ends = (end.forked(Draw.STAGE_MESSAGE, 2 * worker.number + k) for k, end in enumerate((first, second)))
+    return None, *exchange(*ends)
 
 
 STAGE_INSTRUCTIONS: dict[str, Callable] = {

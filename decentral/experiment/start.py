@@ -105,19 +105,25 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
     n = program.n_workers
 
     def states_at(params: Any, context: Context) -> Any:
-        def begun(name: str, first: slice | np.ndarray) -> Any:
+        def begun(name: str, first: slice | np.ndarray, keys: jax.Array) -> Any:
             def start(params, key, replica):
                 algorithm = program.algorithm_of(context, replica)
-                key = jax.random.fold_in(key, int(Draw.INITIAL_STATE))
-                return own_noise(getattr(algorithm, name)(params, key), key)
+                state = getattr(algorithm, name)(params, jax.random.fold_in(key, int(Draw.INITIAL_STATE)))
+                return own_noise(state, jax.random.fold_in(key, int(Draw.OPTIMIZER_NOISE)))
 
             own = jax.tree.map(lambda leaf: leaf[first], params)
-            return jax.vmap(start)(own, context.keys[first], context.replica_of[first])
+            return jax.vmap(start)(own, keys, context.replica_of[first])
 
+        def server_key(key, number):
+            return jax.random.fold_in(jax.random.fold_in(key, int(Draw.INITIAL_SERVER_STATE)), number)
+
+        first = slice(None) if servers else slice(None, None, n // models)
+        states = begun("init", first, context.keys[first])
         if not servers:
-            return begun("init", slice(None, None, n // models))
+            return states
         firsts = np.repeat(np.arange(0, len(context.keys), n), servers)
-        return {"worker": begun("init", slice(None)), "server": begun("init_server", firsts)}
+        keys = jax.vmap(server_key)(context.keys[firsts], np.arange(len(firsts)) % servers)
+        return {"worker": states, "server": begun("init_server", firsts, keys)}
 
     return compiled(states_at, program.mesh, BLOCKS)
 

@@ -31,7 +31,8 @@ def gradient_noise(
     if not problem.is_stochastic:
         return 0.0
     n = problem.n_workers // problem.workers_per_model
-    chosen = jax.random.permutation(key, n)[: min(workers, n)].astype(jnp.int32)
+    # The gradients of worker i use fold_in(key, i), for i < n.
+    chosen = jax.random.permutation(jax.random.fold_in(key, n), n)[: min(workers, n)].astype(jnp.int32)
 
     def noise(params: PyTree, shards: PyTree, chosen: jax.Array, key: jax.Array) -> jax.Array:
         rows = jax.tree.leaves(shards)[0].shape[0]  # one, if all workers have the same data
