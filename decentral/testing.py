@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm import Algorithm
+from decentral.engine.arrays import unwrap_keys
 from decentral.engine.instructions import INSTRUCTIONS, Actor, Local, meet
 from decentral.errors import DecentralError, InvalidInput
 from decentral.problem import Problem, from_loss
@@ -549,9 +550,7 @@ def _differences(name: str, got: Any, expected: Any) -> list[str]:
 
 
 def _plain(leaf: Any) -> np.ndarray:
-    if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-        leaf = jax.random.key_data(leaf)
-    return np.asarray(leaf)
+    return np.asarray(unwrap_keys(leaf))
 
 
 def _numbers(tree: Any) -> np.ndarray:

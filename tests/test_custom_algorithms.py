@@ -13,6 +13,7 @@ from chains import reversible_mlp
 import decentral
 from decentral import InvalidInput, Record, Trace, problem, replay, simulate, topology
 from decentral.algorithm import PETRA, Faulty
+from decentral.experiment.entry import prepare
 from decentral.protocol import AllReduce, Demand, Federated, Mailbox, Pipeline, Rounds
 
 N = 4
@@ -233,3 +234,81 @@ def test_a_fault_is_independent_of_the_keys_of_the_inner_algorithm():
     message, _ = faulty.message(faulty.init(jnp.zeros(3), key), SimpleNamespace(worker=0), key)
     assert message.draw > 0
     assert message.draw not in message.payload | 1
+
+
+# -- random keys and empty arrays in a state ---------------------------------------------------------------------------
+
+
+@decentral.pytree
+class KeepsKey(Probe):
+    """Advances a key in its state at every gradient, and stores and sends an empty array."""
+
+    def init(self, params, key):
+        return {"x": params, "key": jax.random.key(7), "empty": jnp.zeros((0, 2)), "steps": 0}
+
+    def update(self, state, gradient, key):
+        return state | {"key": jax.random.split(state["key"])[0], "steps": state["steps"] + 1}
+
+    def message(self, state, local, key):
+        return (state["empty"], state["key"] if self.meeting == "push" else ()), state
+
+    def receive(self, state, message, mine, weight):
+        return state | {"empty": message[0]}
+
+
+def assert_keys_advanced(final):
+    keys = [jax.random.key(7)]
+    for _ in range(final["steps"].max()):
+        keys.append(jax.random.split(keys[-1])[0])
+    assert len(keys) > 2
+    np.testing.assert_array_equal(final["key"], jax.random.key_data(jnp.stack(keys))[final["steps"]])
+    assert final["empty"].shape == (len(final["steps"]), 0, 2)
+
+
+@pytest.mark.parametrize(
+    ("meeting", "protocol"), [("push", Mailbox()), ("mix", Rounds()), ("gradient", AllReduce())]
+)
+def test_a_state_may_hold_keys_and_empty_arrays(meeting, protocol):
+    algorithm = KeepsKey(meeting=meeting)
+    assert_keys_advanced(simulate(QUADRATIC, RING, algorithm, protocol, stop=5.0, seeds=2).final)
+    decentral.testing.check_algorithm(algorithm, problem=QUADRATIC)
+
+
+@EXECUTORS
+def test_a_final_state_with_keys_starts_another_run(executor):
+    first = replay(
+        GRADIENTS, QUADRATIC, KeepsKey(), executor=executor, record=Record(events=(2,), states=True)
+    )
+    final = replay(GRADIENTS, QUADRATIC, KeepsKey(), executor=executor, states=first.final).final
+    assert final["steps"][0] == 8
+    assert_keys_advanced(first.states[0])
+    assert_keys_advanced(final)
+
+
+def test_a_checkpoint_restores_keys():
+    stopped, resumed = (
+        prepare(QUADRATIC, RING, KeepsKey(meeting="push"), Mailbox(), stop=5.0) for _ in range(2)
+    )
+    for _ in range(60):
+        stopped.step()
+    resumed.restore(stopped.snapshot())
+    assert_keys_advanced(resumed.run().final)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("meeting", "protocol"), [("push", Mailbox()), ("mix", Rounds())])
+def test_a_live_state_may_hold_keys_and_empty_arrays(meeting, protocol):
+    pair, graph = problem.quadratic(n=2, d=3), topology.named("path", n=2)
+    result = decentral.live(pair, graph, KeepsKey(meeting=meeting), protocol, stop=decentral.Gradients(20))
+    assert_keys_advanced(result.final)
+    assert decentral.verify(result)
+
+
+@pytest.mark.slow
+def test_the_live_mean_of_integer_messages_is_not_truncated():
+    pair, graph = problem.quadratic(n=2, d=3), topology.named("path", n=2)
+    result = decentral.live(
+        pair, graph, AveragesRanks(meeting="average"), Rounds(), stop=decentral.Gradients(8)
+    )
+    np.testing.assert_array_equal(result.final["seen"], [0.5, 0.5])
+    assert decentral.verify(result)

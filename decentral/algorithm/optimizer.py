@@ -19,6 +19,7 @@ import optax.contrib
 
 from decentral.cost.optimizers import OptimizerCost
 from decentral.cost.optimizers import learned as learned_cost
+from decentral.engine.arrays import unwrap_keys
 from decentral.errors import InvalidInput, check_choice, suggest
 from decentral.learned.meta_parameters import SHIPPED, MetaParameters, load_meta_parameters
 from decentral.learned.optimizer import learned
@@ -478,8 +479,7 @@ def own_noise(state: Any, key: jax.Array) -> Any:
     def owned(node: Any) -> Any:
         if not is_noise(node):
             return node
-        given = node.rng_key
-        given = jax.random.key_data(given) if jnp.issubdtype(given.dtype, jax.dtypes.prng_key) else given
+        given = unwrap_keys(node.rng_key)
         numbers = given.reshape(-1, given.shape[-1])[:, -1]  # several in a pipeline, one for each stage
         numbers += jnp.arange(numbers.size, dtype=numbers.dtype)
         keys = jax.vmap(lambda number: jax.random.key_data(jax.random.fold_in(key, number)))(numbers)

@@ -11,6 +11,27 @@ import numpy as np
 from decentral.errors import InvalidInput
 
 
+def is_key(leaf: Any) -> bool:
+    """Return whether an array, or a description of one, holds typed JAX random keys."""
+    return hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def unwrap_keys(tree: Any) -> Any:
+    """Replace typed random keys by their uint32 data, which NumPy can hold."""
+    return jax.tree.map(lambda leaf: jax.random.key_data(leaf) if is_key(leaf) else leaf, tree)
+
+
+def wrap_keys(tree: Any, like: Any) -> Any:
+    """Invert :func:`unwrap_keys`: restore a typed key wherever ``like`` has one."""
+
+    def wrapped(leaf, original):
+        if not is_key(original):
+            return leaf
+        return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), original.dtype)))
+
+    return jax.tree.map(wrapped, tree, like)
+
+
 def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
     """Check that ``value`` can replace ``like`` without truncation or broadcasting.
 
@@ -41,6 +62,8 @@ def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
 def _is_castable(leaf: Any, dtype: Any) -> bool:
     if leaf.dtype == dtype:
         return True
+    if is_key(leaf):
+        return False
     if jnp.issubdtype(leaf.dtype, jnp.floating):
         return jnp.issubdtype(dtype, jnp.inexact)
     if jnp.issubdtype(leaf.dtype, jnp.complexfloating):
@@ -68,7 +91,9 @@ def as_stored(value: Any, element: Any, op: str, bank: str) -> Any:
     )
     name = "state" if bank.partition(":")[0] in ("worker", "server", "stage") else bank
     check_storable(name, value, element, advice)
-    return jax.tree.map(lambda leaf, like: jnp.asarray(leaf, like.dtype), value, element)
+    return jax.tree.map(
+        lambda leaf, like: leaf if is_key(leaf) else jnp.asarray(leaf, like.dtype), value, element
+    )
 
 
 def element_of(bank: Any) -> Any:

@@ -19,7 +19,7 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from decentral.engine.arrays import as_stored, element_of
+from decentral.engine.arrays import as_stored, element_of, unwrap_keys
 from decentral.engine.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor, Draw, meet, reduce, step
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.plan import assign_slots, closed_position, group_entries, lasting_banks
@@ -272,7 +272,9 @@ def _after(index, gathered):
     and copies the whole bank to be safe (most of the time of a row). A barrier is gone before it decides; that
     a number is never both NaN and infinite it does not know.
     """
-    first = gathered.reshape(-1)[0].astype(jnp.float32)
+    if not gathered.size:
+        return index
+    first = unwrap_keys(gathered).reshape(-1)[0].astype(jnp.float32)
     return index + (jnp.isnan(first) & jnp.isinf(first)).astype(index.dtype)
 
 
@@ -361,7 +363,7 @@ def _meet(op: Op, program: Program, states, group: dict, context: Context):
         each = leaf[sender] * weight.astype(leaf.dtype).reshape(*weight.shape, *(1,) * (leaf.ndim - 1))
         if op.meeting == AVERAGE.meeting:  # one sum for all
             return jnp.repeat(each.sum(1), n, axis=0)
-        flat = each.reshape(-1, *leaf.shape[1:])
+        flat = lax.collapse(each, 0, 2)
         return jax.ops.segment_sum(flat, receiver.reshape(-1), num_segments=n * replicas)
 
     def workers(function, *columns):

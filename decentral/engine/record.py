@@ -225,7 +225,7 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
 
         replica = jnp.repeat(jnp.arange(replicas), elapsed.shape[0] // replicas)
         stored, flowed, sent, own = jax.vmap(estimates)(states, elapsed, replica)
-        by_replica = lambda leaf: leaf.reshape(replicas, -1, *leaf.shape[1:])  # noqa: E731
+        by_replica = lambda leaf: _split(leaf, replicas)  # noqa: E731
         stored, flowed = jax.tree.map(by_replica, stored), jax.tree.map(by_replica, flowed)
         metrics, models = jax.vmap(of_replica, (0, 0, 0, 0 if per_problem else None, 0))(
             stored, flowed, targets.recorded, targets.optimum, targets.weighted_optimum
@@ -240,7 +240,7 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
             metrics |= {name: of_workers.mean(1), f"{name}_worst": of_workers.max(1)}
         finite = jnp.stack(
             [
-                jnp.isfinite(by_replica(leaf)).reshape(replicas, -1).all(1)
+                jnp.isfinite(leaf).reshape(replicas, leaf.size // replicas).all(1)
                 for leaf in jax.tree.leaves(states)
                 if jnp.issubdtype(leaf.dtype, jnp.inexact)
             ]
@@ -268,10 +268,15 @@ def held(banks, holder: str, count: int):
         each = len(jax.tree.leaves(banks[holder])[0]) // count
         return banks[holder] if each == 1 else jax.tree.map(lambda leaf: leaf[::each], banks[holder])
     return {
-        name.partition(":")[2]: jax.tree.map(lambda leaf: leaf.reshape(count, -1, *leaf.shape[1:]), bank)
+        name.partition(":")[2]: jax.tree.map(lambda leaf: _split(leaf, count), bank)
         for name, bank in banks.items()
         if name.startswith("stage:")
     }
+
+
+def _split(leaf, parts: int):
+    """Split the first axis into ``(parts, rest)``. Unlike a reshape with -1, this works for empty arrays."""
+    return leaf.reshape(parts, len(leaf) // parts, *leaf.shape[1:])
 
 
 def _weighed(parts, weights):

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from decentral.engine.arrays import unwrap_keys, wrap_keys
 from decentral.errors import InvalidInput, check_integer
 
 FORCE = "On a CPU, XLA_FLAGS=--xla_force_host_platform_device_count=N makes N of it."
@@ -87,13 +88,7 @@ def placed(tree: Any, mesh: Mesh | None, spec: PartitionSpec) -> Any:
     if mesh is None:
         return jax.tree.map(jnp.asarray, tree)
     sharding = NamedSharding(mesh, spec)
-
-    def one(leaf):
-        if not jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-            return jax.device_put(np.asarray(leaf), sharding)
-        return jax.random.wrap_key_data(one(jax.random.key_data(leaf)), impl=jax.random.key_impl(leaf))
-
-    return jax.tree.map(one, tree)
+    return wrap_keys(jax.tree.map(lambda leaf: jax.device_put(leaf, sharding), fetched(tree)), tree)
 
 
 def compiled(function: Callable, mesh: Mesh | None, spec: PartitionSpec) -> Callable:
@@ -102,8 +97,8 @@ def compiled(function: Callable, mesh: Mesh | None, spec: PartitionSpec) -> Call
 
 
 def fetched(tree: Any) -> Any:
-    """A tree of arrays on the devices as NumPy arrays."""
-    return jax.tree.map(np.asarray, tree)
+    """Copy a tree of device arrays to NumPy arrays. Random keys become their uint32 data."""
+    return jax.tree.map(np.asarray, unwrap_keys(tree))
 
 
 def on_host(problems: Sequence[Any]) -> tuple[Any, ...]:

@@ -71,7 +71,7 @@ def diverged(run: Simulation) -> Diverged:
 def magnitude(states) -> np.ndarray:
     """``(models,)``: the largest number of each model's state, without its sign; infinite where one is not finite."""
     leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if np.issubdtype(leaf.dtype, np.inexact)]
-    largest = [np.abs(leaf).reshape(len(leaf), -1).max(1) for leaf in leaves]
+    largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in leaves]
     return np.nan_to_num(np.max(largest, axis=0), nan=math.inf, posinf=math.inf)
 
 

@@ -26,6 +26,7 @@ from decentral.engine.trace import Trace, merge
 from decentral.errors import InvalidInput, RunFailed, available_bytes, check_number
 from decentral.experiment.bars import bar
 from decentral.experiment.conditions import Conditions
+from decentral.experiment.devices import fetched
 from decentral.experiment.entry import Decided, check_seeds, decide_one, require_gradients
 from decentral.experiment.executors import Executor, executor_from, submit
 from decentral.experiment.record import Record
@@ -276,9 +277,7 @@ def at_start(
 
 def states_of(simulation: Simulation) -> Elements:
     """The states of workers and servers, each by itself."""
-    banks = {
-        bank: jax.device_get(jax.tree.leaves(simulation.banks.get(bank))) for bank in ("worker", "server")
-    }
+    banks = {bank: jax.tree.leaves(fetched(simulation.banks.get(bank))) for bank in ("worker", "server")}
     return {
         (bank, number): list(map(np.array, state))
         for bank, leaves in banks.items()

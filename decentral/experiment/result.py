@@ -44,6 +44,7 @@ class Session:
         import jax
         import jax.numpy as jnp
 
+        from decentral.engine.arrays import unwrap_keys
         from decentral.problem.base import take
 
         digest, zero = hashlib.sha256(), jnp.int32(0)
@@ -58,8 +59,7 @@ class Session:
                 program = jax.make_jaxpr(compute)(problem.shards, jax.random.key(0))
             digest.update(str(program.jaxpr).encode())
             for array in jax.tree.leaves((program.consts, problem.shards, problem.held_out)):
-                key = isinstance(array, jax.Array) and jnp.issubdtype(array.dtype, jax.dtypes.prng_key)
-                digest.update(np.asarray(jax.random.key_data(array) if key else array).tobytes())
+                digest.update(np.asarray(unwrap_keys(array)).tobytes())
         return digest.hexdigest()
 
 
@@ -143,7 +143,7 @@ class Result:
 
     @property
     def final(self) -> Any:
-        """The state of every worker at the end, as stored."""
+        """The stored state of every worker at the end, as NumPy arrays. Random keys appear as ``jax.random.key_data``."""
         return self._session("final states").final
 
     @property

@@ -15,7 +15,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from decentral.algorithm import Algorithm
-from decentral.engine.arrays import check_storable
+from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.engine.execute import (
     BLOCKS,
     EVERYWHERE,
@@ -205,12 +205,13 @@ class Simulation:
         self.targets = placed(targets, self.mesh, EVERYWHERE)
         states = self._first_states(roots)
         if self.given is not None:
-            shapes, theirs = (jax.tree.map(np.shape, tree) for tree in (states, self.given))
+            plain, given = unwrap_keys((states, self.given))
+            shapes, theirs = (jax.tree.map(np.shape, tree) for tree in (plain, given))
             if shapes != theirs:
                 raise InvalidInput("states", theirs, f"the shapes {shapes}")
-            check_storable("states", self.given, states, "Use the dtypes that the algorithm's init returns.")
-            given = jax.tree.map(lambda own, value: np.asarray(value, own.dtype), states, self.given)
-            states = placed(given, self.mesh, BLOCKS)
+            check_storable("states", given, plain, "Use the dtypes that the algorithm's init returns.")
+            given = jax.tree.map(lambda own, value: np.asarray(value, own.dtype), plain, given)
+            states = wrap_keys(placed(given, self.mesh, BLOCKS), states)
         if RESET.name in occurs:
             self.context = self.context._replace(start=states["worker"] if self.served else states)
         return states
@@ -227,7 +228,7 @@ class Simulation:
     def banks_of(self, states: Any) -> Banks:
         """All banks at the start: the models' states, and empty slots; may be traced."""
         if self.holder == "stage":
-            flat = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), states)
+            flat = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), states)
             banks = {name: flat[name.partition(":")[2]] for name, _ in self.trace.banks}
         else:
             banks = dict(states) if self.served else {self.holder: states}
@@ -488,8 +489,8 @@ class Simulation:
         """Everything needed to take the run up again, as plain arrays."""
         arrays = {"position": np.array(self.position), "pieces": np.array(self.pieces)}
         arrays |= {"window": np.array(self.window_number), "bad": self.bad}
-        for number, leaf in enumerate(jax.tree.leaves(self.banks)):
-            arrays[f"state_{number}"] = np.asarray(leaf)
+        for number, leaf in enumerate(jax.tree.leaves(fetched(self.banks))):
+            arrays[f"state_{number}"] = leaf
         for key in self.recorded[0] if self.recorded else ():
             arrays[f"metric_{key}"] = np.stack([entry[key] for entry in self.recorded])
         return arrays
@@ -506,13 +507,13 @@ class Simulation:
         # Another plan (of another version) cuts the run elsewhere: its position means nothing here.
         if not np.array_equal(arrays["pieces"], self.pieces):
             raise InvalidInput("checkpoint", "a run cut into other pieces", "the checkpoint of this run")
-        leaves, structure = jax.tree.flatten(self.banks)
+        leaves, structure = jax.tree.flatten(unwrap_keys(self.banks))
         stored = [arrays.get(f"state_{number}") for number in range(len(leaves))]
         for leaf, value in zip(leaves, stored, strict=True):
             if value is None or value.shape != leaf.shape or value.dtype != leaf.dtype:
                 raise InvalidInput("checkpoint", "states of another shape", "the checkpoint of this run")
         put = jnp.array if self.mesh is None else partial(placed, mesh=self.mesh, spec=BLOCKS)
-        self.banks = jax.tree.unflatten(structure, [put(value) for value in stored])
+        self.banks = wrap_keys(jax.tree.unflatten(structure, [put(value) for value in stored]), self.banks)
         self.position, self.bad = int(arrays["position"]), arrays.get("bad", self.bad)
         columns = {key[7:]: values for key, values in arrays.items() if key.startswith("metric_")}
         records = zip(*columns.values(), strict=True)

@@ -16,6 +16,7 @@ import optax
 from jax.flatten_util import ravel_pytree
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from decentral.engine.arrays import is_key, unwrap_keys
 from decentral.errors import InvalidInput, RunFailed, check_integer, check_number
 from decentral.learned.meta_parameters import MetaParameters
 from decentral.learned.pes import by_pair, pes_gradient
@@ -256,7 +257,7 @@ class MetaTraining:
     def snapshot(self) -> dict[str, np.ndarray]:
         """The state and the history, as arrays."""
         leaves = enumerate(jax.tree.leaves(self.state))
-        state = {f"state_{index:04d}": np.asarray(_without_key(leaf)) for index, leaf in leaves}
+        state = {f"state_{index:04d}": np.asarray(unwrap_keys(leaf)) for index, leaf in leaves}
         return state | {"losses": self.losses, "gradient_norm": self.gradient_norm}
 
     def restore(self, arrays: Mapping[str, np.ndarray]) -> None:
@@ -268,7 +269,7 @@ class MetaTraining:
         leaves, structure = jax.tree.flatten(self.state)
         given = [jnp.asarray(arrays[f"state_{index:04d}"]) for index in range(len(leaves))]
         for index, leaf in enumerate(leaves):
-            like = _without_key(leaf)
+            like = unwrap_keys(leaf)
             if (given[index].shape, given[index].dtype) != (like.shape, like.dtype):
                 raise ValueError(f"state {index}: {given[index].shape} instead of {like.shape}")
             if like is not leaf:
@@ -374,13 +375,8 @@ def _perturbation(key: jax.Array, step: jax.Array, meta: PyTree, std: float) -> 
     return unravel(std * jax.random.normal(jax.random.fold_in(key, 2 * step + 1), flat.shape, flat.dtype))
 
 
-def _without_key(leaf: Any) -> Any:
-    """A leaf as a file can hold it."""
-    return jax.random.key_data(leaf) if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) else leaf
-
-
 def _blank(lead: tuple[int, ...], leaf: Any) -> jax.Array:
     """Zeros, or keys, for a state that is never looked at."""
-    if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+    if is_key(leaf):
         return jnp.broadcast_to(jax.random.key(0), (*lead, *leaf.shape))
     return jnp.zeros((*lead, *leaf.shape), leaf.dtype)

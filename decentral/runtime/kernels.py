@@ -11,10 +11,9 @@ from functools import lru_cache, reduce
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.arrays import as_inexact, as_stored
+from decentral.engine.arrays import as_inexact, as_stored, unwrap_keys, wrap_keys
 from decentral.engine.execute import Context, Program
 from decentral.engine.instructions import INSTRUCTIONS, Actor, apply_gradient, summand
 from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
@@ -50,11 +49,8 @@ def parts_of(op: Op) -> tuple[Op, ...]:
 
 def export(program: Program, context: Context, elements: Mapping[str, Any]) -> Code:
     """The kernels of a program's ops; ``elements``: bank -> the shapes of one."""
-    leaves, structure = jax.tree.flatten(context)
-    keys = [jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) for leaf in leaves]
-    constants = [
-        np.asarray(jax.random.key_data(x) if key else x) for x, key in zip(leaves, keys, strict=True)
-    ]
+    leaves, structure = jax.tree.flatten(unwrap_keys(context))
+    constants = [np.asarray(leaf) for leaf in leaves]
     ops = {EVALUATE, *itertools.chain(*map(parts_of, program.ops))}
     if DECODE in ops:
         decode, dtype = context.algorithm.decode, program.problem.dtype
@@ -63,21 +59,22 @@ def export(program: Program, context: Context, elements: Mapping[str, Any]) -> C
 
     def exported(op: Op) -> bytes:
         def kernel(constants, worker, elapsed, count, values):
-            own = [jax.random.wrap_key_data(x) if key else x for x, key in zip(constants, keys, strict=True)]
-            context, read, arguments = structure.unflatten(own), iter(values), []
+            own, read, arguments = wrap_keys(structure.unflatten(constants), context), iter(values), []
             for operand in op.operands:
-                tree = jax.tree.structure(elements[operand.bank])
-                value = tree.unflatten(next(read)) if operand.reads else None
+                like = elements[operand.bank]
+                value = (
+                    wrap_keys(jax.tree.structure(like).unflatten(next(read)), like) if operand.reads else None
+                )
                 acts = operand.bank in program.lasting
-                arguments.append(program.actor(context, value, worker, elapsed, count) if acts else value)
+                arguments.append(program.actor(own, value, worker, elapsed, count) if acts else value)
             results = (INSTRUCTIONS | _PARTS)[op.name](*arguments)
             return [
-                jax.tree.leaves(as_stored(result, elements[operand.bank], op.name, operand.bank))
+                jax.tree.leaves(unwrap_keys(as_stored(result, elements[operand.bank], op.name, operand.bank)))
                 for operand, result in zip(op.operands, results, strict=True) if operand.writes
             ]  # fmt: skip
 
         values = [
-            [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(elements[operand.bank])]
+            jax.tree.leaves(jax.eval_shape(unwrap_keys, elements[operand.bank]))
             for operand in op.operands if operand.reads
         ]  # fmt: skip
         numbers = np.int32(0), np.zeros((), program.problem.dtype), np.uint32(0)
