@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import jax
 
 from decentral.algorithm import Algorithm
@@ -19,6 +21,8 @@ BYTES_PER_RECORD = 4000
 """Its metrics and their names, measured; beside that when each worker was written last."""
 BYTES_PER_WORKER = 700
 """A graph while it is built: networkx on a ring, measured."""
+COPIES = 3
+"""Copies of every stored array to allow for: the array itself, temporaries of a step or a record, and a checkpoint."""
 
 
 def check_memory(
@@ -31,6 +35,8 @@ def check_memory(
     n: int | None = None,
 ) -> float:
     """Refuse a run that needs more memory than there is, before its events are drawn and its state is made.
+
+    Gradients and messages in flight depend on the events. :func:`check_banks` counts them once the events are known.
 
     Args:
         run: its conditions.
@@ -57,22 +63,51 @@ def check_memory(
     if problem is not None and algorithm is not None:
         params = jax.eval_shape(problem.initial, jax.random.key(0))
         state = jax.eval_shape(algorithm.resolve(problem, network).init, params, jax.random.key(0))
-        # Beside the state itself: room for a record, and for a checkpoint.
-        parts[f"the state of {workers:,} workers"] = 3 * workers * size_of(state) / problem.workers_per_model
+        parts[f"the state of {workers:,} workers"] = (
+            COPIES * workers * size_of(state) / problem.workers_per_model
+        )
         # The problem's own arrays, and the run's.
         parts["data"] = 2 * data_sets * size_of(problem.shards)
-    needed, available, gib = sum(parts.values()), available_bytes(), 2**30
-    if needed > available:
-        largest = sorted(parts.items(), key=lambda part: -part[1])
-        words = ", ".join(f"{size / gib:,.1f} for {what}" for what, size in largest if size > needed / 100)
-        raise InvalidInput(
-            "memory",
-            f"about {needed / gib:,.1f} GiB ({words})",
-            f"the {available / gib:,.1f} GiB that are free",
-            "Use fewer workers, seeds or events, or smaller parameters. (Events need not be kept: record.trace = false.)",
-        )
+    advice = "Use fewer workers, seeds or events, or smaller parameters. (Events need not be kept: record.trace = false.)"
+    needed = _require_memory(parts, advice)
     check_integer("topology.n * seeds", workers, maximum=MOST_EVENTS)
     if events > MOST_EVENTS:
         advice = "Stop earlier, or take fewer workers or slower clocks."
         raise InvalidInput("stop", f"about {events:.3g} events", f"at most {MOST_EVENTS:,}", advice)
+    return needed
+
+
+def check_banks(
+    states: Mapping[str, int], slots: Mapping[str, int], element_bytes: Mapping[str, int]
+) -> None:
+    """Check that the states of a run and everything in flight fit into memory, before they are allocated.
+
+    Args:
+        states: Number of states in each bank of workers, servers or stages.
+        slots: Peak number of gradients, messages or activations in flight, for each bank of slots.
+        element_bytes: Size of one element of each bank.
+
+    Raises:
+        InvalidInput: The machine has less free memory.
+    """
+    labels = {bank: f"{count:,} {bank} states" for bank, count in states.items()}
+    labels |= {bank: f"{count:,} {bank} buffers in flight" for bank, count in slots.items()}
+    parts = {
+        labels[bank]: COPIES * count * element_bytes[bank] for bank, count in {**states, **slots}.items()
+    }
+    advice = (
+        "Use fewer workers or seeds, or smaller parameters. If messages pile up on slow links, send fewer of them, "
+        "raise the bandwidth or stop earlier."
+    )
+    _require_memory(parts, advice)
+
+
+def _require_memory(parts: Mapping[str, float], advice: str) -> float:
+    """Return the total of ``parts`` in bytes, or raise an error that lists the largest if it exceeds the free memory."""
+    needed, available, gib = sum(parts.values()), available_bytes(), 2**30
+    if needed > available:
+        largest = sorted(parts.items(), key=lambda part: -part[1])
+        words = ", ".join(f"{size / gib:,.1f} for {what}" for what, size in largest if size > needed / 100)
+        got = f"about {needed / gib:,.1f} GiB ({words})"
+        raise InvalidInput("memory", got, f"the {available / gib:,.1f} GiB that are free", advice)
     return needed

@@ -44,6 +44,7 @@ from decentral.experiment.bars import bar
 from decentral.experiment.bounds import bounds_of
 from decentral.experiment.devices import Devices, as_devices, compiled, fetched, mesh_of, on_host, placed
 from decentral.experiment.divergence import diverged, finite
+from decentral.experiment.memory import check_banks
 from decentral.experiment.outcome import Outcome
 from decentral.experiment.record import Record
 from decentral.experiment.result import Result
@@ -127,8 +128,13 @@ class Simulation:
         self.bad = np.zeros(replicas, bool)
         seeds = [replica.seed or 0 for replica in trace.replicas]
         self.bounds = list(map(bounds_of, self.problems, self.networks, seeds)) if self.record.bounds else []
-        states = self._prepare()
+        roots = [jax.random.key(seed) for seed in seeds]
+        self._prepare(roots)
         self._begin()
+        lasting = ("worker", "server") if self.served else dict(trace.banks) or (self.holder,)
+        sizes = lasting_banks(self.trace)
+        check_banks({bank: sizes[bank] for bank in lasting}, self.slots, self.element_bytes)
+        states = self._initial_states(roots)
         # Algorithms may put one array in two fields; donated buffers must be distinct.
         copies = jax.tree.map(jnp.copy, states)
         alone = self.mesh is None
@@ -138,8 +144,8 @@ class Simulation:
 
     # -- preparation ---------------------------------------------------------------------------------------------------
 
-    def _prepare(self) -> Any:
-        """What is computed, with which data and keys; returns the states at the start."""
+    def _prepare(self, roots: Sequence[jax.Array]) -> None:
+        """Set up the program, the data and the keys, given a root key for each replica. No state is allocated."""
         trace, n = self.trace, self.trace.n_workers
         self.per_problem = len(set(map(id, self.problems))) > 1
         problems = self.problems if self.per_problem else self.problems[:1]
@@ -172,7 +178,6 @@ class Simulation:
             }
         self.op_bytes = [_wire_bytes(op, self.element_bytes | wire) for op in trace.ops]
 
-        roots = [jax.random.key(replica.seed or 0) for replica in trace.replicas]
         self.start = Start(trace, self.problems, self.program, self.models, self.served, self.initial)
         keys, worker = self.start.keys_of(roots), np.arange(trace.total_workers)
         shards = stack_shards(problems) if self.per_problem else problems[0].shards
@@ -203,6 +208,9 @@ class Simulation:
             shards=placed(shards, self.mesh, blocks)
         )
         self.targets = placed(targets, self.mesh, EVERYWHERE)
+
+    def _initial_states(self, roots: Sequence[jax.Array]) -> Any:
+        """Return the states at the start, and keep them in the context if workers are ever reset to them."""
         states = self._first_states(roots)
         if self.given is not None:
             plain, given = unwrap_keys((states, self.given))
@@ -212,7 +220,7 @@ class Simulation:
             check_storable("states", given, plain, "Use the dtypes that the algorithm's init returns.")
             given = jax.tree.map(lambda own, value: np.asarray(value, own.dtype), plain, given)
             states = wrap_keys(placed(given, self.mesh, BLOCKS), states)
-        if RESET.name in occurs:
+        if RESET.name in self.program.occurs:
             self.context = self.context._replace(start=states["worker"] if self.served else states)
         return states
 

@@ -1,0 +1,43 @@
+"""The memory check counts gradients and messages in flight."""
+
+from functools import partial
+
+import jax
+import pytest
+
+from decentral import ADPSGD, Cluster, InvalidInput, Links, Record, problem, replay, simulate, topology
+from decentral.engine import stream
+from decentral.experiment import memory
+from decentral.protocol import Mailbox
+
+pytestmark = pytest.mark.filterwarnings("ignore:mailbox")
+
+N, D = 4, 5000
+MODEL_BYTES = 8 * D
+QUADRATIC = problem.quadratic(n=N, d=D, structure="scalar")
+ALGORITHM = ADPSGD({"kind": "sgd", "learning_rate": 0.01}, reply=False)
+
+
+def run(bytes_per_s, *, trace=True):
+    cluster = Cluster(links=Links(nic_bytes_per_s=bytes_per_s))
+    ring, record = topology.named("ring", n=N), Record(count=2, trace=trace)
+    return simulate(QUADRATIC, ring, ALGORITHM, Mailbox(), cluster=cluster, stop=100.0, record=record)
+
+
+@pytest.mark.parametrize("kind", ["kept", "streamed", "replayed"])
+def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch):
+    slow = MODEL_BYTES / 10  # A worker sends one message per second, and each takes ten seconds.
+    result = run(slow)
+    peak = result.constants["slots_in_flight"]["message"]
+    assert peak > 0.8 * 100 * N
+
+    # There is enough memory for 50 times the state, which is less than the queued messages take.
+    monkeypatch.setattr(memory, "available_bytes", lambda: 50 * N * MODEL_BYTES)
+    monkeypatch.setattr(stream, "window_events", lambda total_workers: 100)
+    run(100 * MODEL_BYTES, trace=kind != "streamed")
+    again = partial(replay, result.trace, QUADRATIC, ALGORITHM)
+    saturated = again if kind == "replayed" else partial(run, slow, trace=kind == "kept")
+    with pytest.raises(InvalidInput, match=rf"memory: .* for {peak} message buffers in flight") as caught:
+        saturated()
+    assert caught.traceback  # Keeps the frames of the failed run, and so its arrays, alive.
+    assert (peak, D) not in [array.shape for array in jax.live_arrays()]
