@@ -312,3 +312,31 @@ def test_the_live_mean_of_integer_messages_is_not_truncated():
     )
     np.testing.assert_array_equal(result.final["seen"], [0.5, 0.5])
     assert decentral.verify(result)
+
+
+# -- static fields -----------------------------------------------------------------------------------------------------
+
+
+def test_int_bool_and_str_fields_stay_python_values():
+    @decentral.pytree
+    class Sized(Probe):
+        size: int = 3
+        shape: "tuple[int, ...] | None" = (2,)
+        doubled: bool = True
+        function: str = "ones"
+        rate: float = 2
+        either: int | float = 3
+
+        def init(self, params, key):
+            values = getattr(jnp, self.function)((self.size, *self.shape)) * self.rate * self.either
+            return {"x": params, "seen": 2 * values if self.doubled else values}
+
+    assert jax.tree.leaves(Sized()) == [2, 3]
+    seen = simulate(QUADRATIC, RING, Sized(), stop=2.0).final["seen"]
+    np.testing.assert_array_equal(seen, np.full((N, 3, 2), 12.0))
+
+
+def test_mixing_steps_may_differ_between_seeds():
+    graphs = [topology.named(kind, n=N) for kind in ("path", "complete")]
+    result = simulate(QUADRATIC, graphs, decentral.MSDA(), Rounds(), stop=2.0, seeds=2)
+    assert [algorithm.mixings for algorithm in result.algorithms] == [2, 1]

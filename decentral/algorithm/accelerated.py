@@ -17,6 +17,9 @@ from decentral.protocol.base import Demand, Network
 
 Own = TypeVar("Own", bound="Accelerated")
 
+_TRACED = {"static": False}
+"""Marks a count that may differ between the seeds of one run, because it depends on each seed's graph."""
+
 
 @pytree
 class Accelerated(Algorithm):
@@ -115,7 +118,7 @@ class MSDA(Accelerated):
         networks, ICML 2017, Algorithm 2 (recalled); constants as in the authors' code of DADAO (commit eed1ed1).
     """
 
-    mixings: int | None = None
+    mixings: int | None = dataclasses.field(default=None, metadata=_TRACED)
     c_2: float | None = None
     c_3: float | None = None
     eta: float | None = None
@@ -259,7 +262,7 @@ class ADOM(Accelerated):
     """
 
     multi_consensus: bool = static(False)
-    mixings: int | None = None
+    mixings: int | None = dataclasses.field(default=None, metadata=_TRACED)
     scale: float | None = None
     tau_1: float | None = None
     tau_2: float | None = None

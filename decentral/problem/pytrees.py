@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import Any, TypeVar, dataclass_transform
 
 import jax
@@ -11,21 +12,38 @@ Class = TypeVar("Class", bound=type)
 
 
 def static(default: Any = dataclasses.MISSING, *, kw_only: Any = dataclasses.MISSING) -> Any:
-    """A dataclass field that is part of the program, not a number to compute with: a name, a flag, a count."""
+    """Declare a field that stays an ordinary Python value when JAX traces the object.
+
+    A static field can be used as a size or in an ``if``. It must be hashable, and each new value compiles the program again.
+    """
     return dataclasses.field(default=default, metadata={"static": True}, kw_only=kw_only)
+
+
+def _is_static(field: dataclasses.Field) -> bool:
+    """Return whether a field is declared static, or is annotated with nothing but ``int``, ``bool`` and ``str``."""
+    if "static" in field.metadata:
+        return field.metadata["static"]
+    # Annotations may be unevaluated strings, so all of them are compared as text.
+    text = field.type.__name__ if type(field.type) is type else str(field.type)
+    names = set(re.findall(r"\w+", text)) - {"typing", "Optional", "Union", "None", "tuple", "Tuple"}
+    return bool(names) and names <= {"int", "bool", "str"}
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(dataclasses.field, static))
 def pytree(cls: Class) -> Class:
-    """A frozen dataclass that JAX sees as a pytree of its fields, :func:`static` ones apart.
+    """Make a class a frozen dataclass and register it as a JAX pytree.
+
+    Fields annotated as ``int``, ``bool`` or ``str`` (also optional ones and tuples of them) and fields declared with
+    :func:`static` stay Python values. All other fields are traced, so that changing them needs no compilation. To trace an
+    ``int`` field as a float, declare it with ``dataclasses.field(metadata={"static": False})``.
 
     Unlike ``jax.tree_util.register_dataclass`` it does not call ``__init__`` when JAX rebuilds an object, so
     ``__post_init__`` may check values: it never sees a traced one.
     """
     cls = dataclasses.dataclass(frozen=True)(cls)
     fields = dataclasses.fields(cls)
-    data = [field.name for field in fields if not field.metadata.get("static")]
-    meta = [field.name for field in fields if field.metadata.get("static")]
+    data = [field.name for field in fields if not _is_static(field)]
+    meta = [field.name for field in fields if _is_static(field)]
 
     def flatten(instance):
         children = [(jax.tree_util.GetAttrKey(name), getattr(instance, name)) for name in data]
