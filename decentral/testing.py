@@ -200,11 +200,11 @@ class _Bench:
     def tolerance(self) -> float:
         return TOLERANCE[self.dtype]
 
-    def actor(self, algorithm, state, elapsed_s, worker, key) -> Actor:
+    def actor(self, algorithm, state, elapsed, worker, key) -> Actor:
         def oracle(params, key, count):
             return self.problem.oracle(algorithm.oracle)(params, self.problem.shards, worker, key, count)
 
-        return Actor(state, elapsed_s, jnp.uint32(0), algorithm, oracle, key, None, worker)
+        return Actor(state, elapsed, jnp.uint32(0), algorithm, oracle, key, None, worker)
 
 
 def _small_problem(n: int, dtype: str, seed: int) -> Problem:

@@ -340,3 +340,25 @@ def test_mixing_steps_may_differ_between_seeds():
     graphs = [topology.named(kind, n=N) for kind in ("path", "complete")]
     result = simulate(QUADRATIC, graphs, decentral.MSDA(), Rounds(), stop=2.0, seeds=2)
     assert [algorithm.mixings for algorithm in result.algorithms] == [2, 1]
+
+
+# -- documented conventions --------------------------------------------------------------------------------------------
+
+
+def test_flow_counts_in_time_units_and_converts_to_seconds_as_documented():
+    @decentral.pytree
+    class Stopwatch(Probe):
+        unit_s: float = 1.0
+
+        def resolve(self, problem, network):
+            return dataclasses.replace(self, unit_s=network.time_unit_s)
+
+        def init(self, params, key):
+            return {"x": params, "seen": jnp.zeros(2)}
+
+        def flow(self, state, dt):
+            return state | {"seen": state["seen"] + jnp.stack([dt, dt * self.unit_s])}
+
+    cluster = decentral.Cluster(decentral.timing.compute.Constant(0.1))
+    result = simulate(QUADRATIC, RING, Stopwatch(meeting="mix"), Rounds(), cluster=cluster, stop=1.05)
+    np.testing.assert_allclose(result.final["seen"], [[10.0, 1.0]] * N)

@@ -42,7 +42,7 @@ class A2CiD2(WithOptimizer):
     Args:
         optimizer: :math:`\gamma`: any optax optimizer, applied to the worker's own gradients; the learning rate defaults
             to the theory's :math:`1 / (16 L (1 + \sqrt{\chi_1 \chi_2}))` (recalled from Prop. 3.6, medium confidence).
-        eta: :math:`\eta`, by default :math:`1 / (2 \sqrt{\chi_1 \chi_2})`.
+        eta: :math:`\eta`, a rate per time unit of ``flow`` (not per second); by default :math:`1 / (2 \sqrt{\chi_1 \chi_2})`.
         alpha: :math:`\alpha = 1/2`.
         alpha_tilde: :math:`\tilde\alpha`, by default :math:`\frac12 \sqrt{\chi_1 / \chi_2}`.
         order: ``"sde"``: flow to the event's time, then take gradient and message (the paper's equations).

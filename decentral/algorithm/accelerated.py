@@ -416,7 +416,7 @@ class DADAO(Accelerated):
             :math:`\theta = 1/(2s)`, :math:`\beta = 1/2`, :math:`\tilde\beta = 2 \chi_1 / s`, :math:`\tilde\delta = 1`,
             :math:`\gamma = 1/(4L)`, :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.
 
-    The time unit is one gradient per worker, so the gradient clocks must tick once per second. The exchanges per second
+    The time unit is one gradient per worker, so the gradient clocks must tick once per time unit. The exchanges per time unit
     it asks for, :math:`\sqrt{2 \chi_1 \chi_2}` in total, make :math:`\chi_1 \chi_2 = 1/2` for the run's rates, which the
     theory requires; fewer is a warning.
 
@@ -455,7 +455,7 @@ class DADAO(Accelerated):
         """As the others, and without a network if ``chi_1`` is given.
 
         Raises:
-            InvalidInput: a constant is missing, ``mu > L``, or the gradient clocks do not tick once per second.
+            InvalidInput: a constant is missing, ``mu > L``, or the gradient clocks do not tick once per time unit.
         """
         if network is not None and abs(network.gradients_per_s * network.time_unit_s - 1.0) > 1e-9:
             raise InvalidInput(

@@ -88,7 +88,12 @@ class Algorithm:
         raise self._lacks("init(params, key)")
 
     def flow(self, state, dt):
-        """Continuous dynamics over ``dt`` seconds without events."""
+        """Return the state after ``dt`` time units of continuous dynamics without events.
+
+        ``dt`` is not in seconds. One time unit lasts ``network.time_unit_s`` seconds: the mean time between two gradients of
+        a worker on a cluster, and one second on Poisson clocks without a cluster. To use a rate per second, multiply it by
+        ``network.time_unit_s`` in :meth:`resolve`.
+        """
         return state
 
     def point(self, state):

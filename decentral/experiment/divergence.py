@@ -53,7 +53,7 @@ def diverged(run: Simulation) -> Diverged:
     if getattr(getattr(run.algorithms[0], "optimizer", None), "kind", None) == "learned":
         smaller = "a smaller step (optimizer.step_multiplier; epsilons of 0 make NaN of zero gradients"
     more = {
-        "worker": "), or more exchanges per second",
+        "worker": "), or more frequent exchanges",
         "server": ")",
         "stage": "), or a larger algorithm.accumulate",
     }[run.holder]
