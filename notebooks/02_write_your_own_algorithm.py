@@ -142,7 +142,7 @@ check_algorithm(ClippedGossip())
 print("It passes.")
 
 # %% [markdown]
-# (`weight` is 1 in plain meetings; protocols that weigh messages pass another number.)
+# (`weight` is currently always 1.0. The weights of a mixing matrix are already applied to `message`.)
 #
 # ## A first run, on ideal clocks
 #

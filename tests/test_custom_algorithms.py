@@ -362,3 +362,16 @@ def test_flow_counts_in_time_units_and_converts_to_seconds_as_documented():
     cluster = decentral.Cluster(decentral.timing.compute.Constant(0.1))
     result = simulate(QUADRATIC, RING, Stopwatch(meeting="mix"), Rounds(), cluster=cluster, stop=1.05)
     np.testing.assert_allclose(result.final["seen"], [[10.0, 1.0]] * N)
+
+
+def test_mixing_weights_are_in_the_message_and_weight_is_one():
+    @decentral.pytree
+    class KeepsWeight(AveragesRanks):
+        def init(self, params, key):
+            return {"x": params, "seen": jnp.zeros(2)}
+
+        def receive(self, state, message, mine, weight):
+            return state | {"seen": jnp.stack([message, weight])}
+
+    seen = simulate(QUADRATIC, RING, KeepsWeight(meeting="mix"), Rounds(), stop=3.0).final["seen"]
+    np.testing.assert_allclose(seen, np.stack([np.array([4, 3, 6, 5]) / 3, np.ones(N)], axis=1))

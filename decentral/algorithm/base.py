@@ -143,7 +143,16 @@ class Algorithm:
         return message
 
     def receive(self, state, message, mine, weight):
-        """The state after ``message`` arrived; ``mine`` is what this worker sent in the same exchange, both decoded."""
+        """Return the state after ``message`` has arrived.
+
+        Args:
+            state: The receiver's state.
+            message: The decoded message. Under a mixing matrix or an average, it is already the weighted sum of all senders'
+                messages.
+            mine: The decoded message that this worker sent in the same exchange. For a one-sided message, it is the message
+                that the worker would send now.
+            weight: Currently always 1.0. The argument is reserved for per-edge weights.
+        """
         raise self._lacks("receive(state, message, mine, weight)")
 
     def init_server(self, params, key) -> Any:
