@@ -84,6 +84,7 @@ def check_algorithm(
         InvalidInput: not an algorithm, one for pipelines, or problem and topology do not fit together.
 
     Example:
+        >>> import decentral
         >>> from decentral.testing import check_algorithm
         >>> check_algorithm(decentral.A2CiD2())
     """

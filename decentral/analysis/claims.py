@@ -184,7 +184,8 @@ class Claims(list[Claim]):
 
     Example:
         >>> checked = Claims("DADAO", source="abstract", tag="read", tier="convex")
-        >>> checked.check("B3", "gradients grow as a power of kappa: the power", (0.42, 0.56), slopes(kappas, gradients))
+        >>> exponents = [0.48, 0.50, 0.51]  # One measurement for each seed.
+        >>> checked.check("B3", "The number of gradients grows as kappa to this power.", (0.42, 0.56), exponents)
     """
 
     def __init__(self, paper: str, causes: Mapping[str, str] | None = None, **common: Any) -> None:

@@ -63,6 +63,7 @@ def cite(what: Result | Comparison | str | Path | Iterable[Any]) -> str:
         InvalidInput: none of these, or a folder that is damaged.
 
     Example:
+        >>> import decentral
         >>> print(decentral.cite("a2cid2"))
     """
     uses = list(dict.fromkeys(use for tables in _tables_of(what) for use in _uses_of(tables)))

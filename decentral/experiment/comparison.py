@@ -43,7 +43,11 @@ class Comparison:
         InvalidInput: no results, something else, or two of one name.
 
     Example:
-        >>> both = decentral.Comparison([gossip, a2cid2])         # or {"Gossip SGD": gossip, "A2CiD2": a2cid2}
+        >>> from decentral import A2CiD2, Comparison, Gossip, problem, simulate, topology
+        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> ring = topology.named("ring", n=16)
+        >>> gossip, a2cid2 = (simulate(quadratic, ring, each, stop=10.0) for each in (Gossip(), A2CiD2()))
+        >>> both = Comparison([gossip, a2cid2])  # Or with names: {"Gossip SGD": gossip, "A2CiD2": a2cid2}.
         >>> both.plot("suboptimality", against="bytes")
         >>> both.to_dataframe().groupby(["algorithm", "record"])["loss"].mean()
     """
@@ -122,6 +126,8 @@ class Comparison:
             InvalidInput: another format, column or name; says which there are.
 
         Example:
+            >>> import decentral
+            >>> runs = decentral.run("quickstart", smoke=True)
             >>> runs.table(["loss", "seconds"], names={"gossip": "Gossip SGD"}, format="latex")
         """
         columns = [word.strip() for word in columns.split(",")] if isinstance(columns, str) else columns
@@ -222,7 +228,10 @@ def load(*directories: str | Path) -> Comparison:
         InvalidInput: a folder is not a run or a sweep, not finished, damaged, or given twice.
 
     Example:
-        >>> runs = decentral.load("runs/a", "runs/b")
+        >>> import decentral
+        >>> for n in (4, 8):
+        ...     decentral.run("quickstart", topology={"n": n}, smoke=True, out=f"runs/n{n}")
+        >>> runs = decentral.load("runs/n4", "runs/n8")
         >>> runs.plot("loss", against="seconds", log=True)
     """
     if not directories or not all(isinstance(path, str | Path) for path in directories):

@@ -32,7 +32,9 @@ class Devices:
         InvalidInput: no whole number from 1.
 
     Example:
-        >>> simulate(problem.quadratic(n=4096, d=100), topology.named("ring", n=4096), A2CiD2(), stop=10.0, devices=Devices(4))
+        >>> from decentral import A2CiD2, Devices, problem, simulate, topology
+        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> result = simulate(quadratic, topology.named("ring", n=16), A2CiD2(), stop=10.0, devices=Devices())
     """
 
     count: int | None = None

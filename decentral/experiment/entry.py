@@ -89,8 +89,9 @@ def simulate(
         Diverged: a state became NaN or infinite; holds everything recorded before.
 
     Example:
-        >>> from decentral import A2CiD2, simulate, problem, topology
-        >>> result = simulate(problem.quadratic(n=16, d=5), topology.named("ring", n=16), A2CiD2(), stop=100.0)
+        >>> from decentral import A2CiD2, problem, simulate, topology
+        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> result = simulate(quadratic, topology.named("ring", n=16), A2CiD2(), stop=100.0)
         >>> result.metrics["loss"].shape
         (1, 101)
     """
@@ -278,10 +279,13 @@ def replay(
         Diverged: a state became NaN or infinite.
 
     Example:
-        >>> trace = Trace.from_arrays(time_s, op, operands, n_workers=16)
-        >>> result = replay(trace, problem, A2CiD2(optimizer={"kind": "sgd", "learning_rate": 0.05}, eta=0.14,
-        ...                 alpha_tilde=1.87), initial=x0, record=Record(events=(1, 100, len(trace)), states=True))
-        >>> result.states[-1].x_tilde      # (16, d), as stored at each worker's own last event
+        >>> from decentral import A2CiD2, Record, Trace, problem, replay
+        >>> trace = Trace.from_arrays([0.3, 0.5], [0, 1], [[2, -1], [0, 1]], n_workers=3)  # A gradient and an exchange.
+        >>> algorithm = A2CiD2({"kind": "sgd", "learning_rate": 0.05}, eta=0.14, alpha_tilde=1.87)
+        >>> quadratic = problem.quadratic(n=3, d=5, dtype="float32")
+        >>> result = replay(trace, quadratic, algorithm, record=Record(events=(1, 2), states=True))
+        >>> result.states[-1].x_tilde.shape  # Each worker's state after its own last event.
+        (3, 5)
     """
     simulation = Simulation(
         trace,

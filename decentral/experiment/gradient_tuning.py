@@ -106,10 +106,12 @@ def tune_by_gradient(
         RunFailed: the run diverges at the start, or has no finite gradient there.
 
     Example:
-        >>> tuned = tune_by_gradient(problem, topology, A2CiD2(), tune=("eta", "alpha_tilde"), stop=100.0,
-        ...                          metric="suboptimality")
-        >>> tuned.values, tuned.improvement
-        >>> simulate(problem, topology, tuned.algorithm, stop=100.0, seeds=[7, 8, 9])
+        >>> from decentral import A2CiD2, problem, simulate, topology, tune_by_gradient
+        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> ring = topology.named("ring", n=16)
+        >>> tuned = tune_by_gradient(quadratic, ring, A2CiD2(), tune=("eta", "alpha_tilde"), stop=10.0, metric="suboptimality")
+        >>> print(tuned.values, tuned.improvement)
+        >>> result = simulate(quadratic, ring, tuned.algorithm, stop=10.0, seeds=[7, 8, 9])
     """
     check_integer("steps", steps, 1)
     check_number("step_size", step_size, 0, math.inf, above=True)

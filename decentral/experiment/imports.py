@@ -37,10 +37,12 @@ def register(room: str, name: str | None = None) -> Callable[[Thing], Thing]:
         InvalidInput: no such room, or the package has something of this name.
 
     Example:
+        >>> import decentral
+        >>> import networkx
         >>> @decentral.register("topology")
         ... def kite(n, stick=2):
         ...     return networkx.lollipop_graph(n - stick, stick)
-        >>> decentral.sweep("quickstart", {"topology.kind": ["ring", "kite"]})
+        >>> runs = decentral.run("quickstart", topology={"kind": "kite"}, smoke=True)
     """
     check_choice("register", room, NAMED)
 

@@ -95,8 +95,11 @@ def live(
         Diverged: a state became NaN or infinite.
 
     Example:
-        >>> result = decentral.live(problem.digits(n=4), topology.named("ring", n=4), decentral.Gossip(), stop=5.0)
-        >>> print(decentral.verify(result))
+        >>> import decentral
+        >>> digits = decentral.problem.digits(n=2, dtype="float32")
+        >>> result = decentral.live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
+        >>> bool(decentral.verify(result))
+        True
     """
     processes, protocol, kept = processes or Processes(), protocol or Rendezvous(), {}
     processes.check_protocols(protocol)

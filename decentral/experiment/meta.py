@@ -70,10 +70,11 @@ def meta_train(
         MetaTrainingFailed: a meta-gradient is NaN or infinite; it holds the last good meta-parameters.
 
     Example:
-        >>> teacher = problem.mlp(n=1, data="teacher", hidden=(16, 16, 16), batch_size=64, parametrization="mup")
+        >>> from decentral import PES, Gossip, Optimizer, ProblemTask, meta_train, problem
+        >>> teacher = problem.mlp(n=1, data="teacher", hidden=(16,), batch_size=64, parametrization="mup")
         >>> optimizer = Optimizer("learned", meta_parameters="hand_made", parametrization="mup")
-        >>> trained = meta_train(ProblemTask(teacher, optimizer), PES(outer_steps=100))
-        >>> simulate(..., Gossip(optimizer=optimizer.with_meta_parameters(trained.meta_parameters)), ...)  # on other models
+        >>> trained = meta_train(ProblemTask(teacher, optimizer), PES(outer_steps=20))  # Use more steps in practice.
+        >>> algorithm = Gossip(optimizer=optimizer.with_meta_parameters(trained.meta_parameters))
     """
     check_integer("seed", seed, 0)
     if initial is not None and not isinstance(initial, MetaParameters):

@@ -229,8 +229,11 @@ class Result:
             MissingExtra: pandas is not installed.
 
         Example:
-            >>> table = result.to_dataframe()
-            >>> table.groupby("record")["loss"].agg(["mean", "std"])
+            >>> from decentral import Gossip, problem, simulate, topology
+            >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+            >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3)
+            >>> result.to_dataframe().groupby("record")["loss"].agg(["mean", "std"]).shape
+            (101, 2)
         """
         return self._alone().to_dataframe()
 

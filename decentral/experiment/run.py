@@ -94,9 +94,10 @@ def run(
         RunFailed: the run could not finish; what was recorded before is in the folder.
 
     Example:
-        >>> runs = decentral.run("quickstart", topology={"n": 64}, seeds=3, out="runs/a")
+        >>> import decentral
+        >>> runs = decentral.run("quickstart", topology={"n": 8}, seeds=3, smoke=True, out="runs/a")
         >>> print(runs.table())
-        >>> runs["gossip"].metrics["loss"]              # (seeds, record times)
+        >>> loss = runs["gossip"].metrics["loss"]  # The shape is (seeds, records).
     """
     if isinstance(spec, Spec):
         if overrides or smoke or seeds is not None:

@@ -127,6 +127,7 @@ def sweep(
         Interrupted: by Ctrl-C; what is done stays, and asking again goes on.
 
     Example:
+        >>> import decentral
         >>> found = decentral.sweep("quickstart", {"topology.n": [8, 16]}, seeds=2, smoke=True, executor="spawn:2")
         >>> print(decentral.load(found.folder).table())
     """

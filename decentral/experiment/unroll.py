@@ -74,11 +74,16 @@ class Unroll:
         InvalidInput: the run was prepared for the eager executor, or records nothing after 0.
 
     Example:
-        >>> unroll = Unroll(Simulation(trace, problem, algorithm, record=Record(count=1)))
+        >>> import dataclasses
+        >>> import jax
+        >>> from decentral import A2CiD2, Record, problem, topology
+        >>> from decentral.experiment.entry import prepare
+        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> unroll = Unroll(prepare(quadratic, topology.named("ring", n=16), A2CiD2(), stop=5.0, record=Record(count=1)))
         >>> def loss(rate):
         ...     algorithm = dataclasses.replace(unroll.algorithm, eta=rate)
         ...     return unroll.values(algorithm, unroll.start(algorithm), "loss")[-1].mean()
-        >>> jax.value_and_grad(loss)(0.1)
+        >>> value, gradient = jax.value_and_grad(loss)(0.1)
     """
 
     def __init__(self, simulation: Simulation) -> None:

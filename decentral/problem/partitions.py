@@ -50,8 +50,11 @@ def partition(
         InvalidInput: fewer samples than workers, or ``DRAWS`` draws that all leave a worker with too few.
 
     Example:
-        >>> parts = decentral.problem.partition(labels, 16, alpha=0.3)
-        >>> labels[parts[0]]                # of worker 0: few classes
+        >>> import numpy as np
+        >>> from decentral.problem import partition
+        >>> labels = np.arange(1000) % 10
+        >>> parts = partition(labels, 16, alpha=0.3)
+        >>> labels[parts[0]]  # The labels of worker 0 come mostly from a few classes.
     """
     rng = np.random.default_rng(seed)
     check_choice("problem.partition", kind, PARTITIONS)

@@ -69,7 +69,11 @@ class Workers:
             InvalidInput: a worker without a value, or a value of nobody.
 
         Example:
-            >>> Cluster(speeds=topology.in_order({"Oslo": 1.0, "Rome": 2.5}))
+            >>> import networkx
+            >>> from decentral import Topology
+            >>> graph = Topology.from_graph(networkx.path_graph(["Oslo", "Rome"]))
+            >>> graph.in_order({"Rome": 2.5, "Oslo": 1.0})  # For example, the speeds of a Cluster.
+            [1.0, 2.5]
         """
         labels = self.labels or range(self.n)
         if missing := [label for label in labels if label not in values]:
