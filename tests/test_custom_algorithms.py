@@ -2,7 +2,6 @@
 
 import dataclasses
 from types import SimpleNamespace
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -28,14 +27,14 @@ EXECUTORS = pytest.mark.parametrize("executor", ["rows", "eager"])
 class Probe(decentral.Algorithm):
     """Never changes its parameters ``x``. Subclasses keep what a test looks at in ``seen``."""
 
-    start: Any = decentral.static(default=0.0)
+    start: str = decentral.static(default="float")
     meeting: str = decentral.static(default="exchange")
 
     def demand(self, network):
         return Demand(meetings=(self.meeting,))
 
     def init(self, params, key):
-        return {"x": params, "seen": self.start}
+        return {"x": params, "seen": 0 if self.start == "int" else 0.0}
 
     def update(self, state, gradient, key):
         return state
@@ -69,14 +68,14 @@ class AddsOnReceive(Probe):
 
 @EXECUTORS
 def test_float_update_of_an_integer_state_raises(executor):
-    assert replay(GRADIENTS, QUADRATIC, AddsOnUpdate(0.0), executor=executor).final["seen"][0] == 2.0
+    assert replay(GRADIENTS, QUADRATIC, AddsOnUpdate("float"), executor=executor).final["seen"][0] == 2.0
     with pytest.raises(InvalidInput, match=TRUNCATED):
-        replay(GRADIENTS, QUADRATIC, AddsOnUpdate(0), executor=executor)
+        replay(GRADIENTS, QUADRATIC, AddsOnUpdate("int"), executor=executor)
 
 
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
-    [(AddsOnReceive(0, "mix"), Rounds()), (AddsOnUpdate(0, "gradient"), AllReduce())],
+    [(AddsOnReceive("int", "mix"), Rounds()), (AddsOnUpdate("int", "gradient"), AllReduce())],
     ids=["rounds", "all-reduce"],
 )
 def test_float_update_of_an_integer_state_raises_in_collectives(algorithm, protocol):
@@ -86,13 +85,13 @@ def test_float_update_of_an_integer_state_raises_in_collectives(algorithm, proto
 
 def test_float_update_of_an_integer_state_raises_in_a_live_run():
     with pytest.raises(InvalidInput, match=TRUNCATED):
-        decentral.live(QUADRATIC, RING, AddsOnUpdate(0), stop=1.0)
+        decentral.live(QUADRATIC, RING, AddsOnUpdate("int"), stop=1.0)
 
 
 def test_given_states_are_not_truncated():
     states = {"x": np.zeros((N, 3)), "seen": np.full(N, 0.5)}
     with pytest.raises(InvalidInput, match=r"states\['seen'\]: got 'float64\[4\]'"):
-        replay(GRADIENTS, QUADRATIC, Probe(0), states=states)
+        replay(GRADIENTS, QUADRATIC, Probe("int"), states=states)
 
 
 @EXECUTORS
