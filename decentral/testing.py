@@ -327,7 +327,7 @@ def _call(
     """``(value, arguments)`` of a plain call on sample k: not compiled, not batched."""
     arguments = tuple(jax.tree.map(lambda leaf: leaf[k], samples[name]) for name in NEEDS[function])
     leaves = jax.tree.leaves(arguments)
-    value = functions[function](bench.numbers, *arguments)
+    value = jax.tree.map(jnp.asarray, functions[function](bench.numbers, *arguments))
     after = jax.tree.leaves(arguments)
     if len(after) != len(leaves) or any(a is not b for a, b in zip(after, leaves, strict=True)):
         raise _Failed(f"{function} changes its arguments in place")
