@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from chains import reversible_mlp
 
@@ -215,7 +216,7 @@ def test_optimizer_noise_is_independent_of_the_keys_of_init():
     @decentral.pytree
     class KeepsKeys(Probe):
         def init(self, params, key):
-            noisy = decentral.Optimizer("noisy_sgd", learning_rate=0.1).transformation().init(params)
+            noisy = optax.noisy_sgd(0.1, key=0).init(params)
             return {"x": params, "seen": jax.random.key_data(jax.random.split(key)), "optimizer": noisy}
 
     final = replay(GRADIENTS, QUADRATIC, KeepsKeys()).final
