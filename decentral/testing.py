@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm import Algorithm
+from decentral.engine.arrays import unwrap_keys
 from decentral.engine.instructions import INSTRUCTIONS, Actor, Local, meet
 from decentral.errors import DecentralError, InvalidInput
 from decentral.problem import Problem, from_loss
@@ -83,6 +84,7 @@ def check_algorithm(
         InvalidInput: not an algorithm, one for pipelines, or problem and topology do not fit together.
 
     Example:
+        >>> import decentral
         >>> from decentral.testing import check_algorithm
         >>> check_algorithm(decentral.A2CiD2())
     """
@@ -199,11 +201,11 @@ class _Bench:
     def tolerance(self) -> float:
         return TOLERANCE[self.dtype]
 
-    def actor(self, algorithm, state, elapsed_s, worker, key) -> Actor:
+    def actor(self, algorithm, state, elapsed, worker, key) -> Actor:
         def oracle(params, key, count):
             return self.problem.oracle(algorithm.oracle)(params, self.problem.shards, worker, key, count)
 
-        return Actor(state, elapsed_s, jnp.uint32(0), algorithm, oracle, key, None, worker)
+        return Actor(state, elapsed, jnp.uint32(0), algorithm, oracle, key, None, worker)
 
 
 def _small_problem(n: int, dtype: str, seed: int) -> Problem:
@@ -325,7 +327,7 @@ def _call(
     """``(value, arguments)`` of a plain call on sample k: not compiled, not batched."""
     arguments = tuple(jax.tree.map(lambda leaf: leaf[k], samples[name]) for name in NEEDS[function])
     leaves = jax.tree.leaves(arguments)
-    value = functions[function](bench.numbers, *arguments)
+    value = jax.tree.map(jnp.asarray, functions[function](bench.numbers, *arguments))
     after = jax.tree.leaves(arguments)
     if len(after) != len(leaves) or any(a is not b for a, b in zip(after, leaves, strict=True)):
         raise _Failed(f"{function} changes its arguments in place")
@@ -549,9 +551,7 @@ def _differences(name: str, got: Any, expected: Any) -> list[str]:
 
 
 def _plain(leaf: Any) -> np.ndarray:
-    if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-        leaf = jax.random.key_data(leaf)
-    return np.asarray(leaf)
+    return np.asarray(unwrap_keys(leaf))
 
 
 def _numbers(tree: Any) -> np.ndarray:

@@ -17,6 +17,9 @@ from decentral.protocol.base import Demand, Network
 
 Own = TypeVar("Own", bound="Accelerated")
 
+_TRACED = {"static": False}
+"""Marks a count that may differ between the seeds of one run, because it depends on each seed's graph."""
+
 
 @pytree
 class Accelerated(Algorithm):
@@ -115,7 +118,7 @@ class MSDA(Accelerated):
         networks, ICML 2017, Algorithm 2 (recalled); constants as in the authors' code of DADAO (commit eed1ed1).
     """
 
-    mixings: int | None = None
+    mixings: int | None = dataclasses.field(default=None, metadata=_TRACED)
     c_2: float | None = None
     c_3: float | None = None
     eta: float | None = None
@@ -259,7 +262,7 @@ class ADOM(Accelerated):
     """
 
     multi_consensus: bool = static(False)
-    mixings: int | None = None
+    mixings: int | None = dataclasses.field(default=None, metadata=_TRACED)
     scale: float | None = None
     tau_1: float | None = None
     tau_2: float | None = None
@@ -413,7 +416,7 @@ class DADAO(Accelerated):
             :math:`\theta = 1/(2s)`, :math:`\beta = 1/2`, :math:`\tilde\beta = 2 \chi_1 / s`, :math:`\tilde\delta = 1`,
             :math:`\gamma = 1/(4L)`, :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.
 
-    The time unit is one gradient per worker, so the gradient clocks must tick once per second. The exchanges per second
+    The time unit is one gradient per worker, so the gradient clocks must tick once per time unit. The exchanges per time unit
     it asks for, :math:`\sqrt{2 \chi_1 \chi_2}` in total, make :math:`\chi_1 \chi_2 = 1/2` for the run's rates, which the
     theory requires; fewer is a warning.
 
@@ -452,7 +455,7 @@ class DADAO(Accelerated):
         """As the others, and without a network if ``chi_1`` is given.
 
         Raises:
-            InvalidInput: a constant is missing, ``mu > L``, or the gradient clocks do not tick once per second.
+            InvalidInput: a constant is missing, ``mu > L``, or the gradient clocks do not tick once per time unit.
         """
         if network is not None and abs(network.gradients_per_s * network.time_unit_s - 1.0) > 1e-9:
             raise InvalidInput(

@@ -80,11 +80,20 @@ class Algorithm:
         return self
 
     def init(self, params, key) -> Any:
-        """The state of a worker that starts at ``params``."""
+        """Return the state of a worker that starts at ``params``.
+
+        Its structure, shapes and dtypes are fixed for the whole run. A value that later becomes a float must start as
+        ``0.0``, not as ``0``; otherwise the run raises :class:`~decentral.InvalidInput`.
+        """
         raise self._lacks("init(params, key)")
 
     def flow(self, state, dt):
-        """Continuous dynamics over ``dt`` seconds without events."""
+        """Return the state after ``dt`` time units of continuous dynamics without events.
+
+        ``dt`` is not in seconds. One time unit lasts ``network.time_unit_s`` seconds: the mean time between two gradients of
+        a worker on a cluster, and one second on Poisson clocks without a cluster. To use a rate per second, multiply it by
+        ``network.time_unit_s`` in :meth:`resolve`.
+        """
         return state
 
     def point(self, state):
@@ -134,7 +143,16 @@ class Algorithm:
         return message
 
     def receive(self, state, message, mine, weight):
-        """The state after ``message`` arrived; ``mine`` is what this worker sent in the same exchange, both decoded."""
+        """Return the state after ``message`` has arrived.
+
+        Args:
+            state: The receiver's state.
+            message: The decoded message. Under a mixing matrix or an average, it is already the weighted sum of all senders'
+                messages.
+            mine: The decoded message that this worker sent in the same exchange. For a one-sided message, it is the message
+                that the worker would send now.
+            weight: Currently always 1.0. The argument is reserved for per-edge weights.
+        """
         raise self._lacks("receive(state, message, mine, weight)")
 
     def init_server(self, params, key) -> Any:

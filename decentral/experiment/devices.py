@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from decentral.engine.arrays import unwrap_keys, wrap_keys
 from decentral.errors import InvalidInput, check_integer
 
 FORCE = "On a CPU, XLA_FLAGS=--xla_force_host_platform_device_count=N makes N of it."
@@ -31,7 +32,9 @@ class Devices:
         InvalidInput: no whole number from 1.
 
     Example:
-        >>> simulate(problem.quadratic(n=4096, d=100), topology.named("ring", n=4096), A2CiD2(), stop=10.0, devices=Devices(4))
+        >>> from decentral import A2CiD2, Devices, problem, simulate, topology
+        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> result = simulate(quadratic, topology.named("ring", n=16), A2CiD2(), stop=10.0, devices=Devices())
     """
 
     count: int | None = None
@@ -87,13 +90,7 @@ def placed(tree: Any, mesh: Mesh | None, spec: PartitionSpec) -> Any:
     if mesh is None:
         return jax.tree.map(jnp.asarray, tree)
     sharding = NamedSharding(mesh, spec)
-
-    def one(leaf):
-        if not jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-            return jax.device_put(np.asarray(leaf), sharding)
-        return jax.random.wrap_key_data(one(jax.random.key_data(leaf)), impl=jax.random.key_impl(leaf))
-
-    return jax.tree.map(one, tree)
+    return wrap_keys(jax.tree.map(lambda leaf: jax.device_put(leaf, sharding), fetched(tree)), tree)
 
 
 def compiled(function: Callable, mesh: Mesh | None, spec: PartitionSpec) -> Callable:
@@ -102,8 +99,8 @@ def compiled(function: Callable, mesh: Mesh | None, spec: PartitionSpec) -> Call
 
 
 def fetched(tree: Any) -> Any:
-    """A tree of arrays on the devices as NumPy arrays."""
-    return jax.tree.map(np.asarray, tree)
+    """Copy a tree of device arrays to NumPy arrays. Random keys become their uint32 data."""
+    return jax.tree.map(np.asarray, unwrap_keys(tree))
 
 
 def on_host(problems: Sequence[Any]) -> tuple[Any, ...]:

@@ -26,6 +26,7 @@ from decentral.engine.trace import Trace, merge
 from decentral.errors import InvalidInput, RunFailed, available_bytes, check_number
 from decentral.experiment.bars import bar
 from decentral.experiment.conditions import Conditions
+from decentral.experiment.devices import fetched
 from decentral.experiment.entry import Decided, check_seeds, decide_one, require_gradients
 from decentral.experiment.executors import Executor, executor_from, submit
 from decentral.experiment.record import Record
@@ -96,8 +97,11 @@ def live(
         Diverged: a state became NaN or infinite.
 
     Example:
-        >>> result = decentral.live(problem.digits(n=4), topology.named("ring", n=4), decentral.Gossip(), stop=5.0)
-        >>> print(decentral.verify(result))
+        >>> import decentral
+        >>> digits = decentral.problem.digits(n=2, dtype="float32")
+        >>> result = decentral.live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
+        >>> bool(decentral.verify(result))
+        True
     """
     processes, protocol, kept = processes or Processes(), protocol or Rendezvous(), {}
     processes.check_protocols(protocol)
@@ -280,9 +284,7 @@ def at_start(
 
 def states_of(simulation: Simulation) -> Elements:
     """The states of workers and servers, each by itself."""
-    banks = {
-        bank: jax.device_get(jax.tree.leaves(simulation.banks.get(bank))) for bank in ("worker", "server")
-    }
+    banks = {bank: jax.tree.leaves(fetched(simulation.banks.get(bank))) for bank in ("worker", "server")}
     return {
         (bank, number): list(map(np.array, state))
         for bank, leaves in banks.items()

@@ -45,6 +45,7 @@ class Session:
         import jax
         import jax.numpy as jnp
 
+        from decentral.engine.arrays import unwrap_keys
         from decentral.problem.base import take
 
         digest, zero = hashlib.sha256(), jnp.int32(0)
@@ -59,8 +60,7 @@ class Session:
                 program = jax.make_jaxpr(compute)(problem.shards, jax.random.key(0))
             digest.update(str(program.jaxpr).encode())
             for array in jax.tree.leaves((program.consts, problem.shards, problem.held_out)):
-                key = isinstance(array, jax.Array) and jnp.issubdtype(array.dtype, jax.dtypes.prng_key)
-                digest.update(np.asarray(jax.random.key_data(array) if key else array).tobytes())
+                digest.update(np.asarray(unwrap_keys(array)).tobytes())
         return digest.hexdigest()
 
 
@@ -144,7 +144,7 @@ class Result:
 
     @property
     def final(self) -> Any:
-        """The state of every worker at the end, as stored."""
+        """The stored state of every worker at the end, as NumPy arrays. Random keys appear as ``jax.random.key_data``."""
         return self._session("final states").final
 
     @property
@@ -230,8 +230,11 @@ class Result:
             MissingExtra: pandas is not installed.
 
         Example:
-            >>> table = result.to_dataframe()
-            >>> table.groupby("record")["loss"].agg(["mean", "std"])
+            >>> from decentral import Gossip, problem, simulate, topology
+            >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+            >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3)
+            >>> result.to_dataframe().groupby("record")["loss"].agg(["mean", "std"]).shape
+            (101, 2)
         """
         return self._alone().to_dataframe()
 

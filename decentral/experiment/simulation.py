@@ -15,6 +15,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from decentral.algorithm import Algorithm
+from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.engine.execute import (
     BLOCKS,
     EVERYWHERE,
@@ -43,6 +44,7 @@ from decentral.experiment.bars import bar
 from decentral.experiment.bounds import bounds_of
 from decentral.experiment.devices import Devices, as_devices, compiled, fetched, mesh_of, on_host, placed
 from decentral.experiment.divergence import diverged, finite
+from decentral.experiment.memory import check_banks
 from decentral.experiment.outcome import Outcome
 from decentral.experiment.record import Record
 from decentral.experiment.result import Result
@@ -126,8 +128,13 @@ class Simulation:
         self.bad = np.zeros(replicas, bool)
         seeds = [replica.seed or 0 for replica in trace.replicas]
         self.bounds = list(map(bounds_of, self.problems, self.networks, seeds)) if self.record.bounds else []
-        states = self._prepare()
+        roots = [jax.random.key(seed) for seed in seeds]
+        self._prepare(roots)
         self._begin()
+        lasting = ("worker", "server") if self.served else dict(trace.banks) or (self.holder,)
+        sizes = lasting_banks(self.trace)
+        check_banks({bank: sizes[bank] for bank in lasting}, self.slots, self.element_bytes)
+        states = self._initial_states(roots)
         # Algorithms may put one array in two fields; donated buffers must be distinct.
         copies = jax.tree.map(jnp.copy, states)
         alone = self.mesh is None
@@ -137,8 +144,8 @@ class Simulation:
 
     # -- preparation ---------------------------------------------------------------------------------------------------
 
-    def _prepare(self) -> Any:
-        """What is computed, with which data and keys; returns the states at the start."""
+    def _prepare(self, roots: Sequence[jax.Array]) -> None:
+        """Set up the program, the data and the keys, given a root key for each replica. No state is allocated."""
         trace, n = self.trace, self.trace.n_workers
         self.per_problem = len(set(map(id, self.problems))) > 1
         problems = self.problems if self.per_problem else self.problems[:1]
@@ -171,7 +178,6 @@ class Simulation:
             }
         self.op_bytes = [_wire_bytes(op, self.element_bytes | wire) for op in trace.ops]
 
-        roots = [jax.random.key(replica.seed or 0) for replica in trace.replicas]
         self.start = Start(trace, self.problems, self.program, self.models, self.served, self.initial)
         keys, worker = self.start.keys_of(roots), np.arange(trace.total_workers)
         shards = stack_shards(problems) if self.per_problem else problems[0].shards
@@ -202,14 +208,19 @@ class Simulation:
             shards=placed(shards, self.mesh, blocks)
         )
         self.targets = placed(targets, self.mesh, EVERYWHERE)
+
+    def _initial_states(self, roots: Sequence[jax.Array]) -> Any:
+        """Return the states at the start, and keep them in the context if workers are ever reset to them."""
         states = self._first_states(roots)
         if self.given is not None:
-            shapes, theirs = (jax.tree.map(np.shape, tree) for tree in (states, self.given))
+            plain, given = unwrap_keys((states, self.given))
+            shapes, theirs = (jax.tree.map(np.shape, tree) for tree in (plain, given))
             if shapes != theirs:
                 raise InvalidInput("states", theirs, f"the shapes {shapes}")
-            given = jax.tree.map(lambda own, value: np.asarray(value, own.dtype), states, self.given)
-            states = placed(given, self.mesh, BLOCKS)
-        if RESET.name in occurs:
+            check_storable("states", given, plain, "Use the dtypes that the algorithm's init returns.")
+            given = jax.tree.map(lambda own, value: np.asarray(value, own.dtype), plain, given)
+            states = wrap_keys(placed(given, self.mesh, BLOCKS), states)
+        if RESET.name in self.program.occurs:
             self.context = self.context._replace(start=states["worker"] if self.served else states)
         return states
 
@@ -225,7 +236,7 @@ class Simulation:
     def banks_of(self, states: Any) -> Banks:
         """All banks at the start: the models' states, and empty slots; may be traced."""
         if self.holder == "stage":
-            flat = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), states)
+            flat = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), states)
             banks = {name: flat[name.partition(":")[2]] for name, _ in self.trace.banks}
         else:
             banks = dict(states) if self.served else {self.holder: states}
@@ -486,8 +497,8 @@ class Simulation:
         """Everything needed to take the run up again, as plain arrays."""
         arrays = {"position": np.array(self.position), "pieces": np.array(self.pieces)}
         arrays |= {"window": np.array(self.window_number), "bad": self.bad}
-        for number, leaf in enumerate(jax.tree.leaves(self.banks)):
-            arrays[f"state_{number}"] = np.asarray(leaf)
+        for number, leaf in enumerate(jax.tree.leaves(fetched(self.banks))):
+            arrays[f"state_{number}"] = leaf
         for key in self.recorded[0] if self.recorded else ():
             arrays[f"metric_{key}"] = np.stack([entry[key] for entry in self.recorded])
         return arrays
@@ -504,13 +515,13 @@ class Simulation:
         # Another plan (of another version) cuts the run elsewhere: its position means nothing here.
         if not np.array_equal(arrays["pieces"], self.pieces):
             raise InvalidInput("checkpoint", "a run cut into other pieces", "the checkpoint of this run")
-        leaves, structure = jax.tree.flatten(self.banks)
+        leaves, structure = jax.tree.flatten(unwrap_keys(self.banks))
         stored = [arrays.get(f"state_{number}") for number in range(len(leaves))]
         for leaf, value in zip(leaves, stored, strict=True):
             if value is None or value.shape != leaf.shape or value.dtype != leaf.dtype:
                 raise InvalidInput("checkpoint", "states of another shape", "the checkpoint of this run")
         put = jnp.array if self.mesh is None else partial(placed, mesh=self.mesh, spec=BLOCKS)
-        self.banks = jax.tree.unflatten(structure, [put(value) for value in stored])
+        self.banks = wrap_keys(jax.tree.unflatten(structure, [put(value) for value in stored]), self.banks)
         self.position, self.bad = int(arrays["position"]), arrays.get("bad", self.bad)
         columns = {key[7:]: values for key, values in arrays.items() if key.startswith("metric_")}
         records = zip(*columns.values(), strict=True)
