@@ -1,6 +1,6 @@
 """Speed of the simulator beside what one would otherwise write: one table, every ratio from this run.
 
-    python benchmarks/bench.py [--quick] [--json FILE] [--cores N]
+    python benchmarks/bench.py [--quick] [--json FILE] [--cores N] [--baseline CHECKOUT]
 
 The two sides of a ratio take turns and the best time of each counts. Seeds are fixed and event counts asserted, and so
 is that both sides reach the same final state. By default the process keeps to one core, so that both sides have the
@@ -20,9 +20,11 @@ import random
 import resource
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import Any
 
 for _library in ("OPENBLAS", "OMP", "MKL"):
@@ -958,6 +960,49 @@ def optical_features(table: Table, quick: bool) -> None:
     table.add("memory of the stored matrix, which ours does without", matrix.nbytes / 1e6, "MB")
 
 
+SIMULATE = """
+import decentral as d
+cluster = d.Cluster(d.timing.compute.LogNormal(1.0, 0.3), d.Links(latency_s=0.05, bandwidth_bytes_per_s=1e8))
+gossip, ring = d.Gossip({{"kind": "sgd", "learning_rate": 0.01}}), d.topology.named("ring", n=64)
+result = d.simulate({problem}, ring, gossip, {rest})
+assert 0.95e6 < len(result.trace) / {millions} < 1.05e6, len(result.trace)
+"""
+COMMANDS = {
+    "decentral run stragglers": (["-m", "decentral.cli", "run", "stragglers"], 0.75, 1.1),
+    "a million events on digits, rendezvous": (
+        ["-c", SIMULATE.format(
+            problem="d.problem.digits(64, partition='iid', batch_size=8, dtype='float32')",
+            rest="d.Rendezvous(), cluster=cluster, stop=4480.0", millions=1,
+        )],
+        None, 1.8,
+    ),
+    "five million events on ideal Poisson clocks": (
+        ["-c", SIMULATE.format(problem="d.problem.quadratic(64, d=5, dtype='float32')", rest="stop=52000.0", millions=5)],
+        None, 1.05,
+    ),
+}  # fmt: skip
+"""Name -> Python's arguments, and the largest allowed ratio to commit 2ec6891 with empty and with warm caches."""
+
+
+def against_baseline(table: Table, baseline: Path) -> None:
+    """Time whole commands, including imports and compilation, in this checkout and in another one."""
+    table.section(f"Whole commands, here / in {baseline}")
+    checkouts = {"here": Path(__file__).resolve().parents[1], "baseline": baseline.resolve()}
+    for name, (arguments, *limits) in COMMANDS.items():
+        with tempfile.TemporaryDirectory() as folder:
+
+            def run(side: str, arguments=arguments, folder=folder) -> None:
+                own = {"PYTHONPATH": str(checkouts[side]), "XDG_CACHE_HOME": f"{folder}/{side}"}
+                command = [sys.executable, *arguments]
+                subprocess.run(command, cwd=folder, env=os.environ | own, capture_output=True, check=True)
+
+            sides = {side: clock(lambda side=side, run=run: run(side)) for side in checkouts}
+            for caches, rounds, at_most in zip(("empty", "warm"), (1, 2), limits, strict=True):
+                best = take_turns(sides, rounds)
+                what = f"{name}, {caches} caches ({best['here']:.1f} s / {best['baseline']:.1f} s)"
+                table.add(what, best["here"] / best["baseline"], "x", at_most=at_most)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -968,6 +1013,9 @@ def main() -> int:
     parser.add_argument("--json", metavar="FILE", help="write the table there too")
     parser.add_argument("--cores", type=int, default=1, help="keep to so many cores; 0: all")
     parser.add_argument("--only", metavar="NAME", help="one measurement: " + ", ".join(MEASUREMENTS))
+    parser.add_argument(
+        "--baseline", type=Path, metavar="CHECKOUT", help="also time whole commands against another checkout"
+    )
     parser.add_argument("--wide", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--memory", help=argparse.SUPPRESS)
     parser.add_argument("--seconds", type=float, help=argparse.SUPPRESS)
@@ -999,6 +1047,8 @@ def main() -> int:
     for name, measure in MEASUREMENTS.items():
         if options.only in (None, name):
             measure(table, options.quick)
+    if options.baseline:
+        against_baseline(table, options.baseline)
     print(f"\n{time.perf_counter() - began:.0f} s", end="")
     print(f"; missed: {'; '.join(table.missed)}" if table.missed else "; all requirements met")
     if options.json:

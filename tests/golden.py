@@ -173,7 +173,7 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "pipeline, backprop": (Pipeline("backprop"), "stages"),
     "pipeline, dfa": (Pipeline("dfa", gossip_every=3, feedback_s=0.1), "feedback"),
     "recorded": (LOG, "exchange"),
-    "poisson, rates": (Poisson(exchanges_per_s=2.3, schedule="matchings", switch_s=1.7), "exchange"),
+    "poisson, rates": (Poisson(exchanges_per_s=2.3, schedule="random_geometric", switch_s=1.7, rounds=4, radius=0.8), "exchange"),
     "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
     "rendezvous, rarely": (Rendezvous(0.4, count="fixed", messages="atomic"), "exchange"),
     "rendezvous, optical": (Rendezvous(0.7), "exchange"),

@@ -11,6 +11,7 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
+from decentral.experiment.entry import prepare
 from decentral.protocol import Demand, simulator
 from decentral.timing.compute import Constant, LogNormal
 
@@ -335,6 +336,7 @@ def waits_like_simpy(self):
     ("define", "words"),
     [
         (lambda: protocol_of(on_receive=greet), "on_receive, which is not a handler.*on_message"),
+        (lambda: protocol_of(onGradientDone=greet), "onGradientDone, which is not a handler"),
         (lambda: protocol_of(on_start=waits_like_simpy), "uses yield or async"),
         (
             lambda: type("Custom", (d.NodeProtocol,), {"on_start": greet}),
@@ -359,6 +361,49 @@ def test_randomness_that_does_not_come_from_the_seed_is_detected_in_a_stream():
     list(source.pieces(50))
     with pytest.raises(d.ProtocolError, match=r"only from ctx\.random"):
         list(source.pieces(50))
+
+
+def test_a_new_default_without_the_decorator_is_rejected():
+    class Impatient(Pull):
+        timeout_s: float = 0.5
+
+    with pytest.raises(d.ProtocolError, match="redefines the setting timeout_s"):
+        trace_of(Impatient())
+
+
+def test_step_sizes_that_depend_on_undeclared_rates_are_warned_of():
+    def prepared(algorithm):
+        return prepare(problem.quadratic(n=4, d=2), RING, algorithm, Pull(), stop=2.0)
+
+    with pytest.warns(
+        UserWarning, match="depend on how often each edge is used, which Pull does not declare"
+    ):
+        prepared(d.A2CiD2(SGD))
+    prepared(d.A2CiD2(SGD, eta=0.1, alpha_tilde=0.5))
+
+
+def test_a_class_in_the_place_of_an_instance_is_rejected():
+    with pytest.raises(d.InvalidInput, match=r"Write Pull\(\) instead of Pull"):
+        d.simulate(problem.quadratic(n=4, d=2), RING, d.Gossip(SGD), Pull, stop=2.0)
+
+
+@pytest.mark.slow
+def test_a_mutable_protocol_serves_several_algorithms_of_a_spec(monkeypatch, tmp_path):
+    @dataclasses.dataclass
+    class Mutable(d.NodeProtocol):
+        Worker = d.Node
+
+    monkeypatch.setitem(d.protocol.PROTOCOLS, "mutable", Mutable)
+    spec = {
+        "name": "mutable",
+        "topology": {"kind": "ring", "n": 4},
+        "problem": {"kind": "quadratic", "d": 2},
+        "protocol": {"kind": "mutable"},
+        "stop": {"kind": "time", "time_s": 3.0},
+        "algorithm": [{"kind": kind, "optimizer": SGD} for kind in ("gossip", "adpsgd")],
+    }
+    runs = d.run(spec, out=tmp_path / "run")
+    assert [runs[name].metrics["gradients"][0, -1] for name in ("gossip", "adpsgd")] == [12, 12]
 
 
 def test_a_protocol_without_workers_is_rejected():

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import jax
 import numpy as np
 
 from decentral.algorithm import Algorithm
@@ -148,6 +149,11 @@ def decide_one(
     """:func:`decide` for arguments as a user gives them; with the name that the algorithm has there."""
     if not isinstance(algorithm, Algorithm):
         raise InvalidInput("algorithm", algorithm, "an instance of decentral.Algorithm")
+    if isinstance(run.protocol, type):
+        kind = run.protocol.__name__
+        raise InvalidInput(
+            "protocol", run.protocol, "an instance, not a class", f"Write {kind}() instead of {kind}."
+        )
     name, seeds = name or type(algorithm).__name__.lower(), len(run.seeds)
     problems, topologies = each("problem", problem, seeds), each("topology", topology, seeds)
     for graph in topologies:
@@ -226,8 +232,11 @@ def decide(
             for key, (topology, problem) in dict(pairs).items()
         }
         networks = [made[key] for key, _ in pairs]
-        # One that is alone may have a protocol that cannot be compared.
-        same = (run.protocol, *(network.clocks for network in networks)) if len(algorithms) > 1 else name
+        same = (run.protocol, *(network.clocks for network in networks))
+        if len(algorithms) == 1 or not _is_hashable(
+            same
+        ):  # The settings of a user's protocol may be mutable.
+            same = name
         if same not in clocks and not run.live:
             check_memory(run, networks[0], problems[0], algorithm, len(set(map(id, problems))))
             began = time.perf_counter()
@@ -240,7 +249,35 @@ def decide(
         found.algorithms[name] = [
             algorithm.resolve(problem, network) for problem, network in zip(problems, known, strict=True)
         ]
+        if run.constants == "assumed":
+            _warn_of_unknown_rates(name, algorithm, run.protocol, problems[0], networks[0])
     return found
+
+
+def _warn_of_unknown_rates(
+    name: str, algorithm: Algorithm, protocol: Protocol, problem: Problem, network: Network
+) -> None:
+    """Warn if the algorithm's default step sizes depend on edge rates that the protocol has not declared."""
+    graph = network.topology
+    if network.rates_are_known or not isinstance(graph, Topology) or graph.n == 1:
+        return
+    slower = dataclasses.replace(network, topology=graph.with_total_rate(graph.total_rate / 100))
+    assumed, other = (jax.tree.leaves(algorithm.resolve(problem, rates)) for rates in (network, slower))
+    if not all(map(np.array_equal, assumed, other)):
+        warnings.warn(
+            f"{name}: its default step sizes depend on how often each edge is used, which {type(protocol).__name__} does not "
+            "declare, so the run may diverge. Set them explicitly (the learning rate, and for A2CiD2 also eta and "
+            "alpha_tilde), or declare the edge rates in the protocol's network method.",
+            stacklevel=5,
+        )
+
+
+def _is_hashable(value: Any) -> bool:
+    try:
+        hash(value)
+    except TypeError:
+        return False
+    return True
 
 
 def replay(
@@ -445,6 +482,7 @@ def require_gradients(trace: Trace | Stream, networks: Sequence[Network | None])
         if expected >= MANY:
             allowed = "workers that stay up, and messages that arrive, long before that"
             advice = f"Workers that never wait would take about {expected:.3g} each."
+            advice += " If you wrote the protocol, check that its workers call ctx.compute()."
             raise InvalidInput("cluster", got, allowed, advice)
         warnings.warn(f"{got}: nothing is learned. A later stop may have some.", stacklevel=3)
         return

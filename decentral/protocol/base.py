@@ -189,6 +189,7 @@ class Network:
         worst: for a graph that changes, the largest chi_1 and chi_2 of any of its graphs, which are not those of
             ``topology``, its mean.
         schedule: the mixing matrices, where workers meet by ``mix``.
+        rates_are_known: Whether the protocol has set the topology's edge rates to those at which it communicates.
     """
 
     topology: Topology | DirectedTopology
@@ -198,6 +199,7 @@ class Network:
     cluster: Cluster | None = None
     worst: tuple[float, float] | None = None
     schedule: Schedule | None = None
+    rates_are_known: bool = True
 
     @property
     def cluster_or_default(self) -> Cluster:

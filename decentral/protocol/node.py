@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import math
+import re
 import traceback
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, ClassVar
@@ -21,16 +23,19 @@ from decentral.engine.ops import (
 )
 from decentral.engine.trace import Trace
 from decentral.errors import ProtocolError, RunFailed
-from decentral.protocol.base import Network
+from decentral.protocol.base import Demand, Network
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.context import Context, Message
 from decentral.protocol.simulator import Simulator
+from decentral.timing.cluster import Cluster
 from decentral.timing.transport import LinkTable
+from decentral.topology import DirectedTopology, Topology
 
 GRADIENT_OPS = (GRADIENT_START, GRADIENT_COMMIT, ABANDON, COPY, RESET)
 """The ops that :meth:`Context.compute` and recoveries record."""
 PUSH_OPS = (*GRADIENT_OPS, SEND, RECEIVE, DROP)
 """The ops of a protocol that uses :meth:`Context.compute` and :meth:`Context.send`."""
+_LOOKS_LIKE_HANDLER = re.compile(r"on[_A-Z]|gradient_done$")
 
 
 class Node:
@@ -55,7 +60,7 @@ class Node:
 
     def __init_subclass__(cls) -> None:
         # These mistakes would leave a handler uncalled, and the run would silently lack its messages.
-        for name in [name for name in vars(cls) if name.startswith("on_")]:
+        for name in filter(_LOOKS_LIKE_HANDLER.match, vars(cls)):
             if not hasattr(Node, name):
                 raise ProtocolError(
                     f"{cls.__qualname__} defines {name}, which is not a handler. The handlers are on_start, "
@@ -163,6 +168,26 @@ class NodeProtocol(ClusterProtocol):
                     f"{cls.__qualname__} defines the handler {name} itself, where it would never be called. "
                     "Move it into the nested class Worker(decentral.Node)."
                 )
+
+    def network(
+        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
+    ) -> Network:
+        """Return the rates of a run. How often the nodes use each edge is unknown unless a subclass declares it here.
+
+        Raises:
+            InvalidInput: The algorithm does not support this protocol's communication pattern.
+            ProtocolError: A subclass changes a setting's default but is not a dataclass, so the change would be ignored.
+        """
+        kind = type(self)
+        if "__dataclass_fields__" not in vars(kind):
+            for name in vars(kind).keys() & getattr(kind, "__dataclass_fields__", {}).keys():
+                if getattr(self, name) is not getattr(kind, name) and name in vars(self):
+                    raise ProtocolError(
+                        f"{kind.__name__} redefines the setting {name}, which has no effect without the decorator "
+                        "@dataclasses.dataclass(frozen=True) on that class."
+                    )
+        network = super().network(topology, demand, cluster)
+        return dataclasses.replace(network, rates_are_known=self.meets != "push")
 
     def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return, for each rank, a function that creates the node from its context.

@@ -60,10 +60,10 @@ _COLUMNS = np.dtype([("time_ns", "<i8"), ("took_ns", "<i8"), ("op", "<i2"), ("op
 _UNRECORDED = -1
 _CHUNK = 4096
 """The number of callbacks between two checks of the log's size and of the run's progress."""
-_STEPS_PER_INSTANT = 2_000_000
-"""More callbacks and new messages than this at one instant, plus an allowance for each worker, count as an endless loop."""
+_STEPS_PER_INSTANT = 200_000
+"""More callbacks and new messages than this at one instant, plus an allowance for workers and links, count as an endless loop."""
 _MOST_PENDING = 8_000_000
-"""The limit on messages in flight and timers, plus an allowance for each worker. So many take about 3 GB."""
+"""The limit on messages in flight and timers, plus the same allowance. So many take about 3 GB."""
 
 
 class Simulator(Environment):
@@ -144,6 +144,7 @@ class Simulator(Environment):
         self._create_nodes()
         chunk, steps_at_instant = min(events, _CHUNK), 0
         allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.network)
+        allowance += 10 * len(self.transport.table)
         while True:
             before_ns, pending = self.now_ns, len(self.heap)
             if self._advance(chunk):
