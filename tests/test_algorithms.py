@@ -213,7 +213,7 @@ class BranchesOnANumber(Plain):
 
 @decentral.pytree
 class NameAmongTheNumbers(Plain):
-    mode: str = "fast"
+    mode: object = "fast"  # A field that is annotated as str would be static.
 
 
 class NoPytree(Plain.__base__):

@@ -6,7 +6,7 @@ import itertools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
@@ -285,7 +285,7 @@ class Context(ABC):
     def uniforms(self, purpose: Purpose) -> Iterator[float]:
         """Return this worker's stream of uniform draws on [0, 1) for one of the package's purposes."""
         stream = self.environment.seed, int(purpose), self.rank, self.rank
-        return itertools.chain.from_iterable(four_uniforms(*stream, block) for block in itertools.count())
+        return itertools.chain.from_iterable(map(partial(four_uniforms, *stream), itertools.count()))
 
     def push(self, link: Link, slot: Slot, tag: Any) -> Message:
         """Compute the algorithm's message into a slot and transmit it, without the checks of :meth:`send`."""

@@ -38,19 +38,19 @@ _STARVED = 10
 
 def poisson_counts(mean: float, uniforms: Iterator[float]) -> Iterator[int]:
     """Yield Poisson numbers with the given mean, by inverting the distribution function at uniform draws."""
-    parts = math.ceil(mean / _POISSON_PART)
-    mean /= parts
+    if mean > _POISSON_PART:
+        parts = math.ceil(mean / _POISSON_PART)
+        terms = poisson_counts(mean / parts, uniforms)
+        while True:
+            yield sum(itertools.islice(terms, parts))
     at_zero, limit = math.exp(-mean), 2 * mean + 60  # Beyond the limit, only rounding errors are left.
-    while True:
-        total = 0
-        for _ in range(parts):
-            left, probability, count = next(uniforms), at_zero, 0
-            while left >= probability and count < limit:
-                left -= probability
-                count += 1
-                probability *= mean / count
-            total += count
-        yield total
+    for left in uniforms:
+        probability, count = at_zero, 0
+        while left >= probability and count < limit:
+            left -= probability
+            count += 1
+            probability *= mean / count
+        yield count
 
 
 class RendezvousWorker(ExchangeWorker):
@@ -152,9 +152,9 @@ class Matchmaker(ExchangeCoordinator):
 
     def _make_available(self, worker: int) -> None:
         if (
-            self.pending[worker]
+            not self.is_busy[worker]
+            and self.pending[worker]
             and self.is_up[worker]
-            and not self.is_busy[worker]
             and worker not in self.waiting
         ):
             self.waiting[worker] = self.ctx.now_ns
@@ -189,10 +189,10 @@ class Matchmaker(ExchangeCoordinator):
             return
         partner = best[2]
         last[partner] = self._last_exchange[partner][worker] = self.exchanges
-        for end in (worker, partner):
-            del waiting[end]
-            self.pending[end] -= 1
-            self.is_busy[end] = True
+        del waiting[worker], waiting[partner]
+        self.pending[worker] -= 1
+        self.pending[partner] -= 1
+        self.is_busy[worker] = self.is_busy[partner] = True
         if worker < partner:
             self.pair(worker, partner)
         else:

@@ -56,6 +56,7 @@ _MINOR_BITS = 48
 ) = (priority << 2 * _MINOR_BITS for priority in range(11))  # fmt: skip
 
 _ROW = struct.Struct("<qqh5i")
+_pack = _ROW.pack
 _COLUMNS = np.dtype([("time_ns", "<i8"), ("took_ns", "<i8"), ("op", "<i2"), ("operands", "<i4", 5)])
 _UNRECORDED = -1
 _CHUNK = 4096
@@ -279,7 +280,7 @@ class SimulatedContext(Context):
             raise ProtocolError(
                 f"The op {op.name!r} is not among those that the protocol's ops() returns."
             ) from None
-        self._log += _ROW.pack(self._simulator.now_ns, took_ns, code, a, b, c, d, e)
+        self._log += _pack(self._simulator.now_ns, took_ns, code, a, b, c, d, e)
 
     def step(
         self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
@@ -323,11 +324,16 @@ class SimulatedContext(Context):
     ) -> Message:
         simulator = self._simulator
         now_ns, number = simulator.now_ns, next(simulator.serials)
-        transmission_ns, lost = link.draw()
+        transmission_ns, lost = link.fixed_draw or link.draw()
         message = Message(self.rank, slot, tag, now_ns, lost)
-        if empty:
-            arrive = simulator.nodes[link.target].on_arrival
-            heappush(simulator.heap, (now_ns + link.latency_ns, _ARRIVAL + number, arrive, message))
+        if empty or (
+            link.in_nic == link.out_nic == NO_NIC and on_departure is None
+        ):  # There is no queue on the way.
+            arrival_ns = now_ns + link.latency_ns + (0 if empty else transmission_ns)
+            heappush(
+                simulator.heap,
+                (arrival_ns, _ARRIVAL + number, simulator.nodes[link.target].on_arrival, message),
+            )
             return message
         flight, leaves_ns = (message, link, number, transmission_ns), now_ns
         if link.out_nic != NO_NIC:

@@ -92,10 +92,14 @@ class LinkTable:
 
 
 class Link:
-    """One directed link during a run. Its attributes are the columns of :class:`LinkTable`."""
+    """One directed link during a run.
+
+    Its attributes are the columns of :class:`LinkTable`, and ``fixed_draw``: what :meth:`draw` always returns on a link
+    without jitter and losses, or None on other links.
+    """
 
     __slots__ = (
-        "_cluster", "_in_burst", "_messages", "_seed", "_steady_ns",
+        "_cluster", "_in_burst", "_messages", "_seed", "fixed_draw",
         "in_nic", "latency_ns", "out_nic", "source", "target", "transmission_ns",
     )  # fmt: skip
 
@@ -105,12 +109,12 @@ class Link:
         self.out_nic, self.in_nic = int(table.out_nic[row]), int(table.in_nic[row])
         self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), 0, False
         random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
-        self._steady_ns = None if random else round(min(self.transmission_ns, LONGEST_NS))
+        self.fixed_draw = None if random else (round(min(self.transmission_ns, LONGEST_NS)), False)
 
     def draw(self) -> tuple[int, bool]:
         """Return the transmission time of the next message in nanoseconds, and whether the message is lost."""
-        if self._steady_ns is not None:
-            return self._steady_ns, False
+        if self.fixed_draw is not None:
+            return self.fixed_draw
         links, count, transmission_ns = self._cluster.links, self._messages, self.transmission_ns
         self._messages += 1
         uniforms = four_uniforms(self._seed, _LOSS, self.source, self.target, count)
