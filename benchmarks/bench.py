@@ -612,7 +612,8 @@ def running(table: Table, quick: bool) -> None:
     def loop() -> None:
         final["loop"] = numpy_rendezvous(traces[paired], features, labels, results[paired].algorithm)
 
-    best = take_turns({**sides, "loop": clock(loop)}, 2 if quick else 5)
+    generate = clock(lambda: on_cluster(paired, n)[0](time_s))
+    best = take_turns({**sides, "loop": clock(loop), "generate": generate}, 2 if quick else 5)
     same_state(
         f"gossip, {paired}", np.asarray(results[paired].final.x)[:, None], final["loop"][:, None], 1e-4
     )
@@ -630,6 +631,8 @@ def running(table: Table, quick: bool) -> None:
         f"{paired}: plain NumPy loop over the same {events:,} events", events / best["loop"], "events/s"
     )
     table.add(f"{paired}: rows / NumPy", best["loop"] / best[paired], "x")
+    ratio = best["loop"] / (best["generate"] + best[paired])
+    table.add(f"{paired}: trace generation and rows / NumPy on given events", ratio, "x")
 
 
 def wide_run(time_s: float) -> dict:

@@ -163,7 +163,7 @@ def test_the_algorithms_of_the_docs_run_unchanged(pool):
         r"```python\n(.*?)```", (Path(__file__).parents[1] / "docs/extend.md").read_text(), re.S
     )
     page = {"__name__": __name__}
-    for block in (blocks[0], blocks[2]):
+    for block in (block for block in blocks if re.search(r"class (CarefulGossip|Elastic)\b", block)):
         exec(block.partition("\ncheck_algorithm(")[0], page)
     checked(pool, page["CarefulGossip"](), d.Rendezvous(), None)
     checked(pool, page["Elastic"](), d.Federated(overlap=True), None)

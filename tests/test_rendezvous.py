@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import decentral
 from decentral.engine.plan import make_plan
 from decentral.errors import InvalidInput, RunFailed
 from decentral.protocol.base import Demand, Gradients, Time
@@ -327,6 +328,20 @@ def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
         (3.5, "exchange_start", 0, 1, 4, 5),
         (3.5, "gradient_start", 1, 7),
     ]
+
+
+@pytest.mark.parametrize("messages", ["paired", "atomic"])
+def test_the_mean_is_conserved_under_crashes_and_losses(messages):
+    cluster = Cluster(links=QUARTER, faults=Faults(loss=0.2, crash_every_s=2.0, down_s=0.5))
+    start = np.cos(np.arange(12.0)).reshape(6, 2)
+    gossip = decentral.Gossip({"kind": "sgd", "learning_rate": 0.0})
+    objective, protocol = decentral.problem.quadratic(n=6, d=2), Rendezvous(3.0, messages=messages)
+    result = decentral.simulate(
+        objective, named("ring", n=6), gossip, protocol, cluster=cluster, stop=60.1, initial=start
+    )
+    assert result.trace.counts["abandon"] > 50
+    np.testing.assert_allclose(np.mean(result.final.x, axis=0), start.mean(axis=0), atol=1e-12)
+    assert np.std(result.final.x, axis=0).max() < 0.01
 
 
 def test_no_exchange_crosses_a_partition():
