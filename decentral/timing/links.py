@@ -1,7 +1,7 @@
-"""How long a message takes: latency plus transmission, per directed link.
+"""Link models: the latency and the capacity of each directed link, and the capacities of the NICs.
 
-The latency of a link i -> j is drawn once and kept, so messages on a link stay in order; what varies from message to
-message is the transmission, bytes x ns_per_byte x jitter. The queues at NICs are in :mod:`decentral.timing.transport`.
+The latency of a link i -> j is drawn once and kept, so the messages on a link stay in order. How messages share the
+capacities is defined in :mod:`decentral.timing.sharing`.
 """
 
 from __future__ import annotations
@@ -29,45 +29,73 @@ def _each(value: float | tuple[float, ...], workers: np.ndarray) -> np.ndarray:
     return values[workers % len(values)]
 
 
-def _takes(kind: str, usual: float) -> Callable[[LinkModel, Any], bool]:
-    """Whether some setting of a kind, by the end of its name, is not what takes no time."""
+def _takes(endings: str | tuple[str, ...], usual: float) -> Callable[[LinkModel, Any], bool]:
+    """Return a test of whether any setting whose name has one of the ``endings`` differs from ``usual``."""
 
     def needed(self: LinkModel, _: Any) -> bool:
-        values = [value for name, value in vars(self).items() if name.endswith(kind)]
+        values = [value for name, value in vars(self).items() if name.endswith(endings)]
         return any(bool((np.asarray(value) != usual).any()) for value in values)
 
     return needed
 
 
+_NIC_RATES = ("nic_bytes_per_s", "up_bytes_per_s", "down_bytes_per_s")
+
+
 @dataclass(frozen=True)
 class LinkModel:
-    """What all networks share.
+    """The base class of link models, with the settings that all of them accept.
+
+    A message uses its directed link, the sender's NIC and the receiver's NIC. Each has its own capacity, which concurrent
+    messages share max-min fairly. A message arrives one latency, plus the host costs, after its last byte was sent.
 
     Args:
-        latency_sigma: each directed link's latency is drawn once, log-normal with the given latency as its mean and this
-            standard deviation of the logarithm; i -> j and j -> i differ.
-        duplex: "full": a NIC sends and receives at the same time; "half": one of the two.
-        jitter: factor on the transmission time of each message: "none", "exponential" (mean 1), "log_normal" (mean 1).
-        jitter_sigma: standard deviation of the logarithm of a log-normal jitter.
+        latency_sigma: Standard deviation of the logarithm of the latency. Each directed link draws its latency once from a
+            log-normal distribution whose mean is the given latency.
+        duplex: ``"full"`` gives a NIC its capacity in each direction. With ``"half"``, both directions share it.
+        jitter: Distribution of a random factor, of mean 1, on the bytes that each message has to transmit: ``"none"``,
+            ``"exponential"`` or ``"log_normal"``.
+        jitter_sigma: Standard deviation of the logarithm of a log-normal jitter.
+        tcp_window_bytes: The bytes that one TCP stream can have in flight. It limits the capacity of a link to
+            ``tcp_streams * tcp_window_bytes / round-trip time``, where the round-trip time is the sum of the latencies in
+            both directions.
+        tcp_streams: The number of parallel TCP streams on each link.
+        host_s_per_message: Seconds that the two hosts together spend on each message. They delay the message, but occupy
+            neither the network nor the workers.
+        host_s_per_byte: Further host seconds for each byte of a message, for example to serialize and copy it.
+
+    Raises:
+        InvalidInput: A setting is out of range.
     """
 
     needs: ClassVar[Needs] = {
         "latency_sigma": ("it needs a latency", _takes("latency_s", 0.0)),
-        "duplex": ("it needs a finite bandwidth", _takes("bytes_per_s", math.inf)),
-        "jitter": ("it needs a finite bandwidth", _takes("bytes_per_s", math.inf)),
+        "duplex": ("it needs a finite nic_bytes_per_s", _takes(_NIC_RATES, math.inf)),
+        "jitter": ("it needs a finite bandwidth", _takes(("bytes_per_s", "window_bytes"), math.inf)),
         "jitter_sigma": ("it needs jitter = 'log_normal'", lambda self, _: self.jitter == "log_normal"),
+        "tcp_window_bytes": ("it needs a latency", _takes("latency_s", 0.0)),
+        "tcp_streams": ("it needs a finite tcp_window_bytes", _takes("window_bytes", math.inf)),
     }
     _: KW_ONLY
     latency_sigma: float = 0.0
     duplex: str = "full"
     jitter: str = "none"
     jitter_sigma: float = 0.3
+    tcp_window_bytes: float = math.inf
+    tcp_streams: int = 1
+    host_s_per_message: float = 0.0
+    host_s_per_byte: float = 0.0
 
     def __post_init__(self) -> None:
         for name in ("latency_sigma", "jitter_sigma"):
             check_number(f"cluster.links.{name}", getattr(self, name), 0, WIDEST_SIGMA)
         check_choice("cluster.links.duplex", self.duplex, ("full", "half"))
         check_choice("cluster.links.jitter", self.jitter, JITTERS)
+        if self.tcp_window_bytes != math.inf:
+            check_number("cluster.links.tcp_window_bytes", self.tcp_window_bytes, 1)
+        check_integer("cluster.links.tcp_streams", self.tcp_streams, 1)
+        for name in ("host_s_per_message", "host_s_per_byte"):
+            check_number(f"cluster.links.{name}", getattr(self, name), 0)
         for field in fields(self):
             if field.name.endswith(("latency_s", "bytes_per_s")):
                 value = getattr(self, field.name)
@@ -90,8 +118,47 @@ class LinkModel:
         return np.exp(self.jitter_sigma * normal - self.jitter_sigma**2 / 2)
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """``(latency_s, bytes_per_s)`` of each link before any draw, shapes (A,)."""
+        """Return the mean latency in seconds and the bandwidth in bytes per second of each link, shapes ``(links,)``.
+
+        The bandwidth is that of the link alone, without the NICs and the TCP window.
+        """
         raise NotImplementedError
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the outgoing and the incoming capacity in bytes per second of each worker's NIC, shapes ``(workers,)``."""
+        unlimited = np.full(len(workers), math.inf)
+        return unlimited, unlimited
+
+    def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
+        """Return the number of the NIC that each rank uses. Messages between users of the same NIC do not pass through it.
+
+        Args:
+            ranks: Workers or servers, shape ``(ranks,)``. By default each has a NIC of its own.
+            places: The worker at whose location each of them is, shape ``(ranks,)``.
+        """
+        return ranks
+
+    def latency_and_capacity(
+        self, sources: np.ndarray, targets: np.ndarray, seed: int
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return the drawn latency in seconds and the capacity in bytes per second of each link, shapes ``(links,)``.
+
+        The latency excludes the host costs. The capacity includes the TCP window, but not the NICs.
+        """
+        latency_s, bytes_per_s = self._draw(sources, targets, seed)
+        if self.tcp_window_bytes < math.inf:
+            round_trip_s = latency_s + self._draw(targets, sources, seed)[0]
+            with np.errstate(divide="ignore"):
+                bytes_per_s = np.minimum(bytes_per_s, self.tcp_streams * self.tcp_window_bytes / round_trip_s)
+        return latency_s, bytes_per_s
+
+    def _draw(self, sources: np.ndarray, targets: np.ndarray, seed: int) -> tuple[np.ndarray, np.ndarray]:
+        latency_s, bytes_per_s = self.base(sources, targets)
+        if self.latency_sigma:
+            nil = np.zeros(len(sources), np.int64)
+            uniform = uniform_runs(seed, int(Purpose.LINK_LATENCY), sources, targets, nil, nil + 1)
+            latency_s = latency_s * log_normal(uniform, self.latency_sigma)
+        return latency_s, bytes_per_s
 
     def ports(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """``(out, into)``: the NICs that each link's messages leave and enter by, numbers from 0, or -1 for none; (A,)."""
@@ -111,25 +178,28 @@ class LinkModel:
             ``(latency_ns, ns_per_byte)``: int64 and float64, shapes (A,). ns_per_byte is 0 where bandwidth is infinite.
         """
         sources, targets = np.asarray(sources, np.int64), np.asarray(targets, np.int64)
-        latency_s, bytes_per_s = self.base(sources, targets)
-        if self.latency_sigma:
-            nil = np.zeros(len(sources), np.int64)
-            uniform = uniform_runs(seed, int(Purpose.LINK_LATENCY), sources, targets, nil, nil + 1)
-            latency_s = latency_s * log_normal(uniform, self.latency_sigma)
+        latency_s, bytes_per_s = self.latency_and_capacity(sources, targets, seed)
+        nics = np.minimum(self.nic_rates(sources)[0], self.nic_rates(targets)[1])
+        bytes_per_s = np.where(
+            self.ports(sources, targets)[0] < 0, bytes_per_s, np.minimum(bytes_per_s, nics)
+        )
         return np.rint(np.minimum(latency_s * 1e9, LONGEST_NS)).astype(np.int64), 1e9 / bytes_per_s
 
 
 @dataclass(frozen=True)
 class Links(LinkModel):
-    """Every link alike.
+    """A network in which all links are equal. :class:`LinkModel` describes the further keyword arguments.
 
     Args:
-        latency_s: mean seconds from the last byte sent to the last byte received.
-        bandwidth_bytes_per_s: of each link.
-        nic_bytes_per_s: of each worker's network card, one for all or a tuple cycled over the workers. A message moves at
-            the smallest of its link's and both cards' rates.
-        up_bytes_per_s: the same for what a worker sends only: broadband is slower up than down.
-        down_bytes_per_s: the same for what a worker receives only.
+        latency_s: Mean seconds from the last byte sent to the last byte received.
+        bandwidth_bytes_per_s: Capacity of each directed link. It does not limit a worker's total over several links.
+        nic_bytes_per_s: Capacity of each worker's NIC, which all its links share. It is either one number or a tuple that is
+            cycled over the workers.
+        up_bytes_per_s: A further limit on the total that a worker sends, in the same format.
+        down_bytes_per_s: A further limit on the total that a worker receives, in the same format.
+
+    Raises:
+        InvalidInput: A setting is out of range, or a half-duplex NIC has a limit for only one direction.
     """
 
     latency_s: float = 0.0
@@ -138,25 +208,36 @@ class Links(LinkModel):
     up_bytes_per_s: float | tuple[float, ...] = math.inf
     down_bytes_per_s: float | tuple[float, ...] = math.inf
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.duplex == "half" and _takes(("up_bytes_per_s", "down_bytes_per_s"), math.inf)(self, None):
+            advice = "A half-duplex NIC has one capacity for both directions. Set it with nic_bytes_per_s."
+            allowed = "'full' if up_bytes_per_s or down_bytes_per_s is set"
+            raise InvalidInput("cluster.links.duplex", self.duplex, allowed, advice)
+
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.base`."""
-        out = np.minimum(_each(self.nic_bytes_per_s, sources), _each(self.up_bytes_per_s, sources))
-        into = np.minimum(_each(self.nic_bytes_per_s, targets), _each(self.down_bytes_per_s, targets))
-        rate = np.minimum(np.minimum(out, into), self.bandwidth_bytes_per_s)
-        return np.full(len(sources), float(self.latency_s)), rate
+        links = len(sources)
+        return np.full(links, float(self.latency_s)), np.full(links, float(self.bandwidth_bytes_per_s))
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """See :meth:`LinkModel.nic_rates`."""
+        both = _each(self.nic_bytes_per_s, workers)
+        up, down = _each(self.up_bytes_per_s, workers), _each(self.down_bytes_per_s, workers)
+        return np.minimum(both, up), np.minimum(both, down)
 
 
 @dataclass(frozen=True)
 class NodeLinks(LinkModel):
-    """A machine room: worker w sits in node w // node_size; links within a node are not those between nodes.
+    """A data center in which worker w is in node ``w // node_size``. :class:`LinkModel` describes the keyword arguments.
 
     Args:
-        node_size: workers per node.
-        intra_latency_s: within a node, mean seconds.
-        intra_bytes_per_s: within a node.
-        inter_latency_s: between nodes, mean seconds.
-        inter_bytes_per_s: between nodes, of each link.
-        nic_bytes_per_s: of a node's network cards together, which its workers share (:meth:`ports`).
+        node_size: Workers per node.
+        intra_latency_s: Mean latency within a node.
+        intra_bytes_per_s: Capacity of each directed link within a node.
+        inter_latency_s: Mean latency between nodes.
+        inter_bytes_per_s: Capacity of each directed link between two workers of different nodes.
+        nic_bytes_per_s: Total capacity of a node's NICs, which its workers share. Messages within a node do not use it.
     """
 
     node_size: int
@@ -173,11 +254,19 @@ class NodeLinks(LinkModel):
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.base`."""
         same = sources // self.node_size == targets // self.node_size
-        between = min(self.inter_bytes_per_s, self.nic_bytes_per_s)
         return (
             np.where(same, float(self.intra_latency_s), float(self.inter_latency_s)),
-            np.where(same, float(self.intra_bytes_per_s), float(between)),
+            np.where(same, float(self.intra_bytes_per_s), float(self.inter_bytes_per_s)),
         )
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """See :meth:`LinkModel.nic_rates`."""
+        rates = _each(self.nic_bytes_per_s, workers)
+        return rates, rates
+
+    def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
+        """See :meth:`LinkModel.nic_of`. The workers and servers of a node share one NIC."""
+        return places // self.node_size
 
     def ports(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.ports`: a node's workers share port number node; none is passed within a node."""
@@ -191,10 +280,11 @@ class TableLinks(LinkModel):
 
     Args:
         latency_s: (sites, sites) mean seconds from row to column; the diagonal is not used.
-        bandwidth_bytes_per_s: between sites: one for all, or (sites, sites), where the diagonal is not used.
+        bandwidth_bytes_per_s: Capacity of each directed link between workers of different sites. It is one number or a
+            table of shape (sites, sites), whose diagonal is not used.
         same_latency_s: between workers of one site.
         same_bytes_per_s: between workers of one site.
-        nic_bytes_per_s: of each worker, one for all or a tuple cycled over the workers.
+        nic_bytes_per_s: Capacity of each worker's NIC, either one number or a tuple that is cycled over the workers.
     """
 
     latency_s: tuple[tuple[float, ...], ...]
@@ -225,9 +315,13 @@ class TableLinks(LinkModel):
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.base`."""
         latency, bandwidth = self._tables
-        nics = np.minimum(_each(self.nic_bytes_per_s, sources), _each(self.nic_bytes_per_s, targets))
         arc = sources % len(latency), targets % len(latency)
-        return latency[arc], np.minimum(bandwidth[arc], nics)
+        return latency[arc], bandwidth[arc]
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """See :meth:`LinkModel.nic_rates`."""
+        rates = _each(self.nic_bytes_per_s, workers)
+        return rates, rates
 
 
 LINKS: dict[str, Callable[..., LinkModel]] = {"uniform": Links, "nodes": NodeLinks, "table": TableLinks}

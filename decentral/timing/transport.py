@@ -13,6 +13,7 @@ import numpy as np
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.links import LinkModel
+from decentral.timing.sharing import NO_RESOURCE, uncontended_bytes_per_s
 from decentral.timing.tapes import Purpose, four_uniforms
 from decentral.topology import DirectedTopology, Topology, neighbours
 
@@ -23,13 +24,21 @@ _LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
 
 @dataclass(frozen=True, eq=False)
 class LinkTable:
-    """A set of directed links, stored as arrays of shape ``(links,)``.
+    """A set of directed links and the resources that their messages use.
+
+    A resource is a link or one direction of a NIC with a finite capacity. A half-duplex NIC is a single resource. Every row
+    is a connection of its own, even if another row has the same ends.
 
     Attributes:
-        source: Rank of the sender. Together with ``target`` it keys the link's random streams.
-        target: Rank of the receiver.
-        latency_ns: One-way latency, int64.
-        transmission_ns: Mean time that one message occupies the link, float64.
+        source: Rank of the sender, shape ``(links,)``. Together with ``target`` it keys the link's random streams.
+        target: Rank of the receiver, shape ``(links,)``.
+        message_bytes: Size of a message, float64 of shape ``(links,)``.
+        latency_ns: Time from the last byte sent to the arrival, including the host costs, int64 of shape ``(links,)``.
+        empty_latency_ns: The same for a message without a payload, which has no host cost per byte.
+        transmission_ns: Mean time to transmit one message without contention, float64 of shape ``(links,)``.
+        resources: The numbers of the link itself, of the outgoing NIC and of the incoming NIC, int64 of shape
+            ``(links, 3)``. An entry is :data:`NO_RESOURCE` if that capacity is unlimited or the messages have no size.
+        capacity_bytes_per_s: Capacity of each resource, float64 of shape ``(resources,)``.
         out_nic: Number of the NIC queue at the sender, or :data:`NO_NIC`.
         in_nic: Number of the NIC queue at the receiver, or :data:`NO_NIC`. A half-duplex NIC has the same number in both
             columns, and a full-duplex NIC has two different numbers.
@@ -37,8 +46,12 @@ class LinkTable:
 
     source: np.ndarray
     target: np.ndarray
+    message_bytes: np.ndarray
     latency_ns: np.ndarray
+    empty_latency_ns: np.ndarray
     transmission_ns: np.ndarray
+    resources: np.ndarray
+    capacity_bytes_per_s: np.ndarray
     out_nic: np.ndarray
     in_nic: np.ndarray
 
@@ -53,6 +66,8 @@ class LinkTable:
         target: np.ndarray,
         message_bytes: float | np.ndarray,
         seed: int,
+        *,
+        places: np.ndarray | None = None,
     ) -> LinkTable:
         """Return the links from each worker in ``source`` to the corresponding worker in ``target``.
 
@@ -62,14 +77,46 @@ class LinkTable:
             target: Receivers, shape ``(links,)``.
             message_bytes: Size of a message, either one number or one for each link.
             seed: Seed of the random latencies.
+            places: For each rank, the worker whose location and NIC capacity it has, shape ``(ranks,)``. It is needed if
+                some ranks are servers. By default every rank is a worker.
         """
         source, target = np.asarray(source, np.int64), np.asarray(target, np.int64)
-        latency_ns, ns_per_byte = links.arc_arrays(source, target, seed)
-        out_nic, in_nic = links.ports(source, target)
+        origin, destination = (source, target) if places is None else (places[source], places[target])
+        sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
+        latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
+        empty_s = latency_s + links.host_s_per_message
+        latency_ns, empty_latency_ns = (
+            np.rint(np.minimum(seconds * 1e9, LONGEST_NS)).astype(np.int64)
+            for seconds in (empty_s + links.host_s_per_byte * sizes, empty_s)
+        )
+
+        sender, receiver = links.nic_of(source, origin), links.nic_of(target, destination)
+        rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
+        rates[sender == receiver, 1:] = np.inf
+        limited = np.isfinite(rates) & (sizes > 0)[:, None]
+        # The remainder modulo 3 tells the three kinds of resources apart.
+        incoming = 1 if links.duplex == "half" else 2
+        keys = np.stack([3 * np.arange(len(source)), 3 * sender + 1, 3 * receiver + incoming], axis=1)
+        resources = np.full(keys.shape, NO_RESOURCE)
+        _, first, resources[limited] = np.unique(keys[limited], return_index=True, return_inverse=True)
+        capacities = rates[limited][first]
+        transmission_ns = 1e9 / uncontended_bytes_per_s(resources, capacities) * sizes
+        out_nic, in_nic = links.ports(origin, destination)
         if links.duplex == "full":
             nics = int(max(out_nic.max(initial=NO_NIC), in_nic.max(initial=NO_NIC))) + 1
             in_nic = np.where(in_nic == NO_NIC, NO_NIC, in_nic + nics)
-        return cls(source, target, latency_ns, ns_per_byte * message_bytes, out_nic, in_nic)
+        return cls(
+            source,
+            target,
+            sizes,
+            latency_ns,
+            empty_latency_ns,
+            transmission_ns,
+            resources,
+            capacities,
+            out_nic,
+            in_nic,
+        )
 
     @classmethod
     def of_graph(

@@ -1,0 +1,401 @@
+"""Max-min fair sharing of links and NICs, as in flow-level network simulators.
+
+Each link transmits its messages in order. The messages at the heads of the links, called *flows*, get the max-min fair
+rates: no resource carries more than its capacity, and no flow can be sped up without slowing one that is at most as fast.
+
+Equivalently, every NIC has a *level*, which is the largest rate that it grants to one flow, and the rate of a flow is the
+smallest of its link's capacity and the levels of its NICs. :class:`FairSharing` maintains these levels incrementally:
+
+* A flow that is alone on its NICs has a constant rate.
+* The flows that compete at exactly one NIC are its *members*. Those that the NIC slows down all have the same rate, so one
+  counter of bytes served per flow (virtual time) tracks them all, and a change of the level does not touch them.
+* A flow that competes at both of its NICs *couples* them. A change of one level is passed on to the other NIC, until no level
+  changes. This takes finitely many steps (Charny et al.), each linear in the number of coupled flows at one NIC.
+
+References:
+    Bertsekas, Gallager: Data Networks (1992), section 6.5. Charny, Clark, Jain: Congestion control with explicit rate
+    indication (ICC 1995). Velho et al.: On the validity of flow-level TCP network models for grid and cloud simulations
+    (TOMACS 2013). All are cited from memory.
+"""
+
+from __future__ import annotations
+
+import itertools
+from bisect import bisect_left
+from collections import deque
+from heapq import heapify, heappop, heappush
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from decentral.timing.compute import LONGEST_NS
+
+if TYPE_CHECKING:
+    from decentral.timing.transport import LinkTable
+
+NO_RESOURCE = -1
+"""The resource number of a link or NIC whose capacity is unlimited."""
+_TOLERANCE = 1e-12
+"""Rates that differ by less than this fraction count as equal, so that rounding errors do not propagate endlessly."""
+
+
+def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
+    """Return each link's rate without contention, shape ``(links,)``. The arguments are columns of a link table."""
+    return np.append(capacity_bytes_per_s, inf)[resources].min(axis=1)
+
+
+def _contended_nics(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
+    """Return the NIC columns of ``resources`` without the NICs that can serve all their links at full rate."""
+    nics = resources[:, 1:]
+    used = nics != NO_RESOURCE
+    rates = np.broadcast_to(uncontended_bytes_per_s(resources, capacity_bytes_per_s)[:, None], nics.shape)
+    peak = np.bincount(nics[used], rates[used], len(capacity_bytes_per_s))
+    return np.where(np.append(peak > capacity_bytes_per_s * (1 + _TOLERANCE), False)[nics], nics, NO_RESOURCE)
+
+
+class _Flow:
+    """One link and the message at its head. Rates are in bytes per nanosecond.
+
+    Attributes:
+        limit: The rate without contention.
+        nics: The NICs at which the link can meet contention.
+        competes_at: Those of them that currently account for the flow.
+        queue: Pairs ``(bytes, item)``. The first one is being transmitted.
+        rate: The flow's rate, or None while it follows the level of its only contended NIC.
+        remaining: The bytes left at ``since_ns``. If ``rate`` is None, the NIC's ``served`` at which the message ends.
+        stamp: Identifies the flow's valid heap entry. Entries with other stamps are outdated.
+    """
+
+    __slots__ = ("competes_at", "key", "limit", "nics", "queue", "rate", "remaining", "since_ns", "stamp")
+
+    def __init__(self, link: int, limit: float, nics: tuple[_Nic, ...]) -> None:
+        self.limit, self.nics, self.key = limit, nics, (limit, link, self)
+        self.competes_at: tuple[_Nic, ...] = ()
+        self.queue: deque[tuple[float, Any]] = deque()
+        self.rate: float | None = 0.0
+        self.remaining, self.since_ns, self.stamp = 0.0, 0, -1
+
+
+class _Nic:
+    """One NIC and the flows through it. Rates are in bytes per nanosecond.
+
+    Attributes:
+        flows: All flows through the NIC, as an ordered set.
+        coupled: Maps each flow that also competes at another NIC to that NIC.
+        members: The keys of the flows that compete only here, sorted by limit. The first ``split`` of them run at their
+            limits, which add up to ``limited_rate``. The others run at ``level``.
+        served: The bytes that a flow at ``level`` has sent up to ``since_ns``.
+        ends: A heap of ``(served at the end, stamp, flow)`` for the members at ``level``.
+    """
+
+    __slots__ = (
+        "capacity", "coupled", "ends", "flows", "level", "limited_rate", "members", "served", "since_ns", "split", "stamp",
+    )  # fmt: skip
+
+    def __init__(self, capacity: float) -> None:
+        self.capacity, self.level, self.limited_rate, self.served = capacity, inf, 0.0, 0.0
+        self.split, self.since_ns, self.stamp = 0, 0, -1
+        self.flows: dict[_Flow, None] = {}
+        self.coupled: dict[_Flow, _Nic] = {}
+        self.members: list[tuple[float, int, _Flow]] = []
+        self.ends: list[tuple[float, int, _Flow]] = []
+
+    def serve_until(self, now_ns: int) -> None:
+        """Advance the virtual time. It restarts whenever no flow depends on it, which limits rounding errors."""
+        if self.split < len(self.members):
+            self.served += self.level * (now_ns - self.since_ns)
+        else:
+            self.served = 0.0
+        self.since_ns = now_ns
+
+    def fair_level(self, coupled_limits: list[float]) -> float:
+        """Return the level that fills the NIC, given the current ``split`` and the sorted limits of the coupled flows."""
+        spare = self.capacity - self.limited_rate
+        sharers = len(self.members) - self.split + len(coupled_limits)
+        for limit in coupled_limits:
+            if limit * sharers > spare:
+                break
+            spare -= limit
+            sharers -= 1
+        if sharers:
+            return spare / sharers
+        return inf if spare >= -_TOLERANCE * self.capacity else 0.0
+
+
+def _drop_outdated(heap: list) -> None:
+    heap[:] = [entry for entry in heap if entry[1] == entry[2].stamp]
+    heapify(heap)
+
+
+class FairSharing:
+    """The transmissions in progress on a set of links, for use in an event loop.
+
+    Call :meth:`send` for each new message, then :meth:`next_finish_ns` before time advances, and :meth:`finish` at the time
+    that it returns. Times are integer nanoseconds and must not decrease. Latency is not included.
+
+    Args:
+        resources: Resource numbers of each link and its two NICs, shape ``(links, 3)``, as in a link table.
+        capacity_bytes_per_s: Capacity of each resource, shape ``(resources,)``.
+
+    Attributes:
+        can_contend: Whether other links can ever slow a link down, shape ``(links,)``.
+        in_progress: The number of links that are transmitting.
+    """
+
+    def __init__(self, resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> None:
+        self._capacities = capacity_bytes_per_s / 1e9
+        self._limits = uncontended_bytes_per_s(resources, self._capacities)
+        self._nics_of = _contended_nics(resources, capacity_bytes_per_s)
+        self.can_contend: np.ndarray = (self._nics_of != NO_RESOURCE).any(axis=1)
+        self.in_progress = 0
+        self._flows: dict[int, _Flow] = {}
+        self._nics: dict[int, _Nic] = {}
+        self._changed: dict[_Nic, None] = {}
+        self._ends: list[tuple[int, int, Any]] = []
+        self._stamps, self._now_ns = itertools.count(), 0
+
+    def send(self, link: int, size_bytes: float, item: Any, now_ns: int) -> bool:
+        """Queue a message, and return whether its transmission begins at once.
+
+        Args:
+            link: Row of the link.
+            size_bytes: Size of the message.
+            item: Any object except None. :meth:`finish` returns it.
+            now_ns: The current time.
+        """
+        self._now_ns = now_ns
+        flow = self._flows.get(link) or self._create_flow(link)
+        flow.queue.append((size_bytes, item))
+        if len(flow.queue) > 1:
+            return False
+        self.in_progress += 1
+        for nic in flow.nics:
+            flows = nic.flows
+            flows[flow] = None
+            if len(flows) == 2 and nic not in (other := next(iter(flows))).competes_at:
+                self._attach(other, self._detach(other))
+        self._attach(flow, size_bytes)
+        return True
+
+    def next_finish_ns(self) -> float:
+        """Update the rates, and return when the next transmission ends: an integer, or infinity if none is in progress."""
+        changed, ends = self._changed, self._ends
+        coupled: dict[_Flow, _Nic] = {}
+        while changed:
+            nic = next(iter(changed))
+            del changed[nic]
+            self._balance(nic)
+            if nic.coupled:
+                coupled |= nic.coupled
+        for flow in coupled:
+            first, second = flow.competes_at
+            rate = min(flow.limit, first.level, second.level)
+            if rate != flow.rate:
+                self._run_at(flow, rate, flow.remaining - flow.rate * (self._now_ns - flow.since_ns))  # pyright: ignore[reportOptionalOperand]
+        if len(ends) > 4 * self.in_progress + 64:
+            _drop_outdated(ends)
+        while ends:
+            time_ns, stamp, owner = ends[0]
+            if stamp == owner.stamp:
+                return time_ns
+            heappop(ends)
+        return inf
+
+    def finish(self, now_ns: int) -> list[tuple[Any, Any]]:
+        """End the transmissions that are due, and begin the next one on each of their links.
+
+        Returns:
+            For each transmission that ended, its item and the item of its successor on the link, or None.
+        """
+        self._now_ns = now_ns
+        ends, due = self._ends, []
+        while ends and ends[0][0] <= now_ns:
+            _, stamp, owner = heappop(ends)
+            if stamp != owner.stamp:
+                continue
+            if type(owner) is _Flow:
+                due.append(owner)
+                continue
+            owner.serve_until(now_ns)
+            self._changed[owner] = None
+            # The first member is due by construction. Taking it unconditionally guards against rounding errors.
+            members = owner.ends
+            reached = max(owner.served + owner.level / 2, members[0][0])
+            while members and members[0][0] <= reached:
+                _, stamp, flow = heappop(members)
+                if stamp == flow.stamp:
+                    due.append(flow)
+        finished = []
+        for flow in due:
+            queue = flow.queue
+            item = queue.popleft()[1]
+            if queue:
+                size_bytes, successor = queue[0]
+                finished.append((item, successor))
+                if flow.rate is None:
+                    self._follow_level(flow, flow.competes_at[0], size_bytes)
+                else:
+                    self._run_at(flow, flow.rate, size_bytes)
+            else:
+                finished.append((item, None))
+                self._detach(flow)
+                self.in_progress -= 1
+                for nic in flow.nics:
+                    del nic.flows[flow]
+        return finished
+
+    def queue_length(self, link: int) -> int:
+        """Return the number of messages that a link has not transmitted completely."""
+        return len(self._flows[link].queue) if link in self._flows else 0
+
+    def _create_flow(self, link: int) -> _Flow:
+        numbers = [number for number in self._nics_of[link].tolist() if number != NO_RESOURCE]
+        for number in numbers:
+            if number not in self._nics:
+                self._nics[number] = _Nic(float(self._capacities[number]))
+        nics = tuple(self._nics[number] for number in numbers)
+        flow = self._flows[link] = _Flow(link, float(self._limits[link]), nics)
+        return flow
+
+    def _run_at(self, flow: _Flow, rate: float, remaining: float) -> None:
+        flow.rate, flow.remaining, flow.since_ns = rate, remaining, self._now_ns
+        flow.stamp = stamp = next(self._stamps)
+        duration_ns = remaining / rate if remaining > 0 else 0
+        end_ns = self._now_ns + (round(duration_ns) if duration_ns < LONGEST_NS else LONGEST_NS)
+        heappush(self._ends, (end_ns, stamp, flow))
+
+    def _follow_level(self, flow: _Flow, nic: _Nic, remaining: float) -> None:
+        flow.rate, flow.remaining = None, nic.served + remaining
+        flow.stamp = stamp = next(self._stamps)
+        heappush(nic.ends, (flow.remaining, stamp, flow))
+
+    def _attach(self, flow: _Flow, remaining: float) -> None:
+        """Enter a flow in the accounts of those of its NICs that carry other flows too."""
+        nics = flow.nics
+        if len(nics) == 2 and len(nics[1].flows) == 1:
+            nics = nics[:1]
+        if nics and len(nics[0].flows) == 1:
+            nics = nics[1:]
+        flow.competes_at = nics
+        if not nics:
+            self._run_at(flow, flow.limit, remaining)
+        elif len(nics) == 2:
+            first, second = nics
+            first.coupled[flow], second.coupled[flow] = second, first
+            self._changed[first] = self._changed[second] = None
+            flow.rate, flow.remaining = 0.0, remaining
+        else:
+            nic = nics[0]
+            self._changed[nic] = None
+            if nic.since_ns != self._now_ns:
+                nic.serve_until(self._now_ns)
+            place = bisect_left(nic.members, flow.key)
+            nic.members.insert(place, flow.key)
+            if place < nic.split or (place == nic.split and flow.limit < nic.level):
+                nic.split += 1
+                nic.limited_rate += flow.limit
+                self._run_at(flow, flow.limit, remaining)
+            else:
+                self._follow_level(flow, nic, remaining)
+
+    def _detach(self, flow: _Flow) -> float:
+        """Remove a flow from the accounts of its NICs, and return the bytes that it has left to send."""
+        nics, rate, flow.stamp = flow.competes_at, flow.rate, -1
+        if len(nics) == 2:
+            for nic in nics:
+                del nic.coupled[flow]
+                self._changed[nic] = None
+        elif nics:
+            nic = nics[0]
+            self._changed[nic] = None
+            if nic.since_ns != self._now_ns:
+                nic.serve_until(self._now_ns)
+            del nic.members[bisect_left(nic.members, flow.key)]
+            if rate is not None:
+                nic.split -= 1
+                nic.limited_rate = nic.limited_rate - rate if nic.split else 0.0
+        if rate is None:
+            return flow.remaining - nics[0].served
+        return flow.remaining - rate * (self._now_ns - flow.since_ns)
+
+    def _balance(self, nic: _Nic) -> None:
+        """Recompute the level of a NIC from the levels of its neighbors, and schedule the end of its next member."""
+        now_ns, members, coupled = self._now_ns, nic.members, nic.coupled
+        if nic.since_ns != now_ns:
+            nic.serve_until(now_ns)
+        limits = sorted([min(flow.limit, other.level) for flow, other in coupled.items()]) if coupled else []
+        level = nic.fair_level(limits)
+        while nic.split and members[nic.split - 1][0] > level:
+            nic.split -= 1
+            limit, _, flow = members[nic.split]
+            nic.limited_rate = nic.limited_rate - limit if nic.split else 0.0
+            self._follow_level(flow, nic, flow.remaining - limit * (now_ns - flow.since_ns))
+            level = nic.fair_level(limits)
+        while nic.split < len(members) and members[nic.split][0] < level:
+            limit, _, flow = members[nic.split]
+            nic.split += 1
+            nic.limited_rate += limit
+            self._run_at(flow, limit, flow.remaining - nic.served)
+            level = nic.fair_level(limits)
+
+        if not coupled:
+            nic.level = level
+        elif not nic.level * (1 - _TOLERANCE) <= level <= nic.level * (1 + _TOLERANCE):
+            lower, nic.level = min(level, nic.level), level
+            for flow, other in coupled.items():
+                if lower < flow.limit and lower < other.level:
+                    self._changed[other] = None
+
+        ends = nic.ends
+        nic.stamp = stamp = next(self._stamps)
+        if len(ends) > 4 * len(members) + 16:
+            _drop_outdated(ends)
+        while ends and ends[0][1] != ends[0][2].stamp:
+            heappop(ends)
+        if ends:
+            remaining = ends[0][0] - nic.served
+            duration_ns = remaining / nic.level if remaining > 0 else 0
+            end_ns = now_ns + (round(duration_ns) if duration_ns < LONGEST_NS else LONGEST_NS)
+            heappush(self._ends, (end_ns, stamp, nic))
+
+
+def finish_times_ns(
+    table: LinkTable, links: ArrayLike, start_ns: ArrayLike = 0, size_bytes: ArrayLike | None = None
+) -> np.ndarray:
+    """Return the time at which the last byte of each of a batch of messages is sent.
+
+    A message arrives ``table.latency_ns[links]`` later. Messages on the same link are transmitted in the order of their start
+    times, and in the order given if those are equal.
+
+    Args:
+        table: The links and their resources.
+        links: The row of each message's link, shape ``(messages,)``. Rows may repeat.
+        start_ns: When each message is handed to its link, either one integer or one for each message.
+        size_bytes: Size of the messages, either one number or one for each. The default is ``table.message_bytes[links]``.
+
+    Returns:
+        Nanoseconds, int64 of shape ``(messages,)``, at most ``LONGEST_NS``.
+    """
+    links = np.asarray(links, np.int64)
+    start_ns = np.broadcast_to(np.asarray(start_ns, np.int64), links.shape)
+    sizes = np.broadcast_to(table.message_bytes[links] if size_bytes is None else size_bytes, links.shape)
+    rows, flows, repeats = np.unique(links, return_inverse=True, return_counts=True)
+    resources, capacities = table.resources[rows], table.capacity_bytes_per_s
+    alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[flows] * sizes
+    finish_ns = start_ns + np.rint(np.minimum(alone_ns, LONGEST_NS - start_ns)).astype(np.int64)
+
+    sharing = FairSharing(resources, capacities)
+    interacting = np.flatnonzero((sharing.can_contend | (repeats > 1))[flows])
+    order = interacting[np.argsort(start_ns[interacting], kind="stable")]
+    waiting = deque(
+        zip(*(x.tolist() for x in (flows[order], sizes[order], order, start_ns[order])), strict=True)
+    )
+    while waiting or sharing.in_progress:
+        now_ns = int(min(sharing.next_finish_ns(), waiting[0][-1] if waiting else inf))
+        for message, _ in sharing.finish(now_ns):
+            finish_ns[message] = min(now_ns, LONGEST_NS)
+        while waiting and waiting[0][-1] == now_ns:
+            sharing.send(*waiting.popleft())
+    return np.minimum(finish_ns, LONGEST_NS)

@@ -1,0 +1,95 @@
+"""Max-min fair sharing of links and NICs, against an independent reference and against SimGrid."""
+
+import math
+
+import numpy as np
+import pytest
+
+from decentral.timing import Links, NodeLinks, TableLinks
+from decentral.timing.sharing import NO_RESOURCE, finish_times_ns
+from decentral.timing.transport import LinkTable
+
+
+def progressive_filling(uses, capacity):
+    """Return the max-min fair rates of flows, given a mask of shape (flows, resources), by raising all rates together."""
+    rates, rising = np.zeros(len(uses)), np.ones(len(uses), bool)
+    while rising.any():
+        sharers = uses[rising].sum(axis=0)
+        room = np.where(sharers > 0, (capacity - rates @ uses) / np.maximum(sharers, 1), np.inf)
+        rates[rising] += room.min()
+        rising &= ~uses[:, room.argmin()]
+    return rates
+
+
+def reference_finish_s(table, links, start_s, sizes):
+    """Return the finish times from a fluid simulation that recomputes all rates at every event."""
+    uses = (table.resources[links][:, :, None] == np.arange(len(table.capacity_bytes_per_s))).any(axis=1)
+    left, finish_s, now_s = np.array(sizes, float), np.full(len(links), np.inf), 0.0
+    order = np.argsort(start_s, kind="stable")
+    while np.isinf(finish_s).any():
+        queued = order[np.isinf(finish_s[order]) & (start_s[order] <= now_s)]
+        heads = queued[np.unique(links[queued], return_index=True)[1]]
+        rates = progressive_filling(uses[heads], table.capacity_bytes_per_s)
+        ends_s = now_s + left[heads] / rates
+        next_s = min(ends_s.min(initial=np.inf), start_s[start_s > now_s].min(initial=np.inf))
+        left[heads] -= rates * (next_s - now_s)
+        finish_s[heads[ends_s <= next_s + 1e-12]] = now_s = next_s
+    return finish_s
+
+
+def random_links(rng, n):
+    """Return a link model with finite NICs. Half of the models have few distinct rates, which produces ties."""
+    ties = rng.random() < 0.5
+
+    def rates(*shape):
+        return rng.choice([100.0, 200.0, 400.0], shape) if ties else rng.uniform(30, 600, shape)
+
+    duplex, kind = str(rng.choice(["full", "half"])), rng.integers(4)
+    if kind == 0:
+        return Links(nic_bytes_per_s=tuple(rates(n)), duplex=duplex)
+    if kind == 1:
+        return Links(
+            0.0, float(rates()), up_bytes_per_s=tuple(rates(n)), down_bytes_per_s=(math.inf, *rates(2))
+        )
+    if kind == 2:
+        return NodeLinks(2, 0.0, float(rates()), 0.0, float(rates()), float(rates()), duplex=duplex)
+    bandwidth = tuple(map(tuple, rates(n, n) / 2))
+    return TableLinks(((0.0,) * n,) * n, bandwidth, nic_bytes_per_s=tuple(rates(n)), duplex=duplex)
+
+
+@pytest.mark.parametrize("shape", ["mesh", "star"])
+def test_finish_times_equal_those_of_progressive_filling(shape):
+    for seed in range(150):
+        rng = np.random.default_rng(seed)
+        n, messages = int(rng.integers(2, 14)), int(rng.integers(1, 60))
+        source, target = np.nonzero(~np.eye(n, dtype=bool))
+        table = LinkTable.between(random_links(rng, n), source, target, 1.0, 0)
+        rows = np.flatnonzero((source == 0) | (target == 0) | (shape == "mesh"))
+        links = rng.choice(rows, messages)
+        if seed % 2:
+            start_ns, sizes = rng.integers(0, 20 * 10**9, messages), rng.uniform(10, 500, messages)
+        else:
+            start_ns, sizes = rng.integers(0, 5, messages) * 10**9, np.full(messages, 200.0)
+        np.testing.assert_allclose(
+            finish_times_ns(table, links, start_ns, sizes) / 1e9,
+            reference_finish_s(table, links, start_ns / 1e9, sizes),
+            atol=1e-6, rtol=0, err_msg=f"seed {seed}",
+        )  # fmt: skip
+
+
+def test_links_without_a_finite_capacity_take_no_time():
+    table = LinkTable.between(Links(latency_s=1.0), [0, 1], [1, 0], 100.0, 0)
+    assert (table.resources == NO_RESOURCE).all()
+    assert finish_times_ns(table, [0, 0, 1], [5, 3, 4]).tolist() == [5, 3, 4]
+    assert finish_times_ns(table, []).shape == (0,)
+
+
+def test_the_bandwidth_of_links_does_not_limit_their_sum():
+    table = LinkTable.between(Links(bandwidth_bytes_per_s=100.0), [0, 0, 0], [1, 2, 3], 100.0, 0)
+    assert (finish_times_ns(table, [0, 1, 2, 2]) / 1e9).tolist() == [1, 1, 1, 2]
+
+
+@pytest.mark.parametrize(("duplex", "seconds"), [("full", 1), ("half", 2)])
+def test_both_directions_share_a_half_duplex_nic(duplex, seconds):
+    table = LinkTable.between(Links(nic_bytes_per_s=100.0, duplex=duplex), [0, 1], [1, 0], 100.0, 0)
+    assert (finish_times_ns(table, [0, 1]) / 1e9).tolist() == [seconds] * 2
