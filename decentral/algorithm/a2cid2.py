@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral.algorithm.averaging import RESCALES, theory_learning_rate
-from decentral.algorithm.base import WithOptimizer, fill, known, leafwise, nearer, pytree, static
+from decentral.algorithm.base import STEP_SIZES, WithOptimizer, fill, known, leafwise, nearer, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import check_choice
@@ -52,6 +52,9 @@ class A2CiD2(WithOptimizer):
         compressor: of the models that are sent, as in gossip: "int8" makes a quarter of the float32 bytes. Both ends apply
             the difference of the decoded messages, so what is conserved stays so (but with ``order="released"``).
         rescale: ``"realised_rate"`` divides gradients by how often the worker takes one, as in gossip.
+        step_sizes: With ``"cluster"``, an exchange on a link that takes time has a weight below 1, and the defaults use
+            :math:`\chi_1` and :math:`\chi_2` of the weighted graph with its delays. This rule is ours (``docs/delays.md``).
+            ``"paper"`` keeps the paper's constants, which on a ring diverge from delays of about half a gradient time.
 
     Differences from the paper: none known in the equations (the equations and defaults are read from the code, the
     statement of Prop. 3.6 is recalled). Differences from the authors' code with ``order="released"``: time is the event's,
@@ -69,8 +72,10 @@ class A2CiD2(WithOptimizer):
     order: str = static(default="sde")
     compressor: Any = static(default=None)
     rescale: str = static(default="none")
+    step_sizes: str = static(default="cluster", kw_only=True)
 
     def __post_init__(self) -> None:
+        check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
         object.__setattr__(self, "compressor", as_compressor(self.compressor))
         check_choice("algorithm.rescale", self.rescale, RESCALES)
         check_choice("algorithm.order", self.order, ORDERS)
@@ -85,8 +90,9 @@ class A2CiD2(WithOptimizer):
         if self.eta is not None and self.alpha_tilde is not None and not optimizer.needs_learning_rate:
             return dataclasses.replace(self, optimizer=optimizer)
         source = "the topology; or set eta, alpha_tilde and optimizer.learning_rate"
-        chi_1 = known("chi_1", network and network.chi_1, source)
-        chi_2 = known("chi_2", network and network.chi_2, source)
+        graph = network and (network.delayed if self.step_sizes == "cluster" else network)
+        chi_1 = known("chi_1", graph and graph.chi_1, source)
+        chi_2 = known("chi_2", graph and graph.chi_2, source)
         root = math.sqrt(chi_1 * chi_2)
         rated = dataclasses.replace(self, optimizer=theory_learning_rate(optimizer, problem, root))
         return fill(rated, eta=0.5 / root, alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2))

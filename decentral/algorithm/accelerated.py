@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import math
 import warnings
@@ -11,8 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.algorithm.base import Algorithm, fill, known, leafwise, nearer, pytree, static
-from decentral.errors import InvalidInput, check_integer
+from decentral.algorithm.base import STEP_SIZES, Algorithm, fill, known, leafwise, nearer, pytree, static
+from decentral.errors import InvalidInput, check_choice, check_integer, check_number
 from decentral.protocol.base import Demand, Network
 
 Own = TypeVar("Own", bound="Accelerated")
@@ -415,10 +416,22 @@ class DADAO(Accelerated):
             default with :math:`s = \sqrt{\nu / L}`: :math:`\eta = \tilde\alpha = s/8`, :math:`\alpha = \delta = s/4`,
             :math:`\theta = 1/(2s)`, :math:`\beta = 1/2`, :math:`\tilde\beta = 2 \chi_1 / s`, :math:`\tilde\delta = 1`,
             :math:`\gamma = 1/(4L)`, :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.
+        time_unit: The algorithm's unit of time, in mean gradient times. The constants above are rates per this unit. It is 1
+            without a cluster, and on a cluster it follows from the rule below.
+        step_sizes: ``"cluster"`` applies the rule below. ``"paper"`` keeps the paper's constants on a cluster too, where a
+            latency of 5 % of a gradient time can make them diverge.
 
-    The time unit is one gradient per worker, so the gradient clocks must tick once per time unit. The exchanges per time unit
-    it asks for, :math:`\sqrt{2 \chi_1 \chi_2}` in total, make :math:`\chi_1 \chi_2 = 1/2` for the run's rates, which the
-    theory requires; fewer is a warning.
+    The paper's time unit is one gradient per worker. The algorithm asks for :math:`\sqrt{2 \chi_1 \chi_2}` exchanges per unit
+    in total, so that the run's rates have :math:`\chi_1 \chi_2 = 1/2`, as the theory requires. Ideal clocks with fewer
+    exchanges cause a warning.
+
+    *On a cluster* we use a rule of our own, which ``docs/delays.md`` derives. Exchanges are weighted per edge, and
+    :math:`\chi_1` and :math:`\chi_2` are those of the weighted graph with its delays. The time unit is the larger of
+    :math:`\sqrt{2 \chi_1 \chi_2}` and the slowest worker's gradient time. The update of a worker is weighted by its own
+    gradient time divided by the unit, so that all workers count equally.
+
+    :class:`~decentral.Rendezvous` is rejected unless ``step_sizes="paper"``. Its exchanges come in bursts after gradients
+    and mix less than those of independent clocks, so the algorithm diverges on it.
 
     Differences from the paper: constants are those of the authors' code (v1 of the paper); the ICML and JMLR texts may
     differ. Differences from the code: exact float64 coefficients (the code rounds them to float32); any dimension.
@@ -446,10 +459,38 @@ class DADAO(Accelerated):
     gamma_tilde: float | None = None
     delta: float | None = None
     delta_tilde: float | None = None
+    time_unit: float | None = None
+    step_sizes: str = static(default="cluster", kw_only=True)
+
+    def __post_init__(self) -> None:
+        check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
+        if self.time_unit is not None:
+            check_number("algorithm.time_unit", self.time_unit, 0, math.inf, above=True)
+
+    def _adapts_to(self, network: Network | None) -> bool:
+        return self.step_sizes == "cluster" and network is not None and bool(network.exchanges_overlap)
+
+    def update_weights(self, network: Network) -> np.ndarray | None:
+        """Return each worker's gradient time divided by the time unit, or None if these are all 1."""
+        if not self._adapts_to(network):
+            return None
+        weights = network.delayed.gradient_times / self.time_unit
+        return None if (weights == 1).all() else weights
+
+    def with_update_weight(self, weight) -> DADAO:
+        """Return a copy whose four gradient step sizes are multiplied by ``weight``."""
+        weighted = copy.copy(self)  # The constructor would check values that are traced here.
+        for name in ("gamma", "gamma_tilde", "delta", "delta_tilde"):
+            object.__setattr__(weighted, name, weight * getattr(self, name))
+        return weighted
 
     def demand(self, network: Network) -> Demand:
         """``sqrt(2 chi_1 chi_2)`` exchanges per unit of time in total (both chi for a total rate of 1)."""
-        return Demand(exchanges_per_s=2.0 * network.dadao_rate / network.topology.n, conserved_sum=True)
+        return Demand(
+            exchanges_per_s=2.0 * network.dadao_rate / network.topology.n,
+            conserved_sum=True,
+            independent_clocks=self.step_sizes == "cluster",
+        )
 
     def resolve(self, problem: Any, network: Network | None) -> DADAO:
         """As the others, and without a network if ``chi_1`` is given.
@@ -463,20 +504,25 @@ class DADAO(Accelerated):
                 network.gradients_per_s,
                 "1.0 for DADAO: its time unit is one gradient",
             )
-        return self._filled(problem, network)
+        unit = 1.0
+        if self.time_unit is None and network is not None and self._adapts_to(network):
+            delayed = network.delayed
+            unit = max(float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2))
+        # Rounding must not change the paper's constants where they apply.
+        return fill(self, time_unit=1.0 if math.isclose(unit, 1.0) else unit)._filled(problem, network)
 
     def constants(self, mu: float, smooth: float, network: Any) -> dict[str, Any]:
         # The result has the constants that the factors multiply: who resolves it again does not multiply twice.
         mu *= known("mu_factor", self.mu_factor, "the spec")
         smooth *= known("L_factor", self.L_factor, "the spec")
         check_order(mu, smooth)
-        chi_1 = known(
-            "chi_1", network.chi_1 if self.chi_1 is None and network else self.chi_1, "the topology"
-        )
-        if network is not None and self.chi_1 is None and chi_1 * network.chi_2 > 0.5 * (1 + 1e-9):
+        graph, unit = network.delayed if self._adapts_to(network) else network, self.time_unit or 1.0
+        chi_1 = known("chi_1", graph.chi_1 if self.chi_1 is None and graph else self.chi_1, "the topology")
+        product = chi_1 * graph.chi_2 / unit**2 if graph is not None and self.chi_1 is None else 0.0
+        if product > 0.5 * (1 + 1e-8):
             warnings.warn(
-                f"DADAO needs chi_1 chi_2 <= 1/2; these rates give {chi_1 * network.chi_2:.3g}. It may diverge: raise "
-                "protocol.exchanges_per_s or leave it open.",
+                f"DADAO needs chi_1 chi_2 <= 1/2; these rates give {product:.3g}. It may diverge. Raise "
+                f"{'algorithm.time_unit' if self._adapts_to(network) else 'protocol.exchanges_per_s'} or leave it unset.",
                 stacklevel=4,
             )
         nu = mu / 2 if self.nu is None else self.nu
@@ -489,7 +535,7 @@ class DADAO(Accelerated):
             "alpha_tilde": s / 8,
             "theta": 1 / (2 * s),
             "beta": 0.5,
-            "beta_tilde": 2 * chi_1 / s,
+            "beta_tilde": 2 * (chi_1 / unit) / s,
             "gamma": 1 / (4 * smooth),
             "gamma_tilde": 1 / (4 * math.sqrt(smooth * nu)),
             "delta": s / 4,
@@ -501,7 +547,7 @@ class DADAO(Accelerated):
         return DADAOState(params, zero, zero, zero, zero, zero)
 
     def flow(self, state, dt) -> DADAOState:
-        a, b = 2 * self.eta, self.alpha + self.alpha_tilde
+        a, b, dt = 2 * self.eta, self.alpha + self.alpha_tilde, dt / self.time_unit
         omega = jnp.sqrt(self.alpha * self.theta - self.alpha**2 / 4)
         decay_a, decay_b, decay = jnp.exp(-a * dt), jnp.exp(-b * dt), jnp.exp(-self.alpha * dt / 2)
         cosine, sine = jnp.cos(omega * dt), jnp.sin(omega * dt) / omega

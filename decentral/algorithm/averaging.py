@@ -13,7 +13,7 @@ from typing import Any, ClassVar, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from decentral.algorithm.base import State, WithOptimizer, known, pytree, static
+from decentral.algorithm.base import STEP_SIZES, State, WithOptimizer, known, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.optimizer import Optimizer, as_optimizer
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
@@ -93,6 +93,9 @@ class Gossip(Averaging):
         compressor: of the models that are sent: a name of ``decentral.algorithm.COMPRESSORS`` or a table with ``kind``; by
             default none. Both ends apply the difference of the two messages as they were decoded, so the sum is conserved,
             but consensus stops at the compressor's error of x itself: take "int8" here, and CHOCO for the others.
+        step_sizes: With ``"cluster"``, an exchange on a link that takes time has a weight below 1, and the default learning
+            rate uses the weighted graph's :math:`\chi_1`. This rule is ours (``docs/delays.md``). ``"paper"`` keeps the
+            paper's constants, which can diverge if delays exceed the time between a worker's exchanges.
 
     Differences: none known from the authors' ``baseline`` (checked by replaying their class).
 
@@ -103,9 +106,11 @@ class Gossip(Averaging):
 
     alpha: float = 0.5
     compressor: Any = static(default=None)
+    step_sizes: str = static(default="cluster", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
         object.__setattr__(self, "compressor", as_compressor(self.compressor))
         if self.accumulators == "average":
             check_number(
@@ -122,7 +127,8 @@ class Gossip(Averaging):
         optimizer = as_optimizer(self.optimizer)
         # Else chi_1 would be computed for nothing: seconds on a large graph.
         if optimizer.needs_learning_rate:
-            optimizer = theory_learning_rate(optimizer, problem, None if network is None else network.chi_1)
+            graph = network and (network.delayed if self.step_sizes == "cluster" else network)
+            optimizer = theory_learning_rate(optimizer, problem, None if graph is None else graph.chi_1)
         return dataclasses.replace(self, optimizer=optimizer)
 
     def message(self, state, local, key):

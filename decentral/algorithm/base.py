@@ -8,6 +8,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from decentral.algorithm.optimizer import Optimizer, given_optimizer
 from decentral.errors import InvalidInput, Needs
@@ -16,6 +17,9 @@ from decentral.problem.pytrees import static as static
 from decentral.protocol.base import Demand, Network
 
 Own = TypeVar("Own", bound="Algorithm")
+
+STEP_SIZES = ("cluster", "paper")
+"""The values of an algorithm's ``step_sizes``: adapted to the cluster's delays and speeds, or the paper's constants."""
 
 
 @pytree
@@ -66,6 +70,27 @@ class Algorithm:
     def rescale(self) -> str:
         """``"none"``, or ``"realised_rate"``: gradients are divided by how often the worker takes one, relative to the mean."""
         return "none"
+
+    @property
+    def step_sizes(self) -> str:
+        """``"cluster"`` if default step sizes account for the cluster's delays and speeds, or ``"paper"`` if they do not."""
+        return "cluster"
+
+    def exchange_weights(self, network: Network) -> np.ndarray | None:
+        """Return the ``weight`` that :meth:`receive` gets on each edge of the network's topology, shape ``(edges,)``.
+
+        By default, edges with long delays get weights below 1, which keeps averaging stable (``docs/delays.md``). None means
+        1 on every edge. The method is called for pairwise exchanges on a cluster, before the run.
+        """
+        return network.delayed.weights if self.step_sizes == "cluster" else None
+
+    def update_weights(self, network: Network) -> np.ndarray | None:
+        """Return the argument of :meth:`with_update_weight` for each worker, shape ``(n,)``, or None to leave them equal."""
+        return None
+
+    def with_update_weight(self, weight) -> Algorithm:
+        """Return a copy whose :meth:`update` moves the state ``weight`` times as far. The scalar ``weight`` is traced."""
+        raise self._lacks("with_update_weight(weight)")
 
     def demand(self, network: Network) -> Demand:
         """How workers have to meet, and how often where the protocol leaves it open; ``network`` has the topology's own rates."""
@@ -151,7 +176,8 @@ class Algorithm:
                 messages.
             mine: The decoded message that this worker sent in the same exchange. For a one-sided message, it is the message
                 that the worker would send now.
-            weight: Currently always 1.0. The argument is reserved for per-edge weights.
+            weight: The factor, at most 1, by which to multiply the step toward the message. It is below 1 only for edge clocks
+                on links that take time (see :meth:`exchange_weights`). An algorithm that ignores it may diverge there.
         """
         raise self._lacks("receive(state, message, mine, weight)")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from typing import Any, ClassVar, NamedTuple
 
@@ -70,6 +71,15 @@ class Wrapper(Algorithm):
     gradients_per_message = _inner("gradients_per_message")
     events_per_update = _inner("events_per_update")
     rescale = _inner("rescale")
+    step_sizes = _inner("step_sizes")
+    exchange_weights = _inner("exchange_weights")
+    update_weights = _inner("update_weights")
+
+    def with_update_weight(self, weight) -> Wrapper:
+        """Return a copy whose inner algorithm has this weight."""
+        weighted = copy.copy(self)  # The constructor would check values that are traced here.
+        object.__setattr__(weighted, "inner", self.inner.with_update_weight(weight))
+        return weighted
 
     def demand(self, network: Network) -> Demand:
         """The inner algorithm's."""

@@ -20,6 +20,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from decentral.engine.arrays import as_stored, element_of, unwrap_keys
+from decentral.engine.edge_weights import EdgeWeights
 from decentral.engine.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor, Draw, meet, reduce, step
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.plan import assign_slots, closed_position, group_entries, lasting_banks
@@ -47,6 +48,8 @@ class Context(NamedTuple):
         gradient_scale: ``(total_workers,)`` factors of the workers' gradients, or None.
         start: the states the workers started from, where some op resets them, else None.
         feedback_keys: JAX keys ``(total_workers,)`` of the units that project errors, or None: nothing does.
+        exchange_weights: The weights that ``receive`` gets in pairwise exchanges, or None if they are all 1.
+        update_weights: ``(total_workers,)`` arguments of the algorithm's ``with_update_weight``, or None.
     """
 
     algorithm: Any
@@ -57,6 +60,8 @@ class Context(NamedTuple):
     gradient_scale: jax.Array | None = None
     start: Any = None
     feedback_keys: jax.Array | None = None
+    exchange_weights: EdgeWeights | None = None
+    update_weights: jax.Array | None = None
 
 
 @dataclass(frozen=True)
@@ -101,6 +106,8 @@ class Program:
     def actor(self, context: Context, state, worker, elapsed, count, kind: str = "") -> Actor:
         """The operand of one event; ``kind``: of the stage it is, where it is one."""
         algorithm = self.algorithm_of(context, context.replica_of[worker])
+        if context.update_weights is not None:
+            algorithm = algorithm.with_update_weight(context.update_weights[worker])
         gradient = self.problem.oracle(algorithm.oracle)
         units = context.feedback_keys
 
@@ -120,6 +127,8 @@ class Program:
         if context.start is not None:
             start = jax.tree.map(lambda leaf: leaf[worker], context.start)
         actor = Actor(state, elapsed, count, algorithm, oracle, context.keys[worker], start, number)
+        if context.exchange_weights is not None:
+            actor = actor._replace(weight_to=partial(context.exchange_weights.between, worker))
         if not kind:
             return actor
 

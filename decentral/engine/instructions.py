@@ -52,6 +52,7 @@ class Actor(NamedTuple):
         loss: ``loss(scores, labels)`` of that model.
         layer: the stage's number in that model; None of the last.
         unit: the key of what projects errors for the worker; None where nothing does.
+        weight_to: ``weight_to(number)`` is the weight of an exchange with that worker. None if all weights are 1.
     """
 
     state: Any
@@ -67,6 +68,7 @@ class Actor(NamedTuple):
     loss: Any = None
     layer: Any = None
     unit: Any = None
+    weight_to: Callable | None = None
 
     def stream(self, purpose: Draw) -> jax.Array:
         """The key of all the worker's draws for one purpose."""
@@ -90,6 +92,13 @@ class Pair(NamedTuple):
 
     theirs: Any
     mine: Any
+
+
+class FromWorker(NamedTuple):
+    """A message in a :class:`Pair` of a run with exchange weights. The sender's number selects the weight on arrival."""
+
+    message: Any
+    sender: Any
 
 
 class Local:
@@ -134,15 +143,25 @@ def _send(actor: Actor) -> tuple[Any, Any]:
     return message, state
 
 
+def _offer(actor: Actor) -> tuple[Any, Any]:
+    """Return the message and the state of one end of an exchange."""
+    message, state = _send(actor)
+    if actor.weight_to is None:
+        return message, state
+    return FromWorker(message, jnp.asarray(actor.number, jnp.int32)), state
+
+
 def _receive(actor: Actor, state, theirs, mine):
     """The state after a message as it was on the wire."""
-    algorithm = actor.algorithm
-    return algorithm.receive(state, algorithm.decode(theirs), algorithm.decode(mine), 1.0)
+    algorithm, weight = actor.algorithm, 1.0
+    if isinstance(theirs, FromWorker) and actor.weight_to is not None:
+        theirs, mine, weight = theirs.message, mine.message, actor.weight_to(theirs.sender)
+    return algorithm.receive(state, algorithm.decode(theirs), algorithm.decode(mine), weight)
 
 
 def exchange(first: Actor, second: Actor) -> tuple[Any, Any]:
     """Instantaneous pairwise gossip: both flow to now, both send, both receive (``atomic``)."""
-    (ours, state), (theirs, other) = _send(first), _send(second)
+    (ours, state), (theirs, other) = _offer(first), _offer(second)
     return _receive(first, state, theirs, ours), _receive(second, other, ours, theirs)
 
 
@@ -167,13 +186,13 @@ def apply_gradient(worker: Actor, slope) -> tuple[Any, None]:
 
 def exchange_start(first: Actor, second: Actor, a: None, b: None) -> tuple[Any, Any, Any, Any]:
     """Both messages are taken now and applied when they arrive (``paired``): each end keeps what it sent beside them."""
-    (ours, state), (theirs, other) = _send(first), _send(second)
+    (ours, state), (theirs, other) = _offer(first), _offer(second)
     return state, other, Pair(theirs, ours), Pair(ours, theirs)
 
 
 def offer(worker: Actor, slot: None) -> tuple[Any, Pair]:
     """One end of an exchange takes its message; it stands for the other's until the ``match``."""
-    message, state = _send(worker)
+    message, state = _offer(worker)
     return state, Pair(message, message)
 
 

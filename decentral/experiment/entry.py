@@ -14,6 +14,7 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.engine import stream as windows
+from decentral.engine.ops import EXCHANGE_COMMIT
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Replica, Trace, merge
 from decentral.errors import InvalidInput, check_choice, check_integer
@@ -74,8 +75,8 @@ def simulate(
         topology: the graph, or one per seed.
         algorithm: step sizes left open are resolved from the problem and the network.
         protocol: decides when things happen; independent Poisson clocks by default.
-        cluster: compute times, links and failures, for protocols other than Poisson clocks; by default gradients of one
-            second on every worker, and links that take no time.
+        cluster: Compute times, links and failures. Without it, Poisson clocks are ideal, so that no event takes time. Other
+            protocols then have gradients of one second and links that take no time.
         stop: simulated seconds, :class:`Time` or :class:`Gradients`.
         record: when to record what.
         initial: the starting point, as in :func:`replay`.
@@ -231,7 +232,7 @@ def decide(
             key: network_of(run.protocol, topology, algorithm, problem, run.cluster)
             for key, (topology, problem) in dict(pairs).items()
         }
-        networks = [made[key] for key, _ in pairs]
+        networks = [made[key].for_seed(seed) for (key, _), seed in zip(pairs, run.seeds, strict=True)]
         same = (run.protocol, *(network.clocks for network in networks))
         if len(algorithms) == 1 or not _is_hashable(
             same
@@ -350,6 +351,12 @@ def replay(
             f"here of {1 / rate:.3g} s. To say which: network=decentral.Network(topology).with_unit(seconds).",
             stacklevel=2,
         )
+    if not any(each and each.cluster for each in simulation.networks) and _overlaps(trace):
+        warnings.warn(
+            "In this trace, workers have several exchanges in flight at once, but without the run's network every exchange "
+            "has the weight 1, which can diverge. Pass network=result.networks to use the weights of the original run.",
+            stacklevel=2,
+        )
     under_way = sum(
         trace.counts[op.name] * (each.opens - each.closes)
         for op in trace.ops for each in op.operands if each.bank == "gradient"
@@ -357,6 +364,18 @@ def replay(
     if under_way or not len(trace):  # there is nothing wrong with a trace of meetings alone
         require_gradients(trace, [None] * len(trace.replicas))
     return simulation.run(progress=progress)
+
+
+def _overlaps(trace: Trace) -> bool:
+    """Return whether some worker begins an exchange before its previous one has been applied."""
+    if EXCHANGE_COMMIT not in trace.ops or trace.duration_s is None:
+        return False
+    commits = np.flatnonzero(trace.op == trace.ops.index(EXCHANGE_COMMIT))
+    commits = commits[np.argsort(trace.operands[commits, 0], kind="stable")]
+    worker, end_s = trace.operands[commits, 0], trace.time_s[commits]
+    start_s = end_s - trace.duration_s[commits]
+    overlapping = (worker[1:] == worker[:-1]) & (start_s[1:] < end_s[:-1] - 1e-6)
+    return bool(overlapping.any())
 
 
 def network_of(
@@ -372,7 +391,7 @@ def network_of(
         InvalidInput: the protocol does not serve this algorithm.
     """
     if not isinstance(protocol, Recorded):
-        cluster = linked(cluster, topology, ideal=isinstance(protocol, Poisson))
+        cluster = linked(cluster, topology)
     demand = algorithm.demand(Network(topology))
     if {"stages", "feedback"} & set(demand.meetings):
         resolved = algorithm.resolve(problem, None)  # refuses a problem without stages
@@ -406,7 +425,10 @@ def network_of(
             raise InvalidInput("topology.n", topology.n, allowed, "Or set cluster.workers.")
         each_bytes = bytes_per_parameter(algorithm.resolve(problem, network), cluster.message_bits)
         sizes = {name: round(value * cluster.parameters) for name, value in each_bytes.items()}
-    return dataclasses.replace(network, demand=dataclasses.replace(network.demand, **sizes))
+    demand = dataclasses.replace(network.demand, **sizes)
+    if network.exchanges_overlap and network.worst is None:  # The links limit the rates of the edge clocks.
+        return protocol.network(topology, demand, cluster)
+    return dataclasses.replace(network, demand=demand)
 
 
 def constants_of(kind: str, trace: Trace | Stream, networks: Sequence[Network]) -> list[Network]:
@@ -428,7 +450,7 @@ def constants_of(kind: str, trace: Trace | Stream, networks: Sequence[Network]) 
                 "'assumed'",
                 "In this trace pairs of workers meet too rarely, or not in pairs.",
             )
-        found.append(dataclasses.replace(network, topology=realised))
+        found.append(dataclasses.replace(network, topology=realised, rates_are_realized=True))
     return found
 
 

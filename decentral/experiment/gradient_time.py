@@ -43,7 +43,8 @@ def charged(
     if isinstance(protocol, Recorded):
         return demand, cluster
     service = _service(protocol, topology, algorithm, problem)
-    if cluster is None and isinstance(protocol, Poisson):
+    asks_units = service is not None and service.task is not None and bool(topology.units)
+    if cluster is None and isinstance(protocol, Poisson) and not asks_units:
         return demand, cluster
     machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(demand.meetings))
     own, outer = (
@@ -56,10 +57,9 @@ def charged(
     own /= algorithm.events_per_update
     optimizer_s = outer / machines.gradient_rate(topology.n)
     demand = dataclasses.replace(demand, optimizer_share=own, optimizer_s=optimizer_s)
-    if service is not None and service.task is not None and topology.units:
-        return dataclasses.replace(
-            demand, service=dataclasses.replace(service, after=service.after + own)
-        ), cluster
+    if service is not None and asks_units:
+        service = dataclasses.replace(service, after=service.after + own)
+        return dataclasses.replace(demand, service=service), machines
     share = own + (1.0 if service is None else service.share)
     return demand, cluster if staged or share == 1.0 else machines.faster(1 / share)
 

@@ -248,6 +248,12 @@ def _check(name: str, run: Conditions, problem: Problem, algorithm: Algorithm, n
         raise InvalidInput(f"algorithm.{name}.rescale", algorithm.rescale, "nothing", later)
     if not run.record.trace:
         raise InvalidInput("record.trace", False, "true", "The events of a live run cannot be drawn again.")
+    if network.cluster is None:
+        raise InvalidInput(
+            "cluster", None, "a cluster for a live run on Poisson clocks",
+            "The edge clocks are set from the mean time of a gradient. Give it as cluster.compute, or use "
+            "protocol.kind = 'rendezvous', which follows the real gradients.",
+        )  # fmt: skip
     if network.demand.service is not None:
         raise InvalidInput("topology.units", "optical units", "none in a live run")
     if any(op.is_group for op in roles_of(run.protocol, network).ops) and flows(problem, algorithm):

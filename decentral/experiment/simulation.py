@@ -26,6 +26,7 @@ from decentral.engine.execute import (
     executor,
     run_events,
 )
+from decentral.engine.instructions import FromWorker, Pair
 from decentral.engine.ops import RESET, SERVER, SYNC, Op
 from decentral.engine.plan import (
     ROW_BYTES,
@@ -58,6 +59,7 @@ from decentral.experiment.start import (
     relative_rates,
     resolved,
     stack_algorithms,
+    step_weights,
     targets_of,
     weighed,
     worker_weights,
@@ -165,6 +167,10 @@ class Simulation:
 
         self.message_bytes = size_of(shapes.params if shapes.message is None else shapes.message)
         self.elements = slot_shapes(self.problems[0], self.algorithms[0], shapes)
+        exchange_weights, update_weights = step_weights(self.algorithms, self.networks, self.dtype)
+        if exchange_weights is not None:
+            sent = FromWorker(shapes.message, jax.ShapeDtypeStruct((), jnp.int32))
+            self.elements["pair"] = Pair(sent, sent)
         self.element_bytes = {bank: size_of(element) for bank, element in self.elements.items()}
         # Their slots hold what was sent beside what comes.
         wire = {"pair": size_of(shapes.message), "reply": size_of(shapes.reply)}
@@ -194,6 +200,8 @@ class Simulation:
             keys,
             scale,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),
+            exchange_weights=exchange_weights,
+            update_weights=update_weights,
         )
         self.rates = relative_rates(trace, self.models)
         # Decided by what the run is, not by what its seeds drew: a seed's metrics do not depend on its companions.

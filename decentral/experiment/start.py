@@ -15,6 +15,7 @@ import numpy as np
 from decentral.algorithm import Algorithm
 from decentral.algorithm.optimizer import bound_to, check_proportional, own_noise
 from decentral.analysis.pipeline import broadcasts_errors
+from decentral.engine.edge_weights import EdgeWeights
 from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, Context, Program
 from decentral.engine.instructions import Draw
 from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
@@ -277,6 +278,26 @@ def gradient_scale(
         even = (applied.mean(1, keepdims=True) / np.maximum(applied, 1)).ravel()
         scale = even if scale is None else scale * even
     return None if scale is None else jnp.asarray(scale, problems[0].dtype)
+
+
+def step_weights(
+    algorithms: Sequence[Algorithm], networks: Sequence[Network | None], dtype
+) -> tuple[EdgeWeights | None, jax.Array | None]:
+    """Return the weights of all replicas' exchanges and of their workers' updates. Each is None if all are 1."""
+    known = [network for network in networks if network is not None and network.exchanges_overlap is not None]
+    if len(known) < len(networks):
+        return None, None
+    pairs = list(zip(algorithms, known, strict=True))
+    exchanges = [algorithm.exchange_weights(network) for algorithm, network in pairs]
+    updates = [algorithm.update_weights(network) for algorithm, network in pairs]
+    n, of_edges, of_workers = known[0].topology.n, None, None
+    if any(weights is not None for weights in exchanges):
+        of_edges = EdgeWeights.of(n, [network.undirected.edges for network in known], exchanges, dtype)
+    if any(weights is not None for weights in updates):
+        of_workers = jnp.asarray(
+            np.concatenate([np.ones(n) if each is None else each for each in updates]), dtype
+        )
+    return of_edges, of_workers
 
 
 ONE_MODEL = {"server": "one copy of the parameters at a server", "stage": "a pipeline's stages"}

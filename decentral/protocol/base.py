@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from numbers import Real
 from typing import Any, Self, TypeVar
 from typing import Protocol as TypingProtocol
@@ -16,6 +17,7 @@ import numpy as np
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Replica, Trace
 from decentral.errors import InvalidInput, RunFailed, check_integer, check_number
+from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.service import Service
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS, MOST_EVENTS
@@ -79,6 +81,8 @@ class Demand:
             takes the state of one who did not, before it takes part again.
         conserved_sum: a sum over the workers has to stay as it is for ever (DADAO's duals): both ends of an exchange must change,
             and no state be replaced.
+        independent_clocks: Whether the algorithm's step sizes need exchanges that start independently of the gradients and of
+            each other.
         returns_lost: a message (``push``) that does not arrive goes back to its sender: push-sum's weights would dwindle.
         sent_before: messages of a mean are what workers had at the meeting before, so that it is taken while they compute.
         gathered: messages of a mean cannot be added up on the way, as compressed ones: everyone's goes to everyone.
@@ -108,6 +112,7 @@ class Demand:
     fixed_weights: bool = False
     common_state: bool = False
     conserved_sum: bool = False
+    independent_clocks: bool = False
     returns_lost: bool = False
     sent_before: bool = False
     gathered: bool = False
@@ -139,6 +144,8 @@ class Demand:
         one_sided = ("push",) if self.conserved_sum else ()  # see check_sum
         meetings = [name for name in self.meetings if name not in one_sided]
         fitting = dict.fromkeys(typed for name in meetings for typed in _OFFERED_BY[name])
+        if self.independent_clocks:
+            fitting.pop("Rendezvous()", None)
         kinds = []
         for typed in fitting:
             kind, _, arguments = typed.rstrip(")").partition("(")
@@ -165,7 +172,7 @@ class Demand:
         why = "A sum over the workers' states has to stay as it is, or this algorithm goes to a wrong point."
         if self.conserved_sum and one_sided:
             allowed = "exchanges that change both ends or none"
-            advice = "Take poisson, or rendezvous with messages = 'paired' or 'atomic'."
+            advice = "Use Poisson(), the default protocol."
             raise InvalidInput("protocol", one_sided, allowed, f"{why} {advice}")
         faults = cluster.faults
         if self.conserved_sum and faults.outage and faults.on_return != "keep":
@@ -190,6 +197,10 @@ class Network:
             ``topology``, its mean.
         schedule: the mixing matrices, where workers meet by ``mix``.
         rates_are_known: Whether the protocol has set the topology's edge rates to those at which it communicates.
+        rates_are_realized: Whether the topology's edge rates were counted in a trace, so that they include all faults and waits.
+        exchanges_overlap: Whether a worker can have several pairwise exchanges in flight (True) or only one (False). It is
+            None unless workers exchange asynchronously on a cluster.
+        seed: The seed that draws the speeds and latencies from which :attr:`delayed` is computed.
     """
 
     topology: Topology | DirectedTopology
@@ -200,6 +211,22 @@ class Network:
     worst: tuple[float, float] | None = None
     schedule: Schedule | None = None
     rates_are_known: bool = True
+    rates_are_realized: bool = False
+    exchanges_overlap: bool | None = None
+    seed: int = 0
+
+    @cached_property
+    def delayed(self) -> DelayedGossip:
+        """The exchange weights and the graph constants that account for the cluster's delays, speeds and faults."""
+        return DelayedGossip(self)
+
+    def for_seed(self, seed: int) -> Network:
+        """Return the network with the speeds and latencies that a seed draws. Seeds that draw the same share one object."""
+        cluster = self.cluster_or_default
+        is_random = cluster.speed_sigma or cluster.slow_workers or cluster.links.latency_sigma
+        return (
+            dataclasses.replace(self, seed=seed) if is_random and self.exchanges_overlap is not None else self
+        )
 
     @property
     def cluster_or_default(self) -> Cluster:
@@ -221,7 +248,9 @@ class Network:
         """Everything a timeline depends on, to be compared: two algorithms with equal clocks run on one trace."""
         rates = getattr(self.topology, "edge_rates", np.zeros(0)).tobytes()
         # Exchanges are in the rates; sums are only asked after.
-        demand = dataclasses.replace(self.demand, exchanges_per_s=0.0, conserved_sum=False)
+        demand = dataclasses.replace(
+            self.demand, exchanges_per_s=0.0, conserved_sum=False, independent_clocks=False
+        )
         if self.cluster is None or self.cluster.faults == Faults():
             demand = dataclasses.replace(demand, common_state=False)
         if self.cluster is None:  # messages take no time

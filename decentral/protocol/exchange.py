@@ -1,4 +1,4 @@
-"""Pairwise exchanges that a coordinator arranges. Rendezvous uses them, and so do live runs of pairwise rounds.
+"""Pairwise exchanges that a coordinator arranges, for edge clocks, rendezvous and live runs of pairwise rounds.
 
 An exchange that has begun is finished even if one of its workers crashes, so that both ends change or neither does. No
 node needs to know the state of another one.
@@ -12,65 +12,78 @@ from decentral.protocol.node import Node
 
 
 class ExchangeWorker(Node):
-    """A worker that swaps messages with the partner that the coordinator names.
+    """A worker that swaps messages with the partners that the coordinator names. Several exchanges may be in flight.
 
     Attributes:
         semantics: ``"paired"``, ``"atomic"`` or ``"stale"``, see :class:`~decentral.Rendezvous`.
-        number: Number of the worker's latest exchange.
-        partner: The worker whose message is awaited, or None.
+        awaited: By the number of each exchange whose message has not arrived, the partner and whether this worker's own
+            message was lost.
     """
 
     def __init__(self, ctx: Context, semantics: str = "paired") -> None:
         super().__init__(ctx)
-        self.semantics, self.number = semantics, -1
-        self.partner: int | None = None
-        self._open_slot: int | None = None
-        self._own_lost = False
+        self.semantics = semantics
+        self.awaited: dict[int, tuple[int, bool]] = {}
+        self._open_slots: dict[int, int] = {}
+        self._last_announced = -1
+        self._unannounced: set[int] = set()
 
-    def begin_exchange(self, partner: int, number: int) -> None:
-        """Send this worker's message of an exchange, unless it has been sent already."""
-        if number <= self.number:
-            return
-        if self._open_slot is not None:
-            self.cancel_exchange(self.number)
-        ctx = self.ctx
-        self.number, self.partner, link = number, partner, ctx.link(partner)
-        inbound = 2 * number + (ctx.rank > partner)
+    def announce(self) -> None:
+        """Tell the coordinator whether this worker is up."""
+        self.ctx.notify(COORDINATOR, "set_up", self.ctx.rank, self.ctx.is_up)
+
+    def begin_exchange(self, partner: int, number: int, announced: bool = True) -> None:
+        """Send this worker's message of an exchange, unless it has been sent already.
+
+        Args:
+            partner: The other worker.
+            number: Number of the exchange. The coordinator announces them in ascending order.
+            announced: False if the partner's message has overtaken the coordinator's, which happens in live runs.
+        """
+        if not announced:
+            self._unannounced.add(number)
+        else:
+            self._last_announced = number
+            if number in self._unannounced:
+                self._unannounced.remove(number)
+                return
+        ctx, own_lost = self.ctx, False
+        link, inbound = ctx.link(partner), 2 * number + (ctx.rank > partner)
         if self.semantics == "paired":
-            self._open_slot, self._own_lost = inbound, ctx.offer(link, inbound ^ 1, inbound, number).lost
+            self._open_slots[number], own_lost = inbound, ctx.offer(link, inbound ^ 1, inbound, number).lost
         elif self.semantics == "stale":
             ctx.push(link, inbound ^ 1, number)
         else:
             ctx.transmit(link, None, number)
+        self.awaited[number] = partner, own_lost
 
     def on_arrival(self, message: Message) -> None:
         """Apply the partner's message, and report its arrival to the coordinator."""
         ctx, number = self.ctx, message.tag
-        if number > self.number:  # In a live run, the partner's message can overtake the coordinator's.
-            self.begin_exchange(message.sender, number)
-        elif number < self.number or self.partner is None:  # The sender's process has died since.
+        if number > self._last_announced:
+            self.begin_exchange(message.sender, number, announced=False)
+        awaited = self.awaited.pop(number, None)
+        if awaited is None:  # The sender's process has died since.
             return
-        self.partner, took_ns = None, ctx.now_ns - message.sent_ns
+        took_ns = ctx.now_ns - message.sent_ns
         if self.semantics == "stale":
             op = RECEIVE if ctx.is_up and not message.lost else DROP
             ctx.execute(op, ctx.rank, message.slot, took_ns=took_ns)
-        elif self.semantics == "paired" and not (message.lost or self._own_lost):
-            self._open_slot = None
-            ctx.execute(EXCHANGE_COMMIT, ctx.rank, message.slot, took_ns=took_ns)
+        elif self.semantics == "paired" and not (message.lost or awaited[1]):
+            ctx.execute(EXCHANGE_COMMIT, ctx.rank, self._open_slots.pop(number), took_ns=took_ns)
         ctx.notify(COORDINATOR, "report", ctx.rank, number, message.lost, took_ns)
 
     def cancel_exchange(self, number: int) -> None:
         """Give up a paired exchange that has not been applied."""
-        if number == self.number and self._open_slot is not None:
-            self.ctx.execute(CANCEL, self.ctx.rank, self._open_slot)
-            self._open_slot = None
+        if number in self._open_slots:
+            self.ctx.execute(CANCEL, self.ctx.rank, self._open_slots.pop(number))
 
     def on_process_lost(self, worker: int) -> None:
         """Stop waiting for a partner whose process has died."""
-        if worker == self.partner:
-            self.partner = None
-            self.cancel_exchange(self.number)
-            self.ctx.notify(COORDINATOR, "report", self.ctx.rank, self.number, True, 0)
+        for number in [number for number, (partner, _) in self.awaited.items() if partner == worker]:
+            del self.awaited[number]
+            self.cancel_exchange(number)
+            self.ctx.notify(COORDINATOR, "report", self.ctx.rank, number, True, 0)
 
 
 class ExchangeCoordinator(Node):
@@ -80,16 +93,21 @@ class ExchangeCoordinator(Node):
         semantics: ``"paired"``, ``"atomic"`` or ``"stale"``, see :class:`~decentral.Rendezvous`.
         exchanges: Number of exchanges started so far.
         in_progress: The two workers of each unfinished exchange, by its number.
+        is_up: Whether each worker has announced that it is up.
     """
 
     def __init__(self, ctx: Context, semantics: str = "paired") -> None:
         super().__init__(ctx)
-        self.semantics, self.exchanges = semantics, 0
+        self.semantics, self.exchanges, self.is_up = semantics, 0, [False] * ctx.n_workers
         self.in_progress: dict[int, tuple[int, int]] = {}
         self._first_reports: dict[int, tuple[int, bool]] = {}
 
     def on_start(self) -> None:
         """Do nothing, because a coordinator computes no gradients."""
+
+    def set_up(self, worker: int, is_up: bool) -> None:
+        """Note that a worker has started, recovered or crashed."""
+        self.is_up[worker] = is_up
 
     def pair(self, low: int, high: int) -> None:
         """Start an exchange between two workers, given in ascending order."""
@@ -118,5 +136,6 @@ class ExchangeCoordinator(Node):
 
     def on_process_lost(self, worker: int) -> None:
         """Report in the place of a worker whose process has died."""
+        self.set_up(worker, False)
         for number in [number for number, ends in self.in_progress.items() if worker in ends]:
             self.report(worker, number, False, 0)

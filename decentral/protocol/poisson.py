@@ -1,63 +1,81 @@
-"""Independent Poisson clocks: the model of the theory. Every event happens at one instant."""
+"""Independent Poisson clocks on the edges of a graph, as in the analyses of A2CiD2 and DADAO."""
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import math
-from collections.abc import Iterator
+import warnings
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from numbers import Real
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
-from decentral.engine.ops import EXCHANGE, GRADIENT
+from decentral.engine.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
 from decentral.engine.trace import Replica, Trace, joined
-from decentral.errors import InvalidInput, Needs, suggest
+from decentral.errors import InvalidInput, Needs, check_number, suggest
 from decentral.protocol.base import Demand, Gradients, Network, Stop, Time
-from decentral.timing import Faults, Links, PoissonClocks, Purpose, poisson_ticks
-from decentral.timing.cluster import Cluster
-from decentral.timing.compute import Constant, Device, Exponential
+from decentral.protocol.cluster_protocol import PIECE_EVENTS
+from decentral.protocol.context import COORDINATOR, Context
+from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, fixed_delays_ns, independent_pieces
+from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol
+from decentral.protocol.service import gradient_rate
+from decentral.protocol.simulator import Simulator
+from decentral.timing import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
+from decentral.timing.edge_links import EdgeLinks
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
-
-PIECE_EVENTS = 2**18
-"""Events that are drawn together where all are kept."""
+from decentral.topology.rates import optimal_rates_within
 
 
 @dataclass(frozen=True)
-class Poisson:
-    """A gradient clock per worker and an exchange clock per edge, all independent.
+class Poisson(NodeProtocol):
+    """Pairwise gossip with an independent Poisson clock on every edge. This is the default protocol.
 
-    Exchanges are *atomic*: both messages are taken and applied at the same instant, after both workers have flowed to
-    it; the sum of what the algorithm conserves is conserved. The time unit of both papers is the expected time of one
-    gradient: with the default rate that is one second.
+    *Without a cluster* this is the model of the papers. Every worker has a Poisson clock for its gradients too, and all events
+    take no time. An exchange is atomic: both messages are computed and applied at the same instant.
 
-    On a cluster each worker's gradient clock ticks at its own speed's rate (its compute times are not otherwise used);
-    links and failures are refused: exchanges of ideal clocks take no time.
+    *On a cluster* workers compute gradients back to back at their own speeds. When an edge ticks, both ends compute their
+    messages. Each end applies the difference of the two when the other's message arrives, so sums over the workers are
+    conserved. Nobody waits, and a worker may have many exchanges in flight. Gossip, A2CiD2 and DADAO then adapt their step
+    sizes to the delays (``docs/delays.md``). A graph whose edges have ``latency_s`` or ``bandwidth_bytes_per_s`` counts as a
+    cluster.
+
+    *Bandwidth.* An edge ticks more slowly than requested if its links or NICs would otherwise exceed ``max_utilization``.
+    A topology with ``rates="optimal"`` is optimized again under these limits. ``result.networks[0].topology.edge_rates`` has the
+    rates that were used.
+
+    *Faults.* A tick is skipped if an end is down or a partition separates the ends. An exchange that has begun is finished
+    even during an outage. If one of its messages is lost, it is canceled at both ends.
 
     Args:
-        gradients_per_s: rate of each worker's gradient clock; 0 for gossip alone. A cluster has its own; algorithms that take
-            their gradients in exchanges (``dual_exchange``) have none.
-        exchanges_per_s: exchanges per worker and second (on a cluster: per mean time between two gradients), so that the
-            edges tick ``n/2`` times as often in total; by default what the algorithm asks for (gossip and A2CiD2: 1; DADAO:
-            sqrt(2 chi_1 chi_2) in total). The total is shared between the edges in proportion to the topology's edge rates.
-        schedule: a key of ``SCHEDULES`` for a graph that changes: its rounds' graphs in turn, with uniform rates and the
-            same total; ``chi_1`` and ``chi_2`` are then the worst of any of them. DADAO's experiments have
-            ``"random_geometric"``.
-        switch_s: how long a graph stays; by default 1/chi_1, chi_1 for a total rate of 1: the graph at t is number
-            floor(t chi_1), as in DADAO's released code (whose comment says 1/chi_1).
-        rounds: graphs of the schedule before it repeats, where it draws them.
-        radius: of ``"random_geometric"``.
+        gradients_per_s: Rate of each worker's gradient clock, or 0 for gossip without gradients. On a cluster, the compute
+            model sets the rate, and only 0 and the default are allowed.
+        exchanges_per_s: Exchanges per worker and time unit, which is one second without a cluster and the mean time of a
+            gradient on one. All edges together tick ``n / 2`` times as often, in proportion to the topology's edge rates. By
+            default the algorithm chooses: gossip and A2CiD2 ask for 1, and DADAO for ``sqrt(2 chi_1 chi_2)`` in total.
+        schedule: A key of ``SCHEDULES``, for a time-varying graph. Its graphs are used in turn, with uniform rates and the
+            same total, and ``chi_1`` and ``chi_2`` are the worst of any of them. DADAO's experiments use
+            ``"random_geometric"``. Links must then take no time.
+        switch_s: How long each graph is used. The default is ``1 / chi_1`` for a total rate of 1, as in DADAO's released code,
+            where the graph at time t has the number ``floor(t chi_1)``.
+        rounds: Number of graphs before a random schedule repeats.
+        radius: Radius of the schedule ``"random_geometric"``.
+        max_utilization: The largest share of a link's or a NIC's capacity that exchanges may use, between 0 and 1. Above the
+            default, queues lengthen the delays by more than the additional exchanges gain.
 
     References:
-        Nabli, Oyallon: DADAO (ICML 2023); Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023).
+        Nabli, Oyallon: DADAO (ICML 2023); Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023). Both papers assume that
+        exchanges take no time.
     """
 
+    meets: ClassVar[str] = "exchange"
     needs: ClassVar[Needs] = {
-        "cluster.compute": (
-            "Poisson clocks take its mean alone, and make it exponential",
-            lambda self, network: isinstance(network.cluster.compute, Constant | Exponential | Device),
+        "max_utilization": (
+            "it needs a cluster with finite bandwidth",
+            lambda self, network: network.cluster_or_default.links != Links(),
         )
     }
     gradients_per_s: float = 1.0
@@ -66,8 +84,10 @@ class Poisson:
     switch_s: float | None = None
     rounds: int | None = None
     radius: float | None = None
+    max_utilization: float = 0.5
 
     def __post_init__(self) -> None:
+        check_number("protocol.max_utilization", self.max_utilization, 0, 1, above=True, below=True)
         _check_rate("protocol.gradients_per_s", self.gradients_per_s, zero=True)
         if self.exchanges_per_s is not None:
             _check_rate("protocol.exchanges_per_s", self.exchanges_per_s, zero=False)
@@ -89,30 +109,71 @@ class Poisson:
     def network(
         self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
     ) -> Network:
-        """The topology with its edges ticking at the rates of this run."""
+        """Return the topology with the rates at which its edges tick in this run.
+
+        Raises:
+            InvalidInput: The algorithm does not exchange in pairs, the graph is directed, or a setting needs ideal clocks.
+        """
         meeting = demand.choose("poisson", ("exchange", "dual_exchange"))
         if not isinstance(topology, Topology):
             raise InvalidInput("topology", topology.name, "an undirected graph", "Exchanges go both ways.")
         per_worker = demand.exchanges_per_s if self.exchanges_per_s is None else self.exchanges_per_s
         rate, unit_s = float(self.gradients_per_s), 1.0
         if cluster is not None:
-            if cluster.links != Links() or cluster.faults != Faults() or self.gradients_per_s != 1.0:
-                raise InvalidInput(
-                    "cluster", "links, faults, or gradients_per_s beside it", "compute times and speeds alone",
-                    "Exchanges of ideal clocks take no time; on links use rendezvous, rounds, all_reduce, mailbox or server.",
-                )  # fmt: skip
-            rate = cluster.gradient_rate(topology.n)
-            unit_s = 1 / rate
+            self._check_cluster(demand, cluster, meeting)
+            unit_s = 1 / gradient_rate(topology, demand.service, cluster)
+            rate /= unit_s
         if meeting == "dual_exchange":
             rate = 0.0
         worst = None
         if self.schedule is not None:
             schedule = self._graphs(topology)
-            topology = schedule.union()
+            topology = dataclasses.replace(schedule.union(), units=topology.units)
             each = [graph.with_total_rate(per_worker * topology.n / 2) for graph in schedule.topologies()]
             worst = max(graph.chi_1 for graph in each), max(graph.chi_2 for graph in each)
         topology = topology.with_total_rate(per_worker * topology.n / 2)
-        return Network(topology, rate, unit_s, demand, cluster, worst)
+        if cluster is None:
+            return Network(topology, rate, unit_s, demand, None, worst)
+        if cluster.links != Links() and demand.message_bytes:
+            topology = self._within_capacity(topology, demand.message_bytes, cluster, unit_s)
+        return Network(topology, rate, unit_s, demand, cluster, worst, exchanges_overlap=True)
+
+    def _check_cluster(self, demand: Demand, cluster: Cluster, meeting: str) -> None:
+        demand.check_sum(cluster)
+        if meeting == "dual_exchange":
+            raise InvalidInput(
+                "cluster", "a cluster", "none with this algorithm",
+                "It computes its gradients at the instant of an exchange, which only ideal clocks model. Remove the cluster "
+                "and the link attributes of the graph, or use DADAO.",
+            )  # fmt: skip
+        if self.gradients_per_s not in (0, 1):
+            advice = "On a cluster, cluster.compute and cluster.speeds set the rate of the gradients."
+            raise InvalidInput("protocol.gradients_per_s", self.gradients_per_s, "0 or the default", advice)
+        if self.schedule is not None and cluster.links != Links():
+            raise InvalidInput(
+                "protocol.schedule", self.schedule, "none if links take time",
+                "Step sizes for delays are only known for a fixed graph. Remove the schedule or cluster.links, or use Rounds().",
+            )  # fmt: skip
+
+    def _within_capacity(
+        self, topology: Topology, message_bytes: int, cluster: Cluster, unit_s: float
+    ) -> Topology:
+        """Return the topology with edge rates that keep every link and NIC at or below ``max_utilization``."""
+        links, requested = EdgeLinks(cluster.links, topology, message_bytes, 0), topology.edge_rates
+        limits = links.busy_s / (unit_s * self.max_utilization)
+        if not (limits @ requested > 1).any():
+            return topology
+        rates = links.capped(requested / unit_s, self.max_utilization) * unit_s
+        if topology.rates_are_optimal:
+            rates = optimal_rates_within(topology.n, topology.edges, topology.total_rate, limits, rates)
+        if self.exchanges_per_s is not None and rates.sum() < 0.99 * topology.total_rate:
+            warnings.warn(
+                f"protocol.exchanges_per_s is {self.exchanges_per_s:g}, but the links and NICs carry only "
+                f"{2 * rates.sum() / topology.n:.3g} at protocol.max_utilization = {self.max_utilization:g}, so the edges tick "
+                "at that rate. Compress the messages, or raise the bandwidth or max_utilization.",
+                stacklevel=3,
+            )
+        return topology.with_edge_rates(rates)
 
     def _graphs(self, topology: Topology) -> Schedule:
         given = {
@@ -122,25 +183,58 @@ class Poisson:
         return SCHEDULES[self.schedule](topology, **given)
 
     def events_per_gradient(self, network: Network) -> float:
-        """One, and the exchanges that go with it."""
+        """Return the expected number of events per gradient, including those of its share of the exchanges."""
         rate = network.gradients_per_s * network.time_unit_s * network.undirected.n
-        return 1 + network.undirected.total_rate / rate if rate else 1.0
+        exchanges = network.undirected.total_rate / rate if rate else 0.0
+        if network.cluster is None:
+            return 1 + exchanges
+        return 2 + 2 * (network.demand.service is not None) + 3 * exchanges
 
     def timeline(self, network: Network, stop: Stop, seed: int) -> Trace:
-        """All ticks up to the stop, in order of time.
+        """Return all events up to the stop, in order of time.
 
-        Ticks are rounded to nanoseconds; at the same nanosecond gradients come first, then the lower worker or edge.
+        Ticks are rounded to nanoseconds. At the same nanosecond, gradients are applied first, and lower workers and edges
+        precede higher ones.
         """
-        return joined(list(self.stream(network, stop, seed).pieces(PIECE_EVENTS)))
+        if network.cluster is None:
+            return joined(list(self.stream(network, stop, seed).pieces(PIECE_EVENTS)))
+        return super().timeline(network, stop, seed)
 
-    def stream(self, network: Network, stop: Stop, seed: int) -> _Ticks:
-        """The same events piece by piece. On a graph that changes the ticks of its edges, 12 bytes each, are all there."""
-        return _Ticks(self, network, stop, int(seed))
+    def stream(self, network: Network, stop: Stop, seed: int) -> Any:
+        """Return the same events as a source of pieces. A time-varying graph keeps all its ticks, at 12 bytes each."""
+        if network.cluster is None:
+            return _Ticks(self, network, stop, int(seed))
+        return super().stream(network, stop, seed)
 
-    def exchanges(self, network: Network, seed: int, horizon_s: float) -> PoissonClocks | _Drawn:
-        """The clocks of the edges."""
+    def run(
+        self, network: Network, seed: int, horizon_s: float, events: int
+    ) -> Generator[Trace, None, str | None]:
+        """Simulate one run on a cluster. If nothing can queue or fail, the events are generated in bulk."""
+        delays_ns = fixed_delays_ns(network, seed)
+        if delays_ns is None:
+            return (yield from super().run(network, seed, horizon_s, events))
+        clocks = self.edge_clocks(network, seed)
+        yield from independent_pieces(network, seed, clocks, delays_ns, self.ops(network), horizon_s, events)
+        return None
+
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return the workers and the node that holds the edge clocks."""
+        return {**dict.fromkeys(range(network.topology.n), ClockedWorker), COORDINATOR: EdgeClocks}
+
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops of a run on a cluster: those of gradients and of paired exchanges."""
+        return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
+
+    def diagnose(self, run: Simulator) -> str | None:
+        """Return None, because no worker ever waits for another one."""
+        return None
+
+    def edge_clocks(
+        self, network: Network, seed: int, horizon_s: float = math.inf
+    ) -> PoissonClocks | _Changing:
+        """Return the clocks of the edges, which do not tick after the horizon."""
         if self.schedule is not None:
-            return _Drawn(*self._changing_ticks(network, seed, horizon_s))
+            return _Changing(partial(self._changing_ticks, network, seed), horizon_s, network.time_unit_s)
         topology = network.undirected
         rates, (low, high) = topology.edge_rates / network.time_unit_s, topology.edges.T
         return PoissonClocks(seed, Purpose.EXCHANGE_CLOCK, low, high, rates, horizon_s)
@@ -174,16 +268,9 @@ class Poisson:
         return ticks_ns, edge
 
 
-def _gradient_rates(network: Network, seed: int) -> np.ndarray:
-    n = network.undirected.n
-    if network.cluster is not None and network.gradients_per_s:
-        return network.cluster.speed_of(n, seed) / network.cluster.compute.mean_s
-    return np.full(n, network.gradients_per_s)
-
-
 @dataclass(frozen=True)
 class _Ticks:
-    """A :class:`decentral.protocol.base.Source` of Poisson clocks."""
+    """A :class:`decentral.protocol.base.Source` of ideal Poisson clocks, whose events take no time."""
 
     protocol: Poisson
     network: Network
@@ -192,7 +279,7 @@ class _Ticks:
     _rates: np.ndarray = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "_rates", _gradient_rates(self.network, self.seed))
+        object.__setattr__(self, "_rates", np.full(self.network.topology.n, self.network.gradients_per_s))
 
     @cached_property
     def horizon_s(self) -> float:
@@ -226,7 +313,7 @@ class _Ticks:
         else:  # the last one may tick just after the nanosecond it is rounded to
             end_s, left = self.horizon_s, self.stop.gradients
             gradients = self._clocks(math.inf)
-        exchanges = self.protocol.exchanges(self.network, self.seed, end_s)
+        exchanges = self.protocol.edge_clocks(self.network, self.seed, end_s)
         rates = self._rates.sum(), topology.total_rate / self.network.time_unit_s
         # Each piece asks every clock.
         span_ns = math.ceil(1e9 * max(events, (topology.n + len(topology.edges)) // 2) / sum(rates))
@@ -244,18 +331,40 @@ class _Ticks:
             yield _ordered(gradient_ns, worker, exchange_ns, topology.edges[edge], topology.n, replica)
 
 
-class _Drawn:
-    """Ticks that are there already, clock after clock, read as those of :class:`~decentral.timing.PoissonClocks`."""
+class _Changing:
+    """The edge clocks of a time-varying graph, which are read like :class:`~decentral.timing.PoissonClocks`.
 
-    def __init__(self, ticks_ns: np.ndarray, clock: np.ndarray) -> None:
-        order = np.argsort(ticks_ns, kind="stable")
-        self._ticks_ns, self._clock, self._read = ticks_ns[order], clock[order], 0
+    Args:
+        draw: ``draw(horizon_s)`` returns all ticks up to a finite horizon, and their edges.
+        horizon_s: The time after which no edge ticks. If it is infinite, the ticks are drawn for doubling horizons, so that
+            they do not depend on how they are read.
+        first_s: The first of those horizons.
+    """
+
+    def __init__(
+        self, draw: Callable[[float], tuple[np.ndarray, np.ndarray]], horizon_s: float, first_s: float
+    ) -> None:
+        self._draw, self._is_endless = draw, math.isinf(horizon_s)
+        self._drawn_s, self._next_s = -1.0, first_s if self._is_endless else horizon_s
+        self._ticks_ns, self._edge = np.zeros(0, np.int64), np.zeros(0, np.int32)
 
     def until(self, border_ns: int, expected: float) -> tuple[np.ndarray, np.ndarray]:
-        """``(ticks_ns, clocks)`` after the last border and up to this one."""
-        here = slice(self._read, int(np.searchsorted(self._ticks_ns, border_ns, side="right")))
-        self._read = here.stop
-        return self._ticks_ns[here], self._clock[here]
+        """Return ``(ticks_ns, edges)`` after the previous border and up to this one."""
+        while self._drawn_s < 0 or (self._is_endless and round(self._drawn_s * 1e9) < border_ns):
+            ticks_ns, edge = self._draw(self._next_s)
+            order = np.argsort(ticks_ns, kind="stable")
+            order = order[ticks_ns[order] > round(self._drawn_s * 1e9)]
+            self._ticks_ns, self._edge = (
+                np.append(self._ticks_ns, ticks_ns[order]),
+                np.append(self._edge, edge[order]),
+            )
+            self._drawn_s, self._next_s = self._next_s, 2 * self._next_s
+        count = int(np.searchsorted(self._ticks_ns, border_ns, side="right"))
+        (ticks_ns, self._ticks_ns), (edge, self._edge) = (
+            np.split(self._ticks_ns, [count]),
+            np.split(self._edge, [count]),
+        )
+        return ticks_ns, edge
 
 
 def _ordered(gradient_ns, worker, exchange_ns, ends, n: int, replica: Replica) -> Trace:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
@@ -19,11 +20,12 @@ from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
-from decentral.timing import Cluster, Purpose
+from decentral.timing import Cluster, Links, Purpose
 from decentral.timing.transport import NO_NIC, LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 COUNTS = ("poisson", "fixed")
+PAIRINGS = ("fair", "released")
 MESSAGES = {
     "paired": (EXCHANGE_START, EXCHANGE_COMMIT, CANCEL),
     "atomic": (EXCHANGE,),
@@ -34,6 +36,9 @@ _POISSON_PART = 500.0
 """A Poisson number with a larger mean is drawn as a sum, because exp(-mean) must not underflow."""
 _STARVED = 10
 """A worker is reported as starved if it has waited for this many mean gradient times and for half of the run."""
+_LEAD = 3
+"""With fair pairing, the number of exchanges that an edge may make while another edge of the same worker waits for one."""
+_NEVER = (-1,) * _LEAD
 
 
 def poisson_counts(mean: float, uniforms: Iterator[float]) -> Iterator[int]:
@@ -71,7 +76,7 @@ class RendezvousWorker(ExchangeWorker):
 
     def on_start(self) -> None:
         """Request the first exchange."""
-        self.ctx.defer(self._announce)  # An outage may begin at this instant.
+        self.ctx.defer(self.announce)  # An outage may begin at this instant.
         self._request(int(self.ctx.n_workers > 1))
 
     def on_gradient_done(self) -> None:
@@ -90,14 +95,11 @@ class RendezvousWorker(ExchangeWorker):
 
     def on_crash(self) -> None:
         """Withdraw from matching."""
-        self._announce()
+        self.announce()
 
     def on_recovery(self) -> None:
         """Take part in matching again."""
-        self._announce()
-
-    def _announce(self) -> None:
-        self.ctx.notify(COORDINATOR, "set_up", self.ctx.rank, self.ctx.is_up)
+        self.announce()
 
 
 class Matchmaker(ExchangeCoordinator):
@@ -112,12 +114,21 @@ class Matchmaker(ExchangeCoordinator):
         protocol: Any = ctx.protocol
         super().__init__(ctx, protocol.messages)
         n = ctx.n_workers
-        self.pending, self.is_up, self.is_busy = [0] * n, [False] * n, [False] * n
+        self.pending, self.is_busy = [0] * n, [False] * n
         self.waiting: dict[int, int] = {}
         self._queued: set[int] = set()
-        self._last_exchange: list[dict[int, int]] = [{} for _ in range(n)]
+        # For each worker and neighbor, the numbers of their last _LEAD exchanges, the latest first.
+        self._history: list[dict[int, tuple[int, ...]]] = [{} for _ in range(n)]
         self._neighbors = cache(lambda worker: frozenset(ctx.environment.neighbors_of(worker)))
         self._partitions = ctx.environment.partitions.intervals
+        # Edges can only starve if exchanges take time.
+        self._is_fair = protocol.pairing == "fair" and (
+            ctx.is_live or ctx.environment.cluster.links != Links()
+        )
+        self._yielding: defaultdict[int, dict[int, None]] = defaultdict(dict)
+        # Each worker's latest exchange as (partner, start_ns), and the duration of the last finished one on each edge.
+        self._latest = [(-1, 0)] * n
+        self._took_ns: list[dict[int, int]] = [{} for _ in range(n)]
 
     def on_start(self) -> None:
         """Arrange to match all waiting workers again whenever a partition begins or ends."""
@@ -132,7 +143,7 @@ class Matchmaker(ExchangeCoordinator):
 
     def set_up(self, worker: int, is_up: bool) -> None:
         """Note that a worker has started, recovered or crashed."""
-        self.is_up[worker] = is_up
+        super().set_up(worker, is_up)
         self.waiting.pop(worker, None)
         self._make_available(worker)
 
@@ -143,11 +154,15 @@ class Matchmaker(ExchangeCoordinator):
             self._make_available(worker)
         elif self.protocol.wait:
             self.ctx.notify(worker, "resume")
+        if self._is_fair:
+            partner, start_ns = self._latest[worker]
+            self._took_ns[worker][partner] = self.ctx.now_ns - start_ns
+            for other in self._yielding.pop(worker, ()):
+                self._enqueue(other)
 
     def on_process_lost(self, worker: int) -> None:
         """Forget the requests of a worker whose process has died."""
         self.pending[worker] = 0
-        self.set_up(worker, False)
         super().on_process_lost(worker)
 
     def _make_available(self, worker: int) -> None:
@@ -175,20 +190,31 @@ class Matchmaker(ExchangeCoordinator):
         waiting = self.waiting
         if worker not in waiting:
             return
-        neighbors, last = self._neighbors(worker), self._last_exchange[worker]
+        neighbors, history = self._neighbors(worker), self._history[worker]
         best = None
         # Scanning the smaller collection keeps both sparse and dense graphs cheap.
         for other in neighbors if len(neighbors) < len(waiting) else waiting:
             if other in waiting and other in neighbors:
-                priority = waiting[other], last.get(other, -1), other
-                if (best is None or priority < best) and not (
-                    self._partitions and self._are_separated(worker, other)
+                recent = history.get(other, _NEVER)
+                priority = waiting[other], recent[0], other
+                if (
+                    (best is None or priority < best)
+                    and not (self._partitions and self._are_separated(worker, other))
+                    and not (
+                        self._is_fair
+                        and (self._yields(worker, other, recent) or self._yields(other, worker, recent))
+                    )
                 ):
                     best = priority
         if best is None:
             return
         partner = best[2]
-        last[partner] = self._last_exchange[partner][worker] = self.exchanges
+        history[partner] = self._history[partner][worker] = (
+            self.exchanges,
+            *history.get(partner, _NEVER)[:-1],
+        )
+        now_ns = self.ctx.now_ns
+        self._latest[worker], self._latest[partner] = (partner, now_ns), (worker, now_ns)
         del waiting[worker], waiting[partner]
         self.pending[worker] -= 1
         self.pending[partner] -= 1
@@ -197,6 +223,26 @@ class Matchmaker(ExchangeCoordinator):
             self.pair(worker, partner)
         else:
             self.pair(partner, worker)
+
+    def _yields(self, worker: int, partner: int, recent: tuple[int, ...]) -> bool:
+        """Return whether a worker waits for a busy neighbor instead of using the edge to ``partner`` once more.
+
+        Of two workers that keep missing each other, at least the one with the longer exchanges waits. A worker is woken when
+        the neighbor's exchange ends, so waiting cannot deadlock.
+        """
+        since = recent[-1]
+        for other in self._neighbors(worker) if since >= 0 else ():
+            if (
+                self.is_busy[other]
+                and self.pending[other]
+                and self._history[worker].get(other, _NEVER)[0] < since
+                and self._took_ns[other].get(self._latest[other][0], 0) <= 2 * self._took_ns[worker][partner]
+                and self.is_up[other]
+                and not (self._partitions and self._are_separated(worker, other))
+            ):
+                self._yielding[other][worker] = None
+                return True
+        return False
 
     def _are_separated(self, worker: int, other: int) -> bool:
         return self.ctx.healed_ns(worker, other) > self.ctx.now_ns
@@ -221,6 +267,11 @@ class Rendezvous(NodeProtocol):
     *available* when it has a pending exchange and is not already communicating. An available worker is matched with the
     neighbor that has been available longest. Ties go to the neighbor it met least recently, and then to the lowest rank.
     An exchange occupies both workers until both messages have arrived.
+
+    If exchanges take time, that rule alone can lock workers into pairs: two partners become available together, find their
+    other neighbors busy, and are matched again. With ``pairing="fair"``, a worker that has used an edge three times since
+    it last met another neighbor therefore waits for that neighbor, provided that the neighbor has a pending exchange and that
+    its current one is at most twice as long. This rule is ours. The topology's edge rates do not influence the pairing.
 
     Each worker takes part in ``exchanges_per_gradient`` exchanges per gradient only if its neighbors request as many and
     the links keep up. The hub of a star, for example, makes the leaves wait. ``trace.realised_rates()`` reports the
@@ -247,6 +298,7 @@ class Rendezvous(NodeProtocol):
             one exchange after every second gradient.
         messages: ``"paired"``, ``"atomic"`` or ``"stale"``.
         wait: If True, a gradient starts only when no exchange is pending (blocking gossip).
+        pairing: ``"fair"`` keeps edges from starving. ``"released"`` is the pairing of the authors' code.
 
     Raises:
         RunFailed: From ``timeline`` and ``stream``, if the workers are deadlocked or all wait for workers that stay down.
@@ -259,12 +311,13 @@ class Rendezvous(NodeProtocol):
     count: str = "poisson"
     messages: str = "paired"
     wait: bool = False
+    pairing: str = "fair"
 
     def __post_init__(self) -> None:
         if self.exchanges_per_gradient is not None:
             name = "protocol.exchanges_per_gradient"
             check_number(name, self.exchanges_per_gradient, 0, math.inf, above=True)
-        for name, allowed in (("count", COUNTS), ("messages", MESSAGES)):
+        for name, allowed in (("count", COUNTS), ("messages", MESSAGES), ("pairing", PAIRINGS)):
             value = getattr(self, name)
             if value not in allowed:
                 raise InvalidInput(f"protocol.{name}", value, "a known kind", suggest(str(value), allowed))
@@ -280,7 +333,7 @@ class Rendezvous(NodeProtocol):
         """The topology with ``exchanges_per_gradient`` n/2 exchanges per unit of time: the mean time of a gradient.
 
         Raises:
-            InvalidInput: the algorithm cannot meet in pairs, or the topology is directed.
+            InvalidInput: The algorithm does not exchange in pairs or needs independent clocks, or the topology is directed.
         """
         demand.choose("rendezvous", ("exchange",))
         if not isinstance(topology, Topology):
@@ -288,9 +341,16 @@ class Rendezvous(NodeProtocol):
             raise InvalidInput("topology", topology.name, "an undirected graph", advice)
         cluster = cluster or Cluster()
         demand.check_sum(cluster, "rendezvous with messages = 'stale'" if self.messages == "stale" else "")
+        if demand.independent_clocks:
+            raise InvalidInput(
+                "protocol", "rendezvous", "poisson, the default, with this algorithm",
+                "DADAO's step sizes need an independent clock on every edge. Rendezvous exchanges in bursts after gradients, "
+                "and DADAO diverges on it. Leave the protocol out: Poisson() accepts the same cluster. To run it on "
+                "rendezvous regardless, set algorithm.step_sizes = 'paper'.",
+            )  # fmt: skip
         rate = gradient_rate(topology, demand.service, cluster)
         topology = topology.with_total_rate(self.exchange_rate(demand) * topology.n / 2)
-        return Network(topology, rate, 1 / rate, demand, cluster)
+        return Network(topology, rate, 1 / rate, demand, cluster, exchanges_overlap=False)
 
     def events_per_gradient(self, network: Network) -> float:
         """A start and a commit, those of its half of the exchanges, and where a unit is asked request and service."""

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from decentral.engine import ops
 from decentral.errors import InvalidInput
-from decentral.protocol import AllReduce, Federated, Network, NodeProtocol, Poisson, Rendezvous, Rounds
+from decentral.protocol import AllReduce, Federated, Network, NodeProtocol, Rendezvous, Rounds
 from decentral.protocol.base import kind_of
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import GRADIENT_OPS, raise_in_node
@@ -39,11 +39,8 @@ def check_protocol(protocol: Any) -> None:
     if not (
         protocol.runs_live if isinstance(protocol, NodeProtocol) else isinstance(protocol, Rounds | AllReduce)
     ):
-        allowed = "one that runs live: rendezvous, mailbox, server, federated, rounds, all_reduce, or your own NodeProtocol"
-        advice = "Real workers have no Poisson clocks: --set protocol.kind=rendezvous" * isinstance(
-            protocol, Poisson
-        )
-        raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed, advice)
+        allowed = "poisson, rendezvous, mailbox, server, federated, rounds, all_reduce or your own NodeProtocol in a live run"
+        raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed)
     for kind, names in SIMULATED_ONLY.items():
         for name in names if isinstance(protocol, kind) else ():
             if getattr(protocol, name) != getattr(kind, name):

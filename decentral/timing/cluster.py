@@ -192,23 +192,21 @@ def on_network(
     return Cluster(compute, links_of_network(network), faults, speeds, slow_workers, slow_factor, speed_sigma)
 
 
-def linked(
-    cluster: Cluster | None, topology: Topology | DirectedTopology, *, ideal: bool = False
-) -> Cluster | None:
-    """The cluster with the links that the edges of the user's graph say.
+def linked(cluster: Cluster | None, topology: Topology | DirectedTopology) -> Cluster | None:
+    """Return the cluster with the links that the edge attributes of the user's graph specify.
 
-    They do not count, and a warning says so, where the cluster has links of its own, or clocks are ``ideal``.
+    If the cluster has links of its own, they are used instead, with a warning.
     """
     if topology.links is None:
         return cluster
-    cluster_or_default = cluster or Cluster()
-    if ideal or cluster_or_default.links != Links():
-        why = "messages of Poisson clocks take no time; use Rendezvous()" if ideal else "cluster.links counts"
+    cluster = cluster or Cluster()
+    if cluster.links != Links():
         warnings.warn(
-            f"latency_s and bandwidth_bytes_per_s of the graph's edges have no effect: {why}.", stacklevel=5
+            "latency_s and bandwidth_bytes_per_s of the graph's edges have no effect, because cluster.links is set.",
+            stacklevel=5,
         )
         return cluster
-    return dataclasses.replace(cluster_or_default, links=links_of_network(topology))
+    return dataclasses.replace(cluster, links=links_of_network(topology))
 
 
 @lru_cache(maxsize=4)  # all seeds and algorithms of a run ask

@@ -56,6 +56,8 @@ class Topology(Workers):
             and :meth:`in_order` takes values by label.
         links: latency and bandwidth between workers, a table as :class:`decentral.topology.RealNetwork` has it; None where
             the graph says nothing. A cluster that says nothing of its own links has these.
+        rates_are_optimal: Whether the rates come from ``rates="optimal"``. :class:`~decentral.Poisson` then optimizes them
+            again if a cluster's links cannot carry them.
 
     Raises:
         InvalidInput: edges not as described; a rate negative, NaN or infinite; the edges of positive
@@ -69,6 +71,7 @@ class Topology(Workers):
     units: tuple[UnitNode, ...] = ()
     labels: tuple[Hashable, ...] = ()
     links: Mapping[str, Any] | None = None
+    rates_are_optimal: bool = False
 
     def __post_init__(self) -> None:
         self._settle("edges")
@@ -155,11 +158,13 @@ class Topology(Workers):
             shares = shares * (total_rate / shares.sum())
         served_by = (*serving, *units_from(units, n))
         links = links_of(workers, ends)
-        return cls(name or graph.name or "graph", n, edges, shares, served_by, labels, links)
+        return cls(
+            name or graph.name or "graph", n, edges, shares, served_by, labels, links, rates == "optimal"
+        )
 
     def with_edge_rates(self, edge_rates: np.ndarray) -> Topology:
         """The same graph with other rates (E,), in the order of ``edges``; errors as for the class."""
-        return dataclasses.replace(self, edge_rates=edge_rates)
+        return dataclasses.replace(self, edge_rates=edge_rates, rates_are_optimal=False)
 
     def with_total_rate(self, total_rate: float) -> Topology:
         """The same graph with all rates scaled so that they sum to ``total_rate`` exchanges per unit time."""
@@ -380,4 +385,6 @@ def named(
     check_edge_count("complete", n, n * (n - 1) / 2, MAX_ARRAY_EDGES, bytes_per_edge=24)
     edges = np.stack(np.triu_indices(n, k=1), axis=1)
     each = 2 * _total_rate(n, rate) / n / (n - 1)
-    return Topology(kind, n, edges, np.full(len(edges), each), units_from(units, n))
+    return Topology(
+        kind, n, edges, np.full(len(edges), each), units_from(units, n), rates_are_optimal=rates == "optimal"
+    )

@@ -11,6 +11,8 @@ rates could reach, so the result comes with its distance from the optimum. ``min
 of small rate too, although gossip need not count an edge that it never uses: leaving edges out is combinatorial, and on
 32 random geometric workers dropping the edges of vanishing rate and starting again gains 0.9 % at most. The DADAO paper
 states a semidefinite relaxation (recalled); ours was derived anew and is checked against one in the tests.
+
+The capacities of links and NICs are further linear constraints on the rates, so the problem stays concave with them.
 """
 
 from __future__ import annotations
@@ -65,8 +67,76 @@ def edge_shares(rates: str, n: int, edges: np.ndarray, multiplicities: np.ndarra
     return shares
 
 
+def optimal_rates_within(
+    n: int, edges: np.ndarray, total_rate: float, limits: sp.csr_matrix, feasible: np.ndarray
+) -> np.ndarray:
+    """Return the edge rates ``(E,)`` with the least ``chi_1 chi_2`` under a total rate and under capacities.
+
+    Args:
+        n: Number of workers.
+        edges: Edges of a connected graph, shape ``(E, 2)``.
+        total_rate: Upper bound on the sum of the rates.
+        limits: Nonnegative matrix of shape ``(constraints, E)``. The result satisfies ``limits @ rates <= 1``.
+        feasible: Rates ``(E,)`` that satisfy all constraints. They are returned if the search finds none that are better,
+            and with a warning if the graph is too large to optimize.
+    """
+    if n > MAX_OPTIMAL_N or len(edges) > MAX_OPTIMAL_EDGES:
+        warnings.warn(
+            f"rates = 'optimal' can account for link capacities only up to {MAX_OPTIMAL_N} workers and {MAX_OPTIMAL_EDGES:,} "
+            "edges. The rates of overloaded edges were lowered instead, as with rates = 'uniform'.",
+            stacklevel=4,
+        )
+        return feasible
+    budget = _Budget(
+        sp.csr_matrix(sp.vstack([sp.csr_matrix(np.full((1, len(edges)), 1 / total_rate)), limits]))
+    )
+    shares, _ = optimal_shares(n, np.ascontiguousarray(edges, np.int64).tobytes(), budget)
+    best = max(feasible, shares, key=lambda rates: _score(n, edges, rates, budget))
+    return best / budget.used(best)
+
+
+class _Budget:
+    """The constraints on the rates, as the factor by which given rates exceed them.
+
+    Args:
+        limits: The constraints ``limits @ rates <= 1``, or None for a sum of at most 1.
+    """
+
+    def __init__(self, limits: sp.csr_matrix | None = None) -> None:
+        self._limits = limits
+        self._key = (
+            ()
+            if limits is None
+            else tuple(part.tobytes() for part in (limits.data, limits.indices, limits.indptr))
+        )
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Budget) and self._key == other._key
+
+    def used(self, rates: np.ndarray) -> float:
+        """Return the largest left-hand side of a constraint."""
+        return _total(rates) if self._limits is None else float((self._limits @ rates).max())
+
+    def smoothed(
+        self, rates: np.ndarray, exponent: float
+    ) -> tuple[float, np.ndarray | float, np.ndarray | float]:
+        """Return the logarithm of a power mean of the left-hand sides, its gradient, and prices p with ``p r <= used(r)``."""
+        if self._limits is None:
+            return math.log(_total(rates)), 1 / _total(rates), 1.0
+        sides = self._limits @ rates
+        value, weights = _power_mean(sides, exponent)
+        gradient = self._limits.T @ (weights / sides)
+        return value, gradient, gradient / (weights / sides).sum()
+
+
+_TOTAL = _Budget()
+
+
 @lru_cache(maxsize=64)
-def optimal_shares(n: int, edges: bytes) -> tuple[np.ndarray, float]:
+def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.ndarray, float]:
     """The best rates (E,) up to a factor, and how far above the minimum their sqrt(chi_1 chi_2) may be (relative).
 
     L-BFGS in the logarithms of the rates, on power means of exponent p in place of lambda_2 and min_e C_e, with a logarithmic
@@ -86,16 +156,17 @@ def optimal_shares(n: int, edges: bytes) -> tuple[np.ndarray, float]:
     def objective(logarithms: np.ndarray, exponent: float) -> tuple[float, np.ndarray]:
         """log(chi_1 chi_2 total^2), smoothed, with the barrier, and its gradient."""
         rates, barrier = np.exp(logarithms), 4 / exponent
-        (value, gradient, _), total = _smoothed(n, pairs, rates, exponent), _total(rates)
-        value = value + (2 + barrier) * math.log(total) - barrier * logarithms.mean()
-        return value, rates * (gradient + (2 + barrier) * (1 / total)) - barrier / count
+        value, gradient, _ = _smoothed(n, pairs, rates, exponent)
+        log_used, used_gradient, _ = budget.smoothed(rates, exponent)
+        value = value + (2 + barrier) * log_used - barrier * logarithms.mean()
+        return value, rates * (gradient + (2 + barrier) * used_gradient) - barrier / count
 
     # On a busy machine two threads took 120 s for the many small eigenvalue problems where one took 0.4 s (n = 32).
     with threadpool_limits(1, "blas"):
-        best, best_score, bound = np.ones(count), _score(n, pairs, np.ones(count)), math.inf
+        best, best_score, bound = np.ones(count), _score(n, pairs, np.ones(count), budget), math.inf
         found, logarithms, exponent = edge_shares("degree", n, pairs, best), np.zeros(count), 8.0
         while True:
-            score = _score(n, pairs, found)
+            score = _score(n, pairs, found, budget)
             if score > best_score * (1 + 1e-9):  # what is equal to rounding stays what is simpler
                 best, best_score = found, score
             if bound <= best_score * (1 + TOLERANCE) or exponent > 8192:
@@ -108,7 +179,8 @@ def optimal_shares(n: int, edges: bytes) -> tuple[np.ndarray, float]:
             ).x
             logarithms -= math.log(np.exp(logarithms).mean())
             found = np.exp(logarithms)
-            bound = min(bound, _smoothed(n, pairs, found, exponent)[2])
+            gains, prices = _smoothed(n, pairs, found, exponent)[2], budget.smoothed(found, exponent)[2]
+            bound = min(bound, float((gains / np.maximum(prices, 1e-200)).max()))
             exponent *= 2
 
 
@@ -129,16 +201,16 @@ def _decompose(n: int, edges: np.ndarray, rates: np.ndarray) -> tuple[np.ndarray
     return inverse, differences, np.square(differences) @ inverse
 
 
-def _score(n: int, edges: np.ndarray, rates: np.ndarray) -> float:
-    """sqrt(lambda_2 min_e C_e) at a sum of 1."""
+def _score(n: int, edges: np.ndarray, rates: np.ndarray, budget: _Budget) -> float:
+    """Return sqrt(lambda_2 min_e C_e) of the rates, scaled so that they use the whole budget."""
     inverse, _, resistances = _decompose(n, edges, rates)
-    return 1 / (math.sqrt(inverse[0] * resistances.max()) * _total(rates))
+    return 1 / (math.sqrt(inverse[0] * resistances.max()) * budget.used(rates))
 
 
 def _smoothed(
     n: int, edges: np.ndarray, rates: np.ndarray, exponent: float
-) -> tuple[float, np.ndarray, float]:
-    """The power means of 1/lambda_k and R_e: the logarithm of their product, its gradient, and what no rates' score exceeds.
+) -> tuple[float, np.ndarray, np.ndarray]:
+    """Return the logarithm of the product of the power means of 1/lambda_k and R_e, its gradient, and the vector c below.
 
     For any rates r: lambda_2 <= tr(Lambda(r) Y) = a r with Y >= 0 of trace 1, and min_e C_e <= b r with the energies of
     potentials that are 1 apart on an edge, averaged; so the score is at most c r, c = (t a + b/t)/2, by the inequality of
@@ -153,7 +225,7 @@ def _smoothed(
     fall_2 = ((potentials @ middle) * potentials).sum(axis=1)
     a, b = fall_1 / (weight_1 @ inverse), fall_2 / (weight_2 @ resistances)
     t = math.sqrt((b @ rates) / (a @ rates))
-    return value_1 + value_2, -fall_1 - fall_2, float((t * a + b / t).max() / 2)
+    return value_1 + value_2, -fall_1 - fall_2, (t * a + b / t) / 2
 
 
 def _power_mean(values: np.ndarray, exponent: float) -> tuple[float, np.ndarray]:

@@ -1,0 +1,61 @@
+"""A sparse table of the weights of pairwise exchanges, which compiled instructions can look up."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+
+class EdgeWeights(NamedTuple):
+    """The weights of the edges of all replicas, in compressed sparse row format with one row per worker.
+
+    Attributes:
+        first: Position of each worker's first entry, int32 of shape ``(total_workers + 1,)``.
+        neighbor: The other end of each entry, numbered inside its replica and ascending within a row, int32.
+        weight: The weight of each entry.
+        strides: The descending powers of two that a binary search of the longest row needs, int32.
+    """
+
+    first: jax.Array
+    neighbor: jax.Array
+    weight: jax.Array
+    strides: jax.Array
+
+    @classmethod
+    def of(
+        cls, n: int, edges: Sequence[np.ndarray], weights: Sequence[np.ndarray | None], dtype
+    ) -> EdgeWeights:
+        """Return the table for replicas of ``n`` workers each.
+
+        Args:
+            n: Number of workers in one replica.
+            edges: The edges of each replica, shape ``(edges, 2)``.
+            weights: The weights of each replica, shape ``(edges,)``, or None if they are all 1.
+            dtype: Floating-point type of the weights.
+        """
+        worker = np.concatenate([ends.ravel() + replica * n for replica, ends in enumerate(edges)])
+        neighbor = np.concatenate([ends[:, ::-1].ravel() for ends in edges])
+        values = [
+            np.broadcast_to(1.0 if own is None else own, len(ends))
+            for ends, own in zip(edges, weights, strict=True)
+        ]
+        order, degrees = np.lexsort((neighbor, worker)), np.bincount(worker, minlength=n * len(edges))
+        strides = 2 ** np.arange(int(degrees.max() - 1).bit_length())[::-1]
+        return cls(
+            jnp.asarray(np.append(0, np.cumsum(degrees)), jnp.int32),
+            jnp.asarray(neighbor[order], jnp.int32),
+            jnp.asarray(np.repeat(np.concatenate(values), 2)[order], dtype),
+            jnp.asarray(strides, jnp.int32),
+        )
+
+    def between(self, worker, neighbor) -> jax.Array:
+        """Return the weight of the edge from a worker to a neighbor in its replica, or 1 if there is no such edge."""
+        position, end = self.first[worker], self.first[worker + 1]
+        for stride in self.strides:
+            probe = position + stride
+            position = jnp.where((probe < end) & (self.neighbor[probe] <= neighbor), probe, position)
+        return jnp.where(self.neighbor[position] == neighbor, self.weight[position], 1)

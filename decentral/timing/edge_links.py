@@ -1,0 +1,78 @@
+"""The load that pairwise exchanges put on links and NICs, and the time that they take."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import numpy as np
+import scipy.sparse as sp
+
+from decentral.timing.links import LinkModel
+from decentral.timing.sharing import NO_RESOURCE
+from decentral.timing.transport import LinkTable
+from decentral.topology import Topology
+
+_HIGHEST_UTILIZATION = 0.99
+"""The expected wait is infinite at a utilization of 1, so it is evaluated at no more than this."""
+
+
+class EdgeLinks:
+    """The two directed links of every edge of a graph. An exchange sends one message over each of them.
+
+    Args:
+        links: Link model of the cluster.
+        topology: The graph. Arrays of shape ``(edges,)`` follow the order of its ``edges``.
+        message_bytes: Size of one message.
+        seed: Seed of the random latencies.
+
+    Attributes:
+        table: The links from the lower to the higher end of every edge, followed by the links in the other direction.
+    """
+
+    def __init__(self, links: LinkModel, topology: Topology, message_bytes: float, seed: int) -> None:
+        ends = topology.edges.T
+        self.table = LinkTable.between(links, ends.ravel(), ends[::-1].ravel(), message_bytes, seed)
+        self._edges, self._message_bytes = len(topology.edges), message_bytes
+
+    @cached_property
+    def _service_s(self) -> np.ndarray:
+        """The time for which one message occupies each resource, shape ``(resources,)``."""
+        return self._message_bytes / self.table.capacity_bytes_per_s
+
+    @cached_property
+    def busy_s(self) -> sp.csr_matrix:
+        """The time for which one exchange on each edge occupies each resource, shape ``(resources, edges)``.
+
+        Its product with the exchanges per second is the utilization of the resources.
+        """
+        link, column = np.nonzero(self.table.resources != NO_RESOURCE)
+        resource = self.table.resources[link, column]
+        shape = len(self._service_s), self._edges
+        return sp.csr_matrix((self._service_s[resource], (resource, link % max(self._edges, 1))), shape=shape)
+
+    def _of_links(self, values: np.ndarray) -> np.ndarray:
+        """Return the values ``(resources,)`` of each link's resources, shape ``(2, edges, 3)``, with 0 where there is none."""
+        return np.append(values, 0.0)[self.table.resources].reshape(2, self._edges, 3)
+
+    def capped(self, rates_per_s: np.ndarray, utilization: float) -> np.ndarray:
+        """Return the edge rates ``(edges,)``, lowered so that no link or NIC exceeds the given utilization.
+
+        Each edge is first limited by its own links. The edges that still overload a NIC then give way in proportion.
+        """
+        for kinds in (slice(0, 1), slice(1, 3)):
+            load = self._of_links(self.busy_s @ rates_per_s)[:, :, kinds].max(axis=(0, 2))
+            rates_per_s = rates_per_s / np.maximum(load / utilization, 1.0)
+        return rates_per_s
+
+    def delays_s(self, rates_per_s: np.ndarray | None = None) -> np.ndarray:
+        """Return the expected time ``(edges,)`` from the start of an exchange until both messages have arrived.
+
+        Args:
+            rates_per_s: Rates ``(edges,)`` of Poisson clocks. If they are given, each resource with service time s and
+                utilization u adds the mean wait of a processor-sharing queue, ``s u / (1 - u)``.
+        """
+        delays_s = (self.table.latency_ns + self.table.transmission_ns).reshape(2, self._edges) / 1e9
+        if rates_per_s is not None:
+            load = np.minimum(self.busy_s @ rates_per_s, _HIGHEST_UTILIZATION)
+            delays_s = delays_s + self._of_links(self._service_s * load / (1 - load)).sum(axis=2)
+        return delays_s.max(axis=0)
