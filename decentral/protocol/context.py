@@ -86,7 +86,7 @@ class Environment:
 
     @cached_property
     def transport(self) -> Transport:
-        """The protocol's links and their NIC queues."""
+        """The protocol's links and the transmissions on them."""
         return Transport(self.protocol.links(self.network, self.seed), self.cluster, self.seed)
 
     def neighbors_of(self, rank: int) -> tuple[int, ...]:
@@ -161,8 +161,8 @@ class Context(ABC):
     def send(self, to: int, tag: Any = None, *, model: bool = True) -> None:
         """Send the algorithm's message, computed from the worker's current state, to a neighbor.
 
-        The message queues at the NICs and takes the link's time. It never arrives if the link loses it or the receiver is
-        down, and it is not sent across a partition. The sender is not notified in any of these cases.
+        The message follows earlier ones on its link and shares the NICs with messages on other links. It never arrives if
+        the link loses it or the receiver is down, and it is not sent across a partition. The sender is not notified in any of these cases.
 
         Args:
             to: Rank of the receiver, one of :attr:`neighbors`.
@@ -346,7 +346,7 @@ class Context(ABC):
             slot: Name of the payload, or None.
             tag: Plain data for the receiver.
             empty: If True, the message has no size and does not queue.
-            on_departure: Called when the message reaches the head of the sender's NIC queue. It may set the message's
+            on_departure: Called when the link begins to transmit the message. It may set the message's
                 slot and tag, so that the payload is as fresh as possible.
 
         Returns:

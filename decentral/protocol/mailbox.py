@@ -15,9 +15,7 @@ from decentral.protocol.base import Demand, Network
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
-from decentral.protocol.simulator import Simulator
 from decentral.timing import Cluster, Purpose
-from decentral.timing.transport import NO_NIC
 from decentral.topology import DirectedTopology, Topology
 
 PEERS = ("random", "cyclic")
@@ -71,9 +69,8 @@ class Mailbox(NodeProtocol):
     that travel in the messages, such as the weights of push-sum, are conserved if those in flight are included. With
     ``reply``, the receiver first sends back its own message, which gives AD-PSGD's pairwise averaging without its locks.
 
-    *Network.* A NIC carries one message at a time, first come, first served. A message waits for the sender's NIC, takes the
-    link's latency, and waits for the receiver's NIC. Without contention it takes the latency plus one transmission time.
-    A warning is issued if a NIC is offered more traffic than it can carry.
+    *Network.* Each link transmits its messages in order, and the links of a NIC share it max-min fairly. Senders never wait,
+    so a link or NIC can be offered more traffic than it can carry. A warning is issued if its queue keeps growing.
 
     *Faults.* A crash loses the gradient in progress, but not the messages in flight. A message is dropped if the link loses
     it or its receiver is down, except that push-sum returns it to the sender. No message is sent across a partition.
@@ -137,25 +134,3 @@ class Mailbox(NodeProtocol):
         """A start and a commit; a send and a receive for each message; where a unit is asked request and service."""
         asks = network.demand.service is not None
         return 2 + 2 * asks + 2 * self.messages_per_gradient * (1 + self.replies(network.demand))
-
-    def diagnose(self, run: Simulator) -> str | None:
-        """Return a warning if a NIC is offered more traffic than it can carry."""
-        network, cluster, n, links = run.network, run.cluster, run.n_workers, run.transport.table
-        slowdown = network.gradients_per_s / cluster.gradient_rate(n)  # This is 1 without optical units.
-        sends_per_s = self.messages_per_gradient * slowdown / cluster.gradient_s(n, run.seed)
-        per_neighbor = sends_per_s / np.maximum(np.bincount(links.source, minlength=n), 1)
-        messages_per_s = (
-            per_neighbor[links.source] + self.replies(network.demand) * per_neighbor[links.target]
-        )
-        load = np.zeros(links.n_nics)
-        for nic in (links.out_nic, links.in_nic):
-            np.add.at(load, nic[nic != NO_NIC], (messages_per_s * links.transmission_ns / 1e9)[nic != NO_NIC])
-        if not (load > 1).any():
-            return None
-        worst = int(load.argmax())
-        worker = np.append(links.source[links.out_nic == worst], links.target[links.in_nic == worst])[0]
-        return (
-            f"mailbox: the NIC of worker {worker} is offered {load[worst]:.3g} s of transmission per second"
-            f" ({np.count_nonzero(load > 1)} of {np.count_nonzero(load)} queues are offered more than 1): messages"
-            " pile up and arrive later and later. Send smaller or fewer messages."
-        )

@@ -269,7 +269,8 @@ class NodeProtocol(ClusterProtocol):
         except Exception as error:
             raise_in_node(error, "simulated time")
             raise
-        return self.diagnose(simulator)
+        warnings = self.diagnose(simulator), simulator.saturation.warning()
+        return " ".join(filter(None, warnings)) or None
 
 
 def raise_in_node(error: Exception, clock: str) -> None:

@@ -22,7 +22,7 @@ from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StageP
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import to_ns
 from decentral.timing.durations import ComputeTimes
-from decentral.timing.transport import NO_NIC, LinkTable
+from decentral.timing.transport import LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 SCHEDULES = ("petra", "gpipe", "1f1b", "backprop", "dfa")
@@ -297,10 +297,7 @@ class Pipeline(NodeProtocol):
                 demand.error_bytes or demand.message_bytes,
             )
         ends = np.concatenate([below, above]), np.concatenate([below + 1, below])
-        links = LinkTable.between(network.cluster_or_default.links, *ends, sizes.T.ravel(), seed)
-        # A link without a NIC gets a queue of its own, so that batches arrive in order despite jitter.
-        own_queue = links.n_nics + np.arange(len(links))
-        return dataclasses.replace(links, out_nic=np.where(links.out_nic == NO_NIC, own_queue, links.out_nic))
+        return LinkTable.between(network.cluster_or_default.links, *ends, sizes.T.ravel(), seed)
 
     def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return one node for each stage of each pipeline."""

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
-import numpy as np
-
 from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 from decentral.errors import InvalidInput, RunFailed, check_flag, check_number, suggest
 from decentral.protocol.base import Demand, Network
@@ -20,7 +18,6 @@ from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulate
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
 from decentral.timing import Cluster, Purpose
-from decentral.timing.transport import NO_NIC, LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 COUNTS = ("poisson", "fixed")
@@ -233,8 +230,8 @@ class Rendezvous(NodeProtocol):
     * ``atomic``: Both are computed and applied when the exchange is complete. Sums are conserved. Live runs cannot do this.
     * ``stale``: Each is computed at the start and applied to the receiver's state on arrival. Sums are not conserved.
 
-    *Network.* A message takes the link's latency plus its transmission time. It also queues, first come, first served, at
-    NICs that are half duplex or shared between workers.
+    *Network.* A message takes the link's latency plus its transmission time. A worker has one exchange at a time, so messages
+    compete only at NICs that are half duplex or shared between workers. They share those max-min fairly.
 
     *Faults.* A crash loses the gradient in progress and keeps the pending exchanges. No exchange starts with a worker that is
     down or across a partition. A paired or atomic exchange that has begun is finished even during an outage, so that both
@@ -304,14 +301,6 @@ class Rendezvous(NodeProtocol):
     def ops(self, network: Network) -> tuple[Op, ...]:
         """Return the ops of gradients and of the chosen kind of messages."""
         return (*GRADIENT_OPS, *MESSAGES[self.messages])
-
-    def links(self, network: Network, seed: int) -> LinkTable:
-        """Return the edges of the topology. A worker has one exchange at a time, so a NIC of its own needs no queue."""
-        links = super().links(network, seed)
-        shared = len(np.unique(links.out_nic[links.out_nic != NO_NIC])) < network.topology.n
-        return (
-            links if shared or network.cluster_or_default.links.duplex == "half" else links.without_queues()
-        )
 
     def diagnose(self, run: Simulator) -> str | None:
         """Return a warning about workers that have starved, and raise :class:`~decentral.RunFailed` after a deadlock."""

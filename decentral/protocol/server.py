@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.simulator import Simulator
-from decentral.timing.transport import NO_NIC, LinkTable
+from decentral.timing.transport import LinkTable
 
 
 class GradientWorker(Node):
@@ -202,24 +201,19 @@ def star_links(
 ) -> LinkTable:
     """Return the links from each client to its server, followed by those back.
 
-    A worker has one message in flight at a time, so its own NIC has no queue.
-
     Args:
         network: Topology and cluster.
         clients: Ranks of the clients, beginning with all workers.
         servers: Rank of each client's server.
-        places: For each server, the worker whose links and NIC it has.
+        places: For each server, the worker whose location and NIC capacity it has.
         sizes: Bytes of a message to a server, and of a reply.
         seed: Seed of the random latencies.
     """
     n = network.topology.n
     source, target = np.concatenate([clients, servers]), np.concatenate([servers, clients])
     place = np.concatenate([np.arange(n), places])
-    links = LinkTable.between(
-        network.cluster_or_default.links, place[source], place[target], np.repeat(sizes, len(clients)), seed
-    )
-    out_nic, in_nic = np.where(source < n, NO_NIC, links.out_nic), np.where(target < n, NO_NIC, links.in_nic)
-    return dataclasses.replace(links, source=source, target=target, out_nic=out_nic, in_nic=in_nic)
+    links = network.cluster_or_default.links
+    return LinkTable.between(links, source, target, np.repeat(sizes, len(clients)), seed, places=place)
 
 
 @dataclass(frozen=True)
@@ -234,8 +228,8 @@ class Server(NodeProtocol):
     Only the topology's number of workers matters.
 
     *Network.* The server is a separate node with the links and the NIC of worker 0. After each gradient it sends that worker
-    the parameters. Messages in both directions queue at the server's NIC, first come, first served, and the parameters
-    are read when they leave the queue. The step of a learned optimizer takes the server as long as a worker of mean
+    the parameters. The messages of all workers share the server's NIC max-min fairly, and the parameters
+    are read when their transmission begins. The step of a learned optimizer takes the server as long as a worker of mean
     speed, and gradients that arrive meanwhile wait.
 
     *Faults.* A crash loses the gradient in progress, but not one that has been sent. Parameters that arrive during an outage

@@ -16,7 +16,7 @@ import math
 import struct
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -42,7 +42,8 @@ from decentral.protocol.context import Context, Environment, Message, Slot, Time
 from decentral.protocol.service import Service, turn_of
 from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.timing.durations import ComputeTimes
-from decentral.timing.transport import NO_NIC, Link
+from decentral.timing.saturation import SaturationMonitor
+from decentral.timing.transport import Link
 from decentral.topology import UnitNode
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
 # never compares two callbacks.
 _MINOR_BITS = 48
 (
-    _EARLY_CALL, _DEPARTURE, _AT_NIC, _ARRIVAL, _AT_UNIT, _SERVED, _UNIT_REQUEST, _COMPUTED, _CRASH, _RECOVERY, _CALL,
+    _EARLY_CALL, _DEPARTURE, _SENT, _ARRIVAL, _AT_UNIT, _SERVED, _UNIT_REQUEST, _COMPUTED, _CRASH, _RECOVERY, _CALL,
 ) = (priority << 2 * _MINOR_BITS for priority in range(11))  # fmt: skip
 
 _ROW = struct.Struct("<qqh5i")
@@ -75,6 +76,7 @@ class Simulator(Environment):
         now_ns: The simulated time.
         last_activity_ns: The time of the latest gradient or message in the trace so far.
         horizon_ns: The time after which no event is simulated.
+        saturation: Watches the queues of the links and NICs.
     """
 
     def __init__(self, protocol: NodeProtocol, network: Network, seed: int, horizon_s: float) -> None:
@@ -91,6 +93,11 @@ class Simulator(Environment):
         self.starting: deque[SimulatedContext] = deque()
         self.serials, self.gradients_started = itertools.count(), 0
         self.slots: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
+
+        self._sharing, self._rates_are_outdated = self.transport.sharing, False
+        # The times of the scheduled calls of _finish_transmissions, in decreasing order.
+        self._wakeups_ns: list[float] = [math.inf]
+        self.saturation = SaturationMonitor(self.transport, self.n_workers, self.horizon_ns)
 
         service = network.demand.service
         self.ops = (*protocol.ops(network), *((REQUEST, SERVE) if service else ()))
@@ -134,6 +141,10 @@ class Simulator(Environment):
             not ctx.is_up and ctx.recovery_ns(rank) < LONGEST_NS for rank, ctx in self.contexts.items()
         )
 
+    @property
+    def _pending(self) -> int:
+        return len(self.heap) + self._sharing.unfinished
+
     def run(self, events: int) -> Iterator[Trace]:
         """Simulate up to the horizon, and yield the trace in pieces of about ``events`` events.
 
@@ -147,17 +158,17 @@ class Simulator(Environment):
         allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.network)
         allowance += 10 * len(self.transport.table)
         while True:
-            before_ns, pending = self.now_ns, len(self.heap)
-            if self._advance(chunk):
+            before_ns, pending = self.now_ns, self._pending
+            if self._advance(chunk, self.saturation.next_sample_ns) and self.saturation.sample():
                 yield self._take_piece()
                 return
-            steps = chunk + max(len(self.heap) - pending, 0)
+            steps = chunk + max(self._pending - pending, 0)
             steps_at_instant = steps_at_instant + steps if self.now_ns == before_ns else 0
             if steps_at_instant > _STEPS_PER_INSTANT + allowance:
                 self._report_endless_loop()
-            if len(self.heap) > _MOST_PENDING + allowance:
+            if self._pending > _MOST_PENDING + allowance:
                 raise ProtocolError(
-                    f"{type(self.protocol).__name__}: {len(self.heap):,} messages and timers are pending at simulated time "
+                    f"{type(self.protocol).__name__}: {self._pending:,} messages and timers are pending at simulated time "
                     f"{self.now_ns / 1e9:.9g} s. Either a link is saturated, or each message triggers more than one other. "
                     "Send fewer messages, or stop earlier."
                 )
@@ -179,10 +190,10 @@ class Simulator(Environment):
             for worker in description.serves:
                 self.contexts[worker].unit = unit
 
-    def _advance(self, calls: int) -> bool:
-        """Make up to ``calls`` callbacks, and return whether the horizon has been reached."""
+    def _advance(self, calls: int, until_ns: int) -> bool:
+        """Make up to ``calls`` callbacks, and return whether all events up to ``until_ns`` have happened."""
         heap, control, deferred, starting = self.heap, self.control, self.deferred, self.starting
-        now_ns, horizon_ns = self.now_ns, self.horizon_ns
+        now_ns = self.now_ns
         for _ in range(calls):
             if control:
                 function, arguments = control.popleft()
@@ -196,7 +207,7 @@ class Simulator(Environment):
                 if starting:
                     starting.popleft().begin_gradient()
                     continue
-                if heap[0][0] > horizon_ns:
+                if heap[0][0] > until_ns:
                     return True
             now_ns, _, function, argument = heappop(heap)
             self.now_ns = now_ns
@@ -230,19 +241,61 @@ class Simulator(Environment):
             groups=groups, duration_s=rows["took_ns"] / 1e9, banks=self._banks,
         )  # fmt: skip
 
-    def forward(self, flight: tuple[Message, Link, int, int], leaves_ns: int) -> None:
-        """Schedule the next event of a message whose first byte leaves the sender's NIC at ``leaves_ns``."""
-        message, link, number, transmission_ns = flight
-        if link.in_nic == NO_NIC:
-            arrival_ns = leaves_ns + link.latency_ns + transmission_ns
-            heappush(self.heap, (arrival_ns, _ARRIVAL + number, self.nodes[link.target].on_arrival, message))
-        else:
-            heappush(self.heap, (leaves_ns + link.latency_ns, _AT_NIC + number, self._enter_nic, flight))
+    def carry(
+        self, link: Link, message: Message, number: int, transmission_ns: int, on_departure: Callable | None
+    ) -> None:
+        """Queue a message on a limited link.
 
-    def _enter_nic(self, flight: tuple[Message, Link, int, int]) -> None:
-        message, link, number, transmission_ns = flight
-        arrival_ns = self.transport.reserve(link.in_nic, self.now_ns, transmission_ns) + transmission_ns
-        heappush(self.heap, (arrival_ns, _ARRIVAL + number, self.nodes[link.target].on_arrival, message))
+        Args:
+            link: The link.
+            message: The message.
+            number: Its serial number, which orders simultaneous arrivals.
+            transmission_ns: Its transmission time without contention.
+            on_departure: Called with the message when its transmission begins, or None.
+        """
+        link.transmissions += 1
+        now_ns = self.now_ns
+        if link.can_contend:
+            flight = link, message, number, on_departure
+            if not self._sharing.send(link.row, link.size_bytes(transmission_ns), flight, now_ns):
+                return
+            if not self._rates_are_outdated:
+                self._rates_are_outdated = True
+                self.deferred.append((self._update_rates, ()))
+        else:
+            begin_ns = link.enqueue(now_ns, transmission_ns)
+            arrival_ns = begin_ns + transmission_ns + link.latency_ns
+            heappush(self.heap, (arrival_ns, _ARRIVAL + number, self.nodes[link.target].on_arrival, message))
+            if begin_ns > now_ns and on_departure is not None:
+                heappush(self.heap, (begin_ns, _DEPARTURE + number, on_departure, message))
+                return
+        if on_departure is not None:
+            on_departure(message)
+
+    def _update_rates(self) -> None:
+        """Schedule the next end of a transmission. The call is deferred so that it covers all changes of an instant."""
+        self._rates_are_outdated = False
+        finish_ns, wakeups_ns = self._sharing.next_finish_ns(), self._wakeups_ns
+        if finish_ns < wakeups_ns[-1]:
+            wakeups_ns.append(finish_ns)
+            heappush(self.heap, (finish_ns, _SENT, self._finish_transmissions, None))
+        elif finish_ns == math.inf and len(wakeups_ns) > 1:
+            # Outdated wakeups are harmless, except that they would hide a deadlock.
+            self.heap[:] = [entry for entry in self.heap if entry[1] != _SENT]
+            heapify(self.heap)
+            del wakeups_ns[1:]
+
+    def _finish_transmissions(self, _: None) -> None:
+        now_ns = self.now_ns
+        self._wakeups_ns.pop()
+        if not self._rates_are_outdated:
+            self._rates_are_outdated = True
+            self.deferred.append((self._update_rates, ()))
+        for (link, message, number, _), successor in self._sharing.finish(now_ns):
+            on_arrival = self.nodes[link.target].on_arrival
+            heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
+            if successor is not None and successor[3] is not None:
+                successor[3](successor[1])
 
 
 class SimulatedContext(Context):
@@ -326,32 +379,19 @@ class SimulatedContext(Context):
         now_ns, number = simulator.now_ns, next(simulator.serials)
         transmission_ns, lost = link.fixed_draw or link.draw()
         message = Message(self.rank, slot, tag, now_ns, lost)
-        if empty or (
-            link.in_nic == link.out_nic == NO_NIC and on_departure is None
-        ):  # There is no queue on the way.
-            arrival_ns = now_ns + link.latency_ns + (0 if empty else transmission_ns)
-            heappush(
-                simulator.heap,
-                (arrival_ns, _ARRIVAL + number, simulator.nodes[link.target].on_arrival, message),
-            )
+        if empty:
+            arrival_ns = now_ns + link.empty_latency_ns
+        elif link.is_limited:
+            simulator.carry(link, message, number, transmission_ns, on_departure)
             return message
-        flight, leaves_ns = (message, link, number, transmission_ns), now_ns
-        if link.out_nic != NO_NIC:
-            leaves_ns = simulator.transport.reserve(link.out_nic, now_ns, transmission_ns)
+        else:
+            arrival_ns = now_ns + link.latency_ns
         if on_departure is not None:
-            if leaves_ns > now_ns:
-                heappush(
-                    simulator.heap, (leaves_ns, _DEPARTURE + number, self._depart, (flight, on_departure))
-                )
-                return message
             on_departure(message)
-        simulator.forward(flight, leaves_ns)
+        heappush(
+            simulator.heap, (arrival_ns, _ARRIVAL + number, simulator.nodes[link.target].on_arrival, message)
+        )
         return message
-
-    def _depart(self, entry: tuple) -> None:
-        flight, on_departure = entry
-        on_departure(flight[0])
-        self._simulator.forward(flight, self._simulator.now_ns)
 
     def offer(self, link: Link, outbound: int, inbound: int, tag: Any) -> Message:
         # Both halves start at the same instant here, so the trace has one event for them.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -22,7 +21,7 @@ from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.timing import Cluster
 from decentral.timing.bounds import batch_times, link_seconds
-from decentral.timing.transport import NO_NIC, Link, LinkTable
+from decentral.timing.transport import Link, LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 MOST_GRADIENTS = 2**28
@@ -244,10 +243,10 @@ class SpanningTree(NodeProtocol):
       only their number. When the harmonic mean of the s_i reaches S / n, the root calls for the gradients and steps along
       the mean of the workers' means. Reports and calls take the link's latency and are not counted as messages.
 
-    This differs from the paper in four ways. One tree, chosen by round-trip times, serves both directions. Messages queue at
+    This differs from the paper in four ways. One tree, chosen by round-trip times, serves both directions. Messages share
     NICs. A link carries one model at a time, followed by the newest one. A worker computes at most S gradients at one
-    point. The paper's optimal times assume NICs without queues. On a complete graph the tree is a star, and the root's NIC
-    is the bottleneck.
+    point. The paper's optimal times assume unlimited NICs. On a complete graph the tree is a star, and the root's NIC
+    is the bottleneck if its rate is finite.
 
     *Faults.* The tree does not change. A worker that is down loses its gradient in progress and forwards nothing. A lost
     message is retransmitted and counted twice. Messages across a partition wait until it ends.
@@ -321,6 +320,4 @@ class SpanningTree(NodeProtocol):
         source, target = np.tile([*parent, *range(n)], 2), np.tile([*range(n), *parent], 2)
         is_control = np.arange(4 * n) >= 2 * n
         sizes = np.where(is_control, 0, network.demand.model_bytes)
-        links = LinkTable.between(network.cluster_or_default.links, source, target, sizes, seed)
-        out_nic, in_nic = (np.where(is_control, NO_NIC, nic) for nic in (links.out_nic, links.in_nic))
-        return dataclasses.replace(links, out_nic=out_nic, in_nic=in_nic)
+        return LinkTable.between(network.cluster_or_default.links, source, target, sizes, seed)

@@ -162,21 +162,22 @@ class LiveContext(Context):
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
         process = self._process
-        route, receiver = process.book(link, empty=empty), process.peers.get(link.target)
-        message = Message(self.rank, slot, tag, self.now_ns, route["lost"])
+        (transmission_ns, lost), receiver = link.draw(), process.peers.get(link.target)
+        message = Message(self.rank, slot, tag, self.now_ns, lost)
 
-        def depart() -> None:
+        def post(route: dict) -> None:
             if on_departure is not None:
                 on_departure(message)
             # Even a lost message carries its tensors, because the receiver may hand it back.
             tensors = self.slots.pop(message.slot, [])
             if process.peers.get(link.target) == receiver:
-                process.send(link.target, "arrival", tensors, route, **_fields_of(message))
+                process.tell(
+                    link.target, "link", tensors, what="arrival", route=route, fields=_fields_of(message)
+                )
 
-        if on_departure is not None and route["leaves_ns"] > self.now_ns:
-            process.at(route["leaves_ns"], depart)
-        else:
-            depart()
+        process.links.send(
+            link, None if empty else transmission_ns, post, at_departure=on_departure is not None
+        )
         return message
 
     def return_to_sender(self, message: Message) -> None:

@@ -168,20 +168,21 @@ class RoundsWorker(Host, Member):
         self._message(count)
         self.all_reduce(weighted_sum([self.number], [weight], [self.mine]), members, members, self.mine)
 
+    def _send_over_link(self, target: int, message: Tensors) -> None:
+        link, fields = self.ctx.link(target), {"order": self.order, "kind": "message"}
+        transmission_ns, lost = link.draw()
+
+        def post(route: dict) -> None:
+            self.tell(target, "link", None if lost else message, what="part", route=route, fields=fields)
+
+        self.links.send(link, transmission_ns, post)
+
     def do_send(self, count: int, targets: list[int], sources: list[int], linked: bool) -> None:
         """Send the message as it is, and report whose have come; ``linked``: each takes the time of its link."""
         message = self._message(count)
         for target in targets:
             if linked:
-                route = self.book(self.ctx.link(target))
-                self.send(
-                    target,
-                    "part",
-                    None if route["lost"] else message,
-                    route,
-                    order=self.order,
-                    kind="message",
-                )
+                self._send_over_link(target, message)
             else:
                 self.share(target, "message", message)
 

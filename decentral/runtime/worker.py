@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from decentral.engine.ops import ABANDON, COPY, EVALUATE, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
@@ -15,12 +16,12 @@ from decentral.errors import RunFailed
 from decentral.protocol.context import COORDINATOR
 from decentral.runtime.job import Job, Tensors
 from decentral.runtime.kernels import Kernels
+from decentral.runtime.links import EmulatedLinks
 from decentral.runtime.log import checksums, read_lines
 from decentral.runtime.process import SILENT_S, Over, Peer, Process
 from decentral.runtime.wire import Wire
 from decentral.timing.durations import ComputeTimes
 from decentral.timing.tapes import four_uniforms
-from decentral.timing.transport import NO_NIC, Link
 
 
 class Holder(Process):
@@ -39,6 +40,7 @@ class Holder(Process):
         self.written_ns, self.counts, self.gradients = 0, Counter[tuple[str, int]](), 0
         self.peers[COORDINATOR] = Peer(job.address, "")
         self.transport = self.environment.transport
+        self.links = EmulatedLinks(self, self.transport)
         self._early: list[tuple[dict[str, Any], Tensors]] = []
         four_uniforms(0, 0, 0, 0, 0)  # This compiles the generator before the clock starts.
 
@@ -102,6 +104,7 @@ class Holder(Process):
     def on_gone(self, _: int, worker: int) -> None:
         """A worker's process has died."""
         self.wire.forget(self.peers.pop(worker).address)
+        self.links.forget(worker)
         self.gone(worker)
 
     def on_stop(self, _: int) -> None:
@@ -150,46 +153,15 @@ class Holder(Process):
 
     # -- links -------------------------------------------------------------------------------------------------------
 
-    def book(self, link: Link, *, empty: bool = False) -> dict[str, Any]:
-        """Draw the delay and the loss of the next message on a link, and queue it at the sender's NIC.
-
-        Args:
-            link: A link from this process.
-            empty: Whether the message has no size, so that it does not queue.
-
-        Returns:
-            The route that :meth:`send` takes.
-        """
-        transmission_ns, lost = link.draw()
-        transmission_ns, out_nic, in_nic = (
-            (0, NO_NIC, NO_NIC) if empty else (transmission_ns, link.out_nic, link.in_nic)
-        )
-        leaves_ns = self.transport.reserve(out_nic, self.cause_ns, transmission_ns)
-        times = {
-            "leaves_ns": leaves_ns,
-            "enters_ns": leaves_ns + link.latency_ns,
-            "transmission_ns": transmission_ns,
-        }
-        return times | {"nic": in_nic, "lost": lost}
-
-    def send(self, to: int, what: str, tensors: Tensors | None, route: dict, /, **fields: Any) -> None:
-        """Have ``on_what(sender, tensors, **fields)`` called at another process when the emulated link would deliver it."""
-        self.tell(to, "link", tensors, what=what, route=route, fields=fields)
-
     def on_link(
         self, sender: int, what: str, route: dict, fields: dict, tensors: Tensors | None = None
     ) -> None:
-        """Hold a message back until it has passed the emulated link and this process's NIC."""
-        nic, enters_ns, transmission_ns = route["nic"], route["enters_ns"], route["transmission_ns"]
+        """Hold a message back until it has passed the emulated link and NICs."""
+        self.links.receive(sender, route, partial(getattr(self, f"on_{what}"), sender, tensors, **fields))
 
-        def enter() -> None:
-            arrival_ns = self.transport.reserve(nic, enters_ns, transmission_ns) + transmission_ns
-            self.at(arrival_ns, getattr(self, f"on_{what}"), sender, tensors, **fields)
-
-        if nic == NO_NIC:
-            enter()
-        else:
-            self.at(enters_ns, enter)
+    def on_transmitted(self, sender: int, name: str, time_ns: int) -> None:
+        """Note when the sender of a message has finished its transmission."""
+        self.links.transmitted(name, time_ns)
 
 
 class Worker(Holder):

@@ -141,7 +141,7 @@ class FairSharing:
 
     Attributes:
         can_contend: Whether other links can ever slow a link down, shape ``(links,)``.
-        in_progress: The number of links that are transmitting.
+        unfinished: The number of messages that have not been transmitted completely.
     """
 
     def __init__(self, resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> None:
@@ -149,7 +149,7 @@ class FairSharing:
         self._limits = uncontended_bytes_per_s(resources, self._capacities)
         self._nics_of = _contended_nics(resources, capacity_bytes_per_s)
         self.can_contend: np.ndarray = (self._nics_of != NO_RESOURCE).any(axis=1)
-        self.in_progress = 0
+        self.unfinished = 0
         self._flows: dict[int, _Flow] = {}
         self._nics: dict[int, _Nic] = {}
         self._changed: dict[_Nic, None] = {}
@@ -168,9 +168,9 @@ class FairSharing:
         self._now_ns = now_ns
         flow = self._flows.get(link) or self._create_flow(link)
         flow.queue.append((size_bytes, item))
+        self.unfinished += 1
         if len(flow.queue) > 1:
             return False
-        self.in_progress += 1
         for nic in flow.nics:
             flows = nic.flows
             flows[flow] = None
@@ -194,7 +194,7 @@ class FairSharing:
             rate = min(flow.limit, first.level, second.level)
             if rate != flow.rate:
                 self._run_at(flow, rate, flow.remaining - flow.rate * (self._now_ns - flow.since_ns))  # pyright: ignore[reportOptionalOperand]
-        if len(ends) > 4 * self.in_progress + 64:
+        if len(ends) > 4 * self.unfinished + 64:
             _drop_outdated(ends)
         while ends:
             time_ns, stamp, owner = ends[0]
@@ -228,6 +228,7 @@ class FairSharing:
                 if stamp == flow.stamp:
                     due.append(flow)
         finished = []
+        self.unfinished -= len(due)
         for flow in due:
             queue = flow.queue
             item = queue.popleft()[1]
@@ -241,7 +242,6 @@ class FairSharing:
             else:
                 finished.append((item, None))
                 self._detach(flow)
-                self.in_progress -= 1
                 for nic in flow.nics:
                     del nic.flows[flow]
         return finished
@@ -392,7 +392,7 @@ def finish_times_ns(
     waiting = deque(
         zip(*(x.tolist() for x in (flows[order], sizes[order], order, start_ns[order])), strict=True)
     )
-    while waiting or sharing.in_progress:
+    while waiting or sharing.unfinished:
         now_ns = int(min(sharing.next_finish_ns(), waiting[0][-1] if waiting else inf))
         for message, _ in sharing.finish(now_ns):
             finish_ns[message] = min(now_ns, LONGEST_NS)

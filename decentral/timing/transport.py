@@ -1,11 +1,11 @@
-"""The directed links of one run and the queues of their NICs.
+"""The directed links of one run and the resources that they share.
 
 The simulator and live runs both take the delay and the loss of each message from the classes in this module.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import math
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,7 +13,7 @@ import numpy as np
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.links import LinkModel
-from decentral.timing.sharing import NO_RESOURCE, uncontended_bytes_per_s
+from decentral.timing.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
 from decentral.timing.tapes import Purpose, four_uniforms
 from decentral.topology import DirectedTopology, Topology, neighbours
 
@@ -127,39 +127,43 @@ class LinkTable:
         source = np.repeat(np.arange(topology.n), np.diff(start))
         return cls.between(links, source, target, message_bytes, seed)
 
-    @property
-    def n_nics(self) -> int:
-        """The number of NIC queues, which is one more than the largest NIC number."""
-        return int(max(self.out_nic.max(initial=NO_NIC), self.in_nic.max(initial=NO_NIC))) + 1
-
-    def without_queues(self) -> LinkTable:
-        """Return the same links with NICs at which no message ever waits."""
-        none = np.full(len(self), NO_NIC)
-        return dataclasses.replace(self, out_nic=none, in_nic=none)
-
 
 class Link:
     """One directed link during a run.
 
-    Its attributes are the columns of :class:`LinkTable`, and ``fixed_draw``: what :meth:`draw` always returns on a link
-    without jitter and losses, or None on other links.
+    Besides the columns of :class:`LinkTable`, it has the following attributes.
+
+    Attributes:
+        row: Its row in the table.
+        is_limited: Whether it or one of its NICs has a finite capacity.
+        can_contend: Whether messages on other links can slow it down. If so, its messages must go through
+            :attr:`Transport.sharing`. Otherwise :meth:`enqueue` gives their times.
+        fixed_draw: What :meth:`draw` always returns on a link without jitter and losses, or None on other links.
+        transmissions: The number of messages with a payload so far. It is counted only on limited links.
     """
 
     __slots__ = (
-        "_cluster", "_in_burst", "_messages", "_seed", "fixed_draw",
-        "in_nic", "latency_ns", "out_nic", "source", "target", "transmission_ns",
+        "_cluster", "_free_ns", "_in_burst", "_messages", "_seed", "can_contend", "empty_latency_ns", "fixed_draw",
+        "is_limited", "latency_ns", "message_bytes", "row", "source", "target", "transmission_ns", "transmissions",
     )  # fmt: skip
 
-    def __init__(self, table: LinkTable, row: int, cluster: Cluster, seed: int) -> None:
-        self.source, self.target = int(table.source[row]), int(table.target[row])
-        self.latency_ns, self.transmission_ns = int(table.latency_ns[row]), float(table.transmission_ns[row])
-        self.out_nic, self.in_nic = int(table.out_nic[row]), int(table.in_nic[row])
+    def __init__(
+        self, table: LinkTable, row: int, cluster: Cluster, seed: int, can_contend: bool = False
+    ) -> None:
+        self.row, self.source, self.target = row, int(table.source[row]), int(table.target[row])
+        self.latency_ns, self.empty_latency_ns = int(table.latency_ns[row]), int(table.empty_latency_ns[row])
+        self.message_bytes, self.transmission_ns = (
+            float(table.message_bytes[row]),
+            float(table.transmission_ns[row]),
+        )
+        self.is_limited, self.can_contend = self.transmission_ns > 0, can_contend
+        self.transmissions = self._free_ns = 0
         self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), 0, False
         random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
         self.fixed_draw = None if random else (round(min(self.transmission_ns, LONGEST_NS)), False)
 
     def draw(self) -> tuple[int, bool]:
-        """Return the transmission time of the next message in nanoseconds, and whether the message is lost."""
+        """Return the next message's transmission time without contention in nanoseconds, and whether it is lost."""
         if self.fixed_draw is not None:
             return self.fixed_draw
         links, count, transmission_ns = self._cluster.links, self._messages, self.transmission_ns
@@ -171,21 +175,41 @@ class Link:
             transmission_ns *= float(links.jitter_factor(uniforms))
         return round(min(transmission_ns, LONGEST_NS)), lost
 
+    def size_bytes(self, transmission_ns: int) -> float:
+        """Return the bytes, including jitter, of a message on a limited link for which :meth:`draw` gave this time."""
+        if self._cluster.links.jitter == "none":
+            return self.message_bytes
+        return self.message_bytes * transmission_ns / self.transmission_ns
+
+    def enqueue(self, now_ns: int, transmission_ns: int) -> int:
+        """Queue a message on a link that meets no contention, and return the time at which its transmission begins."""
+        begin_ns = self._free_ns if self._free_ns > now_ns else now_ns
+        self._free_ns = begin_ns + transmission_ns
+        return begin_ns
+
+    def queue_length(self, now_ns: int) -> int:
+        """Return how many of the messages given to :meth:`enqueue` are unfinished. With jitter this is an estimate."""
+        return math.ceil(max(self._free_ns - now_ns, 0) / max(round(self.transmission_ns), 1))
+
 
 class Transport:
-    """The links and NIC queues of a run. Links are created on first use, so that dense graphs stay cheap."""
+    """The links of a run. They are created on first use, so that dense graphs stay cheap.
+
+    Attributes:
+        table: The links and their resources.
+        sharing: The transmissions in progress on the links that can meet contention.
+    """
 
     def __init__(self, table: LinkTable, cluster: Cluster, seed: int) -> None:
-        # Messages that take no time to transmit never wait, so their NICs need no events.
-        self.table = table if table.transmission_ns.any() else table.without_queues()
+        self.table, self.sharing = table, FairSharing(table.resources, table.capacity_bytes_per_s)
         self._cluster, self._seed = cluster, seed
         keys = table.source << 32 | table.target
         self._rows = np.argsort(keys, kind="stable")
         self._keys = keys[self._rows]
-        self._nic_free_ns = [0] * table.n_nics
+        self._limited: dict[int, Link] = {}
 
     def open(self, source: int, target: int, channel: int = 0) -> Link | None:
-        """Return a new :class:`Link`, or None if the table has no such link.
+        """Return a :class:`Link`, or None if the table has no such link.
 
         Args:
             source: Rank of the sender.
@@ -196,13 +220,21 @@ class Transport:
         place = int(self._keys.searchsorted(key)) + channel
         if place >= len(self._keys) or self._keys[place] != key:
             return None
-        return Link(self.table, int(self._rows[place]), self._cluster, self._seed)
+        row = int(self._rows[place])
+        if row in self._limited:
+            return self._limited[row]
+        link = Link(self.table, row, self._cluster, self._seed, bool(self.sharing.can_contend[row]))
+        if link.is_limited:
+            self._limited[row] = link
+        return link
 
-    def reserve(self, nic: int, arrival_ns: int, transmission_ns: int) -> int:
-        """Queue a message at a NIC, first come first served, and return the time at which its transmission begins."""
-        if nic == NO_NIC:
-            return arrival_ns
-        free_ns = self._nic_free_ns[nic]
-        begin_ns = free_ns if free_ns > arrival_ns else arrival_ns
-        self._nic_free_ns[nic] = begin_ns + transmission_ns
-        return begin_ns
+    def message_counts(self, now_ns: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return how many messages each limited link has been given, and how many are unfinished, shapes ``(links,)``."""
+        sent, queued = np.zeros((2, len(self.table)))
+        rows, links = list(self._limited), self._limited.values()
+        sent[rows] = [link.transmissions for link in links]
+        queued[rows] = [
+            self.sharing.queue_length(link.row) if link.can_contend else link.queue_length(now_ns)
+            for link in links
+        ]
+        return sent, queued

@@ -1,0 +1,111 @@
+"""Detection of links and NICs whose queues keep growing during a simulation."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from decentral.timing.sharing import NO_RESOURCE
+from decentral.timing.transport import Transport
+
+_SAMPLES = 16
+_GOLDEN_RATIO = (1 + 5**0.5) / 2
+
+
+class SaturationMonitor:
+    """Samples the backlog of every resource, which is the number of messages that it has not transmitted completely.
+
+    A resource is *saturated* if all of the following hold:
+
+    * In the second half of the run it was offered more bytes per second than its capacity.
+    * Its backlog was larger throughout the last quarter of the run than at any sample of the first half.
+    * The growth is not due to chance. Either the backlog grew from each sample to the next, or it ends above three times the
+      square root of the number of messages, which is the typical backlog of a queue at exactly full load.
+    * One of its links has more than one message. This excludes senders that wait for a reply before they send again.
+
+    Args:
+        transport: The links of the run.
+        n_workers: Number of workers. Higher ranks are called servers in the warning.
+        horizon_ns: The end of the run.
+
+    Attributes:
+        next_sample_ns: The time after whose events :meth:`sample` must be called next. The last such time is the horizon.
+    """
+
+    def __init__(self, transport: Transport, n_workers: int, horizon_ns: int) -> None:
+        self._transport, self._n_workers = transport, n_workers
+        resources = len(transport.table.capacity_bytes_per_s)
+        # Uneven intervals keep a periodic backlog from looking like a trend.
+        fractions = [(k - k * _GOLDEN_RATIO % 1 / 2) / _SAMPLES for k in range(1, _SAMPLES) if resources]
+        self._times_ns = [*(int(horizon_ns * fraction) for fraction in fractions), horizon_ns]
+        self._taken, self.next_sample_ns = 0, self._times_ns[0]
+        self._backlog, self._early_maximum = np.zeros(resources), np.zeros(resources)
+        self._late_minimum, self._always_grew = np.full(resources, np.inf), np.ones(resources, bool)
+        self._sent_at_half = self._sent = self._queued = np.zeros(0)
+
+    def sample(self) -> bool:
+        """Record the backlogs at ``next_sample_ns``, and return whether that was the last sample."""
+        self._taken += 1
+        if len(self._backlog):
+            self._sent, self._queued = self._transport.message_counts(self.next_sample_ns)
+            backlog = self._by_resource(self._queued)
+            self._always_grew &= backlog > self._backlog
+            self._backlog = backlog
+            if self._taken <= _SAMPLES // 2:
+                self._early_maximum, self._sent_at_half = np.maximum(self._early_maximum, backlog), self._sent
+            elif self._taken > 3 * _SAMPLES // 4:
+                self._late_minimum = np.minimum(self._late_minimum, backlog)
+        if self._taken == len(self._times_ns):
+            return True
+        self.next_sample_ns = self._times_ns[self._taken]
+        return False
+
+    def warning(self) -> str | None:
+        """Return a description of the most overloaded of the saturated resources, or None. The run must have ended."""
+        if not self._backlog.any():
+            return None
+        table = self._transport.table
+        seconds = max(self._times_ns[-1] - self._times_ns[_SAMPLES // 2 - 1], 1) / 1e9
+        offered = self._by_resource((self._sent - self._sent_at_half) * table.message_bytes) / seconds
+        load = offered / table.capacity_bytes_per_s
+        saturated = (
+            (load > 1)
+            & (self._late_minimum > self._early_maximum)
+            & (self._always_grew | (self._backlog > 3 * np.sqrt(self._by_resource(self._sent))))
+            & (self._by_resource(self._queued > 1) > 0)
+        )
+        if not saturated.any():
+            return None
+        worst = int(np.where(saturated, load, 0).argmax())
+        name, remedy = self._describe(worst)
+        others = int(saturated.sum()) - 1
+        return (
+            f"{name} is saturated. It is offered {offered[worst]:.3g} bytes/s, which is {load[worst]:.3g} times its "
+            f"capacity of {table.capacity_bytes_per_s[worst]:.3g} bytes/s. Its queue has grown to "
+            f"{self._backlog[worst]:.0f} messages, so messages arrive later and later. "
+            + (f"Other saturated links and NICs: {others}. " if others else "")
+            + f"Send fewer messages, compress them, or raise {remedy}."
+        )
+
+    def _by_resource(self, per_link: np.ndarray) -> np.ndarray:
+        """Return, for each resource, the sum of a quantity over the links that use it."""
+        resources = self._transport.table.resources
+        rows, columns = np.nonzero(resources != NO_RESOURCE)
+        return np.bincount(resources[rows, columns], per_link[rows], len(self._backlog))
+
+    def _describe(self, resource: int) -> tuple[str, str]:
+        """Return the name of a resource and the setting that limits it."""
+        table = self._transport.table
+        as_link, outgoing, incoming = (table.resources == resource).T
+        if as_link.any():
+            source, target = (self._name(int(ends[as_link][0])) for ends in (table.source, table.target))
+            return (
+                f"The link from {source} to {target}",
+                "the link's bandwidth in cluster.links (or tcp_streams, if a TCP window limits it)",
+            )
+        users = np.union1d(table.source[outgoing], table.target[incoming]).tolist()
+        kind = "incoming" if not outgoing.any() else "outgoing" if not incoming.any() else "half-duplex"
+        shared = f" (shared with {len(users) - 1} more)" if len(users) > 1 else ""
+        return f"The {kind} NIC of {self._name(users[0])}{shared}", "the NIC's rate in cluster.links"
+
+    def _name(self, rank: int) -> str:
+        return f"worker {rank}" if rank < self._n_workers else f"server {rank - self._n_workers}"
