@@ -523,8 +523,7 @@ def test_faults_that_fit_no_cluster_of_this_size_are_refused():
     with pytest.raises(InvalidInput, match="from 1 to 3"):
         Partitions(Faults(partitions=((0.0, 1.0, 4),)), 4)
     everyone = Faults(down=((0, 3.0, math.inf), (1, 2.0, 7.0), (1, 6.0, 50.0)))
-    with pytest.raises(InvalidInput, match="up at the end"):
-        everyone.outages(0, 2, 10.0)
+    assert everyone.outages(0, 2, 10.0)[0].tolist() == [0, 1, 2], "all are down at the end"
     assert everyone.outages(0, 3, 10.0)[0].tolist() == [0, 1, 2, 2], "one is left"
     assert everyone.outages(0, 2, 100.0)[0].tolist() == [0, 1, 2], "one returns"
     with pytest.raises(InvalidInput, match="draws"):

@@ -413,21 +413,24 @@ def until(stop: Stop, network: Network, build: Callable[[float], S]) -> S:
     rate = network.gradients_per_s * n
     if rate <= 0:
         raise InvalidInput("stop.gradients", stop.gradients, "a stop by time where workers take no gradients")
-    horizon_s, before, progress_s = (
-        1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate,
-        -1,
-        0.0,
-    )
+    all_down_s = faults.all_down_s(n).tolist()
+    # The search doubles the time in which some worker is up, so that a long outage of all workers costs nothing.
+    working_s = 1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate
+    before, progress_s = -1, 0.0
     while True:
-        taken, found = _before_failure(build, faults.someone_up(n, horizon_s), stop.gradients)
+        horizon_s = working_s
+        for from_s, until_s in all_down_s:
+            if from_s < horizon_s and until_s < math.inf:
+                horizon_s += until_s - from_s
+        taken, found = _before_failure(build, horizon_s, stop.gradients)
         if taken >= stop.gradients:
             return found
         if taken > before:
-            progress_s = horizon_s
-        elif horizon_s > PATIENCE * progress_s:
-            raise InvalidInput(
-                "stop.gradients",
-                stop.gradients,
-                f"at most {taken}: workers take no more of them in the first {horizon_s:.3g} s",
-            )
-        horizon_s, before = 2 * horizon_s, taken
+            progress_s = working_s
+        elif working_s > PATIENCE * (progress_s + faults.down_s):
+            reason = f"workers take no more of them in the first {horizon_s:.3g} s"
+            if all_down_s and all_down_s[-1][0] < horizon_s < all_down_s[-1][1]:
+                reason = f"all workers are permanently down from {all_down_s[-1][0]:g} s on"
+            advice = "Stop after fewer gradients, or by time."
+            raise InvalidInput("stop.gradients", stop.gradients, f"at most {taken}: {reason}", advice)
+        working_s, before = 2 * working_s, taken

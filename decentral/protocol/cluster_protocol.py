@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar
 
+import numpy as np
+
 from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Demand, Network, Stop, kind_of, until
@@ -91,7 +93,9 @@ class ClusterProtocol:
 
         def up_to(horizon_s: float) -> Pieces:
             if keeps and not self.waits:
-                draws = horizon_s * network.gradients_per_s * network.topology.n
+                n = network.topology.n
+                all_down_s = network.cluster_or_default.faults.all_down_s(n).clip(max=horizon_s)
+                draws = (horizon_s - np.diff(all_down_s).sum()) * network.gradients_per_s * n
                 check_draws("stop", stop, draws, "Or do not keep the events: record.trace = false.")
             return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
 

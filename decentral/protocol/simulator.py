@@ -108,13 +108,20 @@ class Simulator(Environment):
         self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
 
     @property
+    def has_worker_up(self) -> bool:
+        """Whether any worker is up. If none is, a run without events is not deadlocked."""
+        return any(ctx.is_up for rank, ctx in self.contexts.items() if 0 <= rank < self.n_workers)
+
+    @property
     def stalled(self) -> bool:
-        """Whether no event will ever happen again, although the horizon has not been reached."""
-        return self.now_ns < self.horizon_ns and self.heap[0][0] >= LONGEST_NS
+        """Whether no event will ever happen again, although a worker is up and the horizon has not been reached."""
+        return self.now_ns < self.horizon_ns and self.heap[0][0] >= LONGEST_NS and self.has_worker_up
 
     @property
     def is_idle(self) -> bool:
-        """Whether no gradient, message or timer is pending, so that at most a handler of an outage could still act."""
+        """Whether a worker is up but no gradient, message or timer is pending, so that only an outage could revive the run."""
+        if not self.has_worker_up:
+            return False
         for time_ns, _, function, argument in self.heap:
             is_canceled = isinstance(argument, Timer) and argument.canceled
             is_outage = getattr(function, "__func__", None) in (

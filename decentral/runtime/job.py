@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -78,6 +79,8 @@ class Job:
         """From when until when each worker is down; with a stop by gradients for 100 times as long as they should take."""
         faults, stop, rate = self.cluster.faults, self.stop, self.n * self.network.gradients_per_s
         span_s = stop.time_s if isinstance(stop, Time) else 100 * stop.gradients / rate
-        start, down_ns, up_ns = faults.outages(self.seed, self.n, faults.someone_up(self.n, span_s))
+        if not isinstance(stop, Time):
+            span_s += sum(end - begin for begin, end in faults.all_down_s(self.n).tolist() if end < math.inf)
+        start, down_ns, up_ns = faults.outages(self.seed, self.n, span_s)
         both = list(zip(down_ns.tolist(), up_ns.tolist(), strict=True))
         return [both[start[worker] : start[worker + 1]] for worker in range(self.n)]

@@ -64,7 +64,8 @@ class Faults:
         burst_loss: probability that a message is lost in a burst.
         crash_every_s: mean time a worker is up, exponential, seconds; infinite for never a crash.
         down_s: mean time it is then down, exponential, seconds.
-        down: outages to have besides: (worker, from_s, until_s), until_s may be infinite.
+        down: Scheduled outages, as tuples ``(worker, from_s, until_s)``. ``until_s`` may be infinite. All workers may be
+            down at once, also when the run ends. Servers never fail, and messages in flight still arrive.
         partitions: (from_s, until_s, k): in that time workers below k and the others do not reach each other.
         on_return: a worker that comes back has the state it had ("keep"), the initial one ("reset") or that of a
             neighbour ("copy"). Where all workers hold one state (DiLoCo), it takes that of the others instead.
@@ -159,17 +160,20 @@ class Faults:
                 given[worker].append((begin, max(_ns(until_s), begin + 1)))
         return [_merged(np.array(mine, np.int64)) if mine else np.empty((0, 2), np.int64) for mine in given]
 
-    def someone_up(self, n: int, horizon_s: float) -> float:
-        """The horizon; where ``down`` has all workers down then, when the first is back, or if none is, when the last went."""
-        horizon_ns = asked_ns = to_ns("stop", horizon_s)
-        given = self._given(n, horizon_ns)
-        while all(len(mine) and mine[-1, 1] >= horizon_ns for mine in given):
-            back = min(int(mine[-1, 1]) for mine in given)
-            if back >= LONGEST_NS:
-                return float(max(mine[-1, 0] for mine in given)) / 1e9
-            horizon_ns = back + 1  # unless it is down again by then
-            given = self._given(n, horizon_ns)
-        return horizon_s if horizon_ns == asked_ns else horizon_ns / 1e9
+    def all_down_s(self, n: int) -> np.ndarray:
+        """Return the intervals in which ``down`` has all ``n`` workers down. Random crashes are not included.
+
+        Returns:
+            The start and the end of each interval in seconds, sorted, shape ``(intervals, 2)``. The last end may be infinite.
+        """
+        if len({worker for worker, _, _ in self.down}) < n:
+            return np.empty((0, 2))
+        starts_ns, ends_ns = np.sort(np.concatenate(self._given(n, LONGEST_NS)), axis=0).T
+        # The outages of one worker are disjoint, so all are down from the (k + n)-th start until the (k + 1)-th end.
+        starts_ns = starts_ns[n - 1 :]
+        intervals_ns = np.stack([starts_ns, ends_ns[: len(starts_ns)]], axis=1)
+        intervals_ns = intervals_ns[intervals_ns[:, 0] < intervals_ns[:, 1]]
+        return np.where(intervals_ns >= LONGEST_NS, math.inf, intervals_ns / 1e9)
 
     def outages(
         self, seed: int, n: int, horizon_s: float, *, at_end: bool = False
@@ -188,10 +192,8 @@ class Faults:
             An end beyond ``LONGEST_NS`` is ``LONGEST_NS``.
 
         Raises:
-            InvalidInput: ``down`` names a worker there is not, or has all workers down from some time until the horizon.
+            InvalidInput: ``down`` names a worker that does not exist.
         """
-        if self.someone_up(n, horizon_s) != horizon_s:
-            raise InvalidInput("cluster.faults.down", self.down, "a worker that is up at the end")
         horizon_ns = to_ns("stop", horizon_s) + at_end
         given = self._given(n, horizon_ns)
         if self.crash_every_s != math.inf:
