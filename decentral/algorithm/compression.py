@@ -28,6 +28,15 @@ LEVELS = 127
 class Compressor:
     """Base of the compressors: frozen dataclasses of plain numbers, static in an algorithm."""
 
+    @property
+    def reducible(self) -> bool:
+        """Whether an all-reduce can sum compressed messages on the way, without their size growing.
+
+        This holds for dense quantization, where each partial sum is quantized again, and for linear maps that all workers
+        share. Other messages, such as sparse ones, are all-gathered.
+        """
+        return False
+
     def encode(self, leaf: jax.Array, key: jax.Array) -> tuple[jax.Array, ...]:
         """The arrays that are sent for one leaf."""
         raise NotImplementedError
@@ -238,8 +247,13 @@ class Sign(Compressor):
     """The signs of each leaf times its mean magnitude: a bit per number and one number on the wire.
 
     delta = ||x||_1^2 / (d ||x||^2), at least 1/d and 2/pi on a Gaussian vector (Karimireddy et al., ICML 2019, recalled).
-    The sign of 0 is +.
+    The sign of 0 is +. A mean of signs costs a reduce-scatter and an all-gather, as in 1-bit Adam (Tang et al., ICML 2021,
+    cited from memory).
     """
+
+    @property
+    def reducible(self) -> bool:
+        return True
 
     def encode(self, leaf, key):
         return jnp.packbits(leaf.ravel() >= 0), jnp.abs(leaf).mean()
@@ -258,8 +272,13 @@ class StochasticInt8(Compressor):
     """Each number rounded at random to a neighbouring multiple of max|x| / 127: a byte per number and one scale on the wire.
 
     Unbiased; a number is off by less than one step, with a variance of at most a quarter of its square, so that
-    delta >= 1 - d / (4 127^2) (derived).
+    delta >= 1 - d / (4 127^2) (derived). A mean of such messages costs a reduce-scatter and an all-gather, as in Hivemind
+    and INTELLECT-1 (Jaghouar et al., 2024, cited from memory).
     """
+
+    @property
+    def reducible(self) -> bool:
+        return True
 
     def encode(self, leaf, key):
         scale = jnp.abs(leaf).max() / LEVELS
@@ -348,6 +367,11 @@ class Sketch(_Fraction):
         if refused.get(self.projector) == self.refresh:
             allowed = f"a refresh that {self.projector} has, such as 'signs'"
             raise InvalidInput("compressor.refresh", self.refresh, allowed)
+
+    @property
+    def reducible(self) -> bool:
+        """Whether all workers use the same H. With a ``refresh``, each worker draws its own."""
+        return self.refresh == "none"
 
     def kept(self, size: int) -> int:
         return min(super().kept(size), size)

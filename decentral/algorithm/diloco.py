@@ -43,8 +43,11 @@ class DiLoCo(Averaging):
     step. With :math:`\eta = 1, \mu = 0` it is local SGD. Any other outer optimizer has :math:`\Delta` as its gradient.
 
     With a ``compressor`` C and ``error_feedback`` :math:`\beta` a worker sends C of
-    :math:`e_i \leftarrow \beta e_i + \theta - x_i` and keeps the rest, :math:`e_i \leftarrow e_i - C(e_i)`. Compressed
-    changes cannot be added up on the way: everyone's goes to everyone.
+    :math:`e_i \leftarrow \beta e_i + \theta - x_i` and keeps the rest, :math:`e_i \leftarrow e_i - C(e_i)`.
+
+    Quantized changes (``"int8"``, ``"sign"``) are timed and counted as an all-reduce of the compressed size. Sparse changes are
+    all-gathered, because their sum is no longer sparse. In both cases the result is the exact mean of the decoded messages. A
+    real quantized all-reduce also quantizes the sums that it forwards, and that additional error is not simulated.
 
     Anchor and outer optimizer are the same everywhere. A worker that missed an outer step because it was down copies the
     state of one that did not, before the next round it joins: all of it, with what that one has not sent yet.
@@ -95,7 +98,7 @@ class DiLoCo(Averaging):
             meetings=("average",),
             local_steps=self.local_steps,
             common_state=True,
-            gathered=self.compressor is not None,
+            gathered=self.compressor is not None and not self.compressor.reducible,
         )
 
     def resolve(self, problem: Any, network: Network | None) -> DiLoCo:
@@ -284,7 +287,7 @@ class StreamingDiLoCo(WithOptimizer):
             local_steps=steps,
             common_state=True,
             sent_before=True,
-            gathered=self.compressor is not None,
+            gathered=self.compressor is not None and not self.compressor.reducible,
         )
 
     def init(self, params, key) -> StreamingState:

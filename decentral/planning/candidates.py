@@ -237,7 +237,7 @@ def estimate(question: Question, one: Candidate) -> Estimate:
         message_s = max(card_s, each_s.max() if one.waits else each_s.mean())
         apart *= math.sqrt(graph.chi_1 * graph.chi_2) if one.name == "a2cid2" else graph.chi_1
     else:
-        kind = "gather" if one.int8 or one.name == "sparse_loco" else "ring"
+        kind = "gather" if one.name == "sparse_loco" else "ring"
         message_s = all_reduce_ns(cluster.links, np.arange(n), size, 0, kind) / 1e9
     unfit = ""
     if one.name == "acco":  # it computes on until the all-reduce is done

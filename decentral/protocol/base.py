@@ -81,7 +81,7 @@ class Demand:
             and no state be replaced.
         returns_lost: a message (``push``) that does not arrive goes back to its sender: push-sum's weights would dwindle.
         sent_before: messages of a mean are what workers had at the meeting before, so that it is taken while they compute.
-        gathered: messages of a mean cannot be added up on the way, as compressed ones: everyone's goes to everyone.
+        gathered: Whether the messages of an ``average`` are all-gathered instead of all-reduced, as sparse messages are.
         restarts: steps count from a server's answer, not from the message: what is done in between is in no later message.
         one_server: its servers cannot meet each other.
         exact_rounds: every worker takes ``local_steps`` gradients before every meeting, no more and no fewer, and none
