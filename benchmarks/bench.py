@@ -24,6 +24,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -551,6 +552,42 @@ def timelines(table: Table, quick: bool) -> None:
             table.add(more, slots, "slots", at_most=1.25 * short["slots"][bank])
 
 
+def contention(table: Table, quick: bool) -> None:
+    """Measure how much the max-min sharing of NICs slows down the generation of events."""
+    import decentral
+    from decentral import Cluster, Links, Network, Time, topology
+    from decentral.timing import NodeLinks
+    from decentral.timing.compute import LogNormal
+
+    table.section("Contention: messages of 1,000 bytes, log-normal compute times, latency 10 ms")
+    sgd, client_rates = {"kind": "sgd", "learning_rate": 0.1}, np.random.default_rng(0).uniform(100, 1000, 999)
+    scenarios = {
+        "server, 1,000 clients": (
+            decentral.Server(), decentral.SGD(sgd), topology.named("ring", n=1000), 1 / 4,
+            {
+                "equal rates": (Links(0.01, nic_bytes_per_s=(2e5, *[1e3] * 999)), 200.0),
+                "different rates": (Links(0.01, nic_bytes_per_s=(2e5, *client_rates)), 200.0),
+                "nodes of 8": (NodeLinks(8, inter_latency_s=0.01, nic_bytes_per_s=2e5), 200.0),
+            },
+        ),
+        "mailbox, exponential, n=1,024": (
+            decentral.Mailbox(), decentral.ADPSGD(sgd), topology.named("exponential", n=1024), 1 / 8,
+            {"NICs at 40% load": (Links(0.01, nic_bytes_per_s=5e3), 40.0)},
+        ),
+    }  # fmt: skip
+    for name, (protocol, algorithm, graph, at_least, cases) in scenarios.items():
+        demand = replace(algorithm.demand(Network(graph)), message_bytes=1000, model_bytes=1000)
+        sides, events = {}, {}
+        for case, (links, time_s) in {"unlimited": (Links(0.01), 40.0), **cases}.items():
+            network = protocol.network(graph, demand, Cluster(LogNormal(1.0, 0.3), links))
+            timeline = partial(protocol.timeline, network, Time(time_s / 4 if quick else time_s), 0)
+            sides[case], events[case] = clock(timeline), len(timeline())
+        rates = {case: events[case] / seconds for case, seconds in take_turns(sides, 1 if quick else 3).items()}
+        table.add(f"{name}, unlimited bandwidth", rates["unlimited"], "events/s")
+        for case in cases:
+            table.add(f"{name}, {case} / unlimited", rates[case] / rates["unlimited"], "x", at_least=at_least)
+
+
 def memory_run(name: str, time_s: float) -> dict:
     """A timeline's bytes; run in a process of its own, because resident memory is a property of a process."""
     from decentral.engine.plan import assign_slots
@@ -1067,6 +1104,7 @@ MEASUREMENTS = {
     "ring": ring,
     "gossip": gossip,
     "timelines": timelines,
+    "contention": contention,
     "running": running,
     "wide": wide,
     "networks": networks,

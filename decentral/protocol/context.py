@@ -162,7 +162,8 @@ class Context(ABC):
         """Send the algorithm's message, computed from the worker's current state, to a neighbor.
 
         The message follows earlier ones on its link and shares the NICs with messages on other links. It never arrives if
-        the link loses it or the receiver is down, and it is not sent across a partition. The sender is not notified in any of these cases.
+        the link loses it or the receiver is down, and it is not sent across a partition. The sender is not notified in any
+        of these cases.
 
         Args:
             to: Rank of the receiver, one of :attr:`neighbors`.

@@ -25,6 +25,7 @@ from bisect import bisect_left
 from collections import deque
 from heapq import heapify, heappop, heappush
 from math import inf
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -39,6 +40,7 @@ NO_RESOURCE = -1
 """The resource number of a link or NIC whose capacity is unlimited."""
 _TOLERANCE = 1e-12
 """Rates that differ by less than this fraction count as equal, so that rounding errors do not propagate endlessly."""
+_LEVEL = attrgetter("level")
 
 
 def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
@@ -47,12 +49,26 @@ def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndar
 
 
 def _contended_nics(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
-    """Return the NIC columns of ``resources`` without the NICs that can serve all their links at full rate."""
-    nics = resources[:, 1:]
-    used = nics != NO_RESOURCE
-    rates = np.broadcast_to(uncontended_bytes_per_s(resources, capacity_bytes_per_s)[:, None], nics.shape)
-    peak = np.bincount(nics[used], rates[used], len(capacity_bytes_per_s))
-    return np.where(np.append(peak > capacity_bytes_per_s * (1 + _TOLERANCE), False)[nics], nics, NO_RESOURCE)
+    """Return the NIC columns of ``resources`` without the NICs that never decide the rate of a flow.
+
+    These are the NICs that can serve all their links at full rate, and those whose links all pass through one other NIC that
+    is no faster. An example of the latter is the NIC of a node whose workers talk only to a server.
+    """
+    nics, count = resources[:, 1:], len(capacity_bytes_per_s)
+    rows, columns = np.nonzero(nics != NO_RESOURCE)
+    own, other = nics[rows, columns], nics[rows, 1 - columns]
+    peak = np.bincount(own, uncontended_bytes_per_s(resources, capacity_bytes_per_s)[rows], count)
+    links, partner = np.bincount(own, minlength=count), np.full(count, NO_RESOURCE)
+    partner[own] = other
+    is_dominated = (
+        (partner != NO_RESOURCE)
+        & (np.bincount(own, other != partner[own], count) == 0)
+        & (capacity_bytes_per_s[partner] <= capacity_bytes_per_s)
+        # Two NICs with the same links must not both be dropped in favor of each other.
+        & (links[partner] > links)
+    )
+    matters = (peak > capacity_bytes_per_s * (1 + _TOLERANCE)) & ~is_dominated
+    return np.where(np.append(matters, False)[nics], nics, NO_RESOURCE)
 
 
 class _Flow:
@@ -184,16 +200,17 @@ class FairSharing:
         changed, ends = self._changed, self._ends
         coupled: dict[_Flow, _Nic] = {}
         while changed:
-            nic = next(iter(changed))
-            del changed[nic]
-            self._balance(nic)
-            if nic.coupled:
-                coupled |= nic.coupled
+            # A level depends only on lower ones, so this order saves repetitions.
+            for nic in sorted(changed, key=_LEVEL):
+                del changed[nic]
+                self._balance(nic)
+                if nic.coupled:
+                    coupled |= nic.coupled
         for flow in coupled:
             first, second = flow.competes_at
-            rate = min(flow.limit, first.level, second.level)
-            if rate != flow.rate:
-                self._run_at(flow, rate, flow.remaining - flow.rate * (self._now_ns - flow.since_ns))  # pyright: ignore[reportOptionalOperand]
+            rate, before = min(flow.limit, first.level, second.level), flow.rate or 0.0
+            if rate != before:
+                self._run_at(flow, rate, flow.remaining - before * (self._now_ns - flow.since_ns))
         if len(ends) > 4 * self.unfinished + 64:
             _drop_outdated(ends)
         while ends:
