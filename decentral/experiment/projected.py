@@ -191,7 +191,7 @@ def _between(network: RealNetwork, workers: int) -> LinkModel:
     """The links between workers: each device of one sends its part of the model."""
     links = links_of_network(network)
     if not isinstance(links, NodeLinks):
-        return links
+        return links.for_workers(workers)
     if workers <= network.n_sites:
         return Links(links.inter_latency_s, links.inter_bytes_per_s * network.n_sites / workers)
     inside_bytes_per_s = links.intra_bytes_per_s * network.n / workers

@@ -190,6 +190,7 @@ class Network:
             ``topology``, its mean.
         schedule: the mixing matrices, where workers meet by ``mix``.
         rates_are_known: Whether the protocol has set the topology's edge rates to those at which it communicates.
+        has_server: Whether the protocol has a server besides the workers.
     """
 
     topology: Topology | DirectedTopology
@@ -200,6 +201,13 @@ class Network:
     worst: tuple[float, float] | None = None
     schedule: Schedule | None = None
     rates_are_known: bool = True
+    has_server: bool = False
+
+    def __post_init__(self) -> None:
+        if self.cluster is not None:
+            links = self.cluster.links.for_workers(self.topology.n)
+            if links is not self.cluster.links:
+                object.__setattr__(self, "cluster", dataclasses.replace(self.cluster, links=links))
 
     @property
     def cluster_or_default(self) -> Cluster:

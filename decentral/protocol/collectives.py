@@ -1,12 +1,14 @@
-"""How long an all-reduce takes among any set of workers."""
+"""The durations of synchronous communication: one step of simultaneous messages, and collectives made of such steps."""
 
 from __future__ import annotations
 
 import numpy as np
 
 from decentral.errors import Needs, check_number
-from decentral.timing import Cluster, Links
+from decentral.timing import Cluster, LinkModel, Links
 from decentral.timing.compute import LONGEST_NS
+from decentral.timing.sharing import NO_RESOURCE, finish_times_ns
+from decentral.timing.transport import LinkTable
 
 COLLECTIVES = ("ring", "tree")
 _CACHED_RANKS = 2**18
@@ -38,43 +40,73 @@ def check_times(collective_s: float | None, optimizer_s: float) -> None:
     check_number("protocol.optimizer_s", optimizer_s, 0, LONGEST_NS / 2e9)
 
 
-def all_reduce_ns(links, members: np.ndarray, message_bytes: float, seed: int, kind: str) -> float:
-    """Nanoseconds of an all-reduce of ``message_bytes`` among k ``members``, without losses and jitter.
+def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None = None) -> float:
+    """Return the nanoseconds until the last of several equal messages, which all start at once, has arrived.
 
-    * ``ring``, in the order given: 2 (k - 1) steps, in each of which every member sends 1/k of the bytes to the next one;
-      a step takes as long as on the slowest of the ring's links. A half duplex NIC receives after it has sent.
-    * ``tree``: binomial, reduced to its root and broadcast back: 2 ceil(log2 k) steps of all the bytes on the slowest of
-      the tree's links.
-    * ``gather``: of messages that cannot be added up: k - 1 steps of all the bytes along the ring.
-
-    (`Thakur, Rabenseifner, Gropp: Optimization of collective communication operations in MPICH`, 2005, recalled.)
+    The messages share links and NICs max-min fairly. A closed form gives the result in most cases, and
+    :func:`~decentral.timing.sharing.finish_times_ns` gives it in all others.
 
     Args:
-        links: what a message takes.
-        members: (k,) worker numbers.
-        message_bytes: of each member's vector.
-        seed: of the links' latencies.
-        kind: "ring", "tree" or "gather".
+        table: Links whose messages all have the same size.
+        links: The distinct rows of the table that carry a message, shape ``(messages,)``.
+        latency_ns: The latency of each message, shape ``(messages,)``. The default is that of the table.
+    """
+    latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
+    if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
+        return float(latency_ns.max(initial=0))
+    resources = table.resources[links] - NO_RESOURCE  # Resource 0 now stands for every unlimited one.
+    alone_ns = 1e9 / np.append(np.inf, table.capacity_bytes_per_s) * table.message_bytes[0]
+    busy_ns = (np.bincount(resources.ravel(), minlength=len(alone_ns)) * alone_ns)[resources]
+    # A message gets at least an equal share of each resource, so it is sent by the time its busiest resource needs.
+    bound_ns = busy_ns.max(axis=1)
+    arrival_ns = bound_ns + latency_ns
+    last = arrival_ns.argmax()
+    # The bound is exact if that resource is also the busiest one of all its other messages, because none leaves it a share.
+    bottleneck = resources[last, busy_ns[last].argmax()]
+    if bound_ns[last] == 0 or bound_ns[(resources == bottleneck).any(axis=1)].max() == bound_ns[last]:
+        return float(arrival_ns[last])
+    return float((finish_times_ns(table, links) + latency_ns).max())
+
+
+def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: int, kind: str) -> float:
+    """Return the duration in nanoseconds of a collective among k workers, without losses and jitter.
+
+    A collective is a sequence of steps, each of which begins when all messages of the previous one have arrived. The members
+    are ordered by site, so that a ring enters and leaves each node only once.
+
+    * ``ring`` is a reduce-scatter and an all-gather. In each of 2 (k - 1) steps, every member sends 1/k of the bytes to the
+      next one.
+    * ``tree`` reduces along a binomial tree and broadcasts back. In each of 2 ceil(log2 k) steps, the links of one level carry
+      all the bytes. Every step is charged the largest latency in the tree.
+    * ``gather`` is an all-gather of messages that cannot be summed on the way. In each of k - 1 steps, every member passes one
+      whole message to the next one.
+
+    Args:
+        links: Link model of the cluster.
+        members: Ranks of the workers, shape ``(k,)``.
+        message_bytes: Size of each member's vector.
+        seed: Seed of the links' latencies.
+        kind: ``"ring"``, ``"tree"`` or ``"gather"``.
+
+    References:
+        Thakur, Rabenseifner, Gropp: Optimization of collective communication operations in MPICH (2005), cited from memory.
     """
     k = len(members)
     if k < 2:
         return 0.0
+    members = members[np.argsort(links.site_of(members), kind="stable")]
     if kind != "tree":
-        sources, targets = members, np.roll(members, -1)
-        steps, part = (2 * (k - 1), message_bytes / k) if kind == "ring" else (k - 1, message_bytes)
-    else:
-        child = np.arange(1, k)
-        parent = child & (child - 1)
-        sources = members[np.concatenate([child, parent])]
-        targets = members[np.concatenate([parent, child])]
-        steps, part = 2 * int(k - 1).bit_length(), message_bytes
-    latency_ns, ns_per_byte = links.arc_arrays(sources, targets, seed)
-    wire_ns = part * ns_per_byte
-    if kind != "tree" and links.duplex == "half":
-        out, into = links.ports(sources, targets)
-        busy = (into >= 0) & (into == np.roll(out, -1))  # the receiver's own message leaves by the same NIC
-        latency_ns = np.maximum(latency_ns, np.where(busy, np.roll(wire_ns, -1), 0))
-    return steps * float((latency_ns + wire_ns).max())
+        steps, size_bytes = (2 * (k - 1), message_bytes / k) if kind == "ring" else (k - 1, message_bytes)
+        table = LinkTable.between(links, members, np.roll(members, -1), size_bytes, seed)
+        return steps * step_ns(table, np.arange(k))
+    child = np.arange(1, k)
+    parent = child & (child - 1)
+    source, target = np.concatenate([child, parent]), np.concatenate([parent, child])
+    table = LinkTable.between(links, members[source], members[target], message_bytes, seed)
+    latency_ns = np.full(len(table), table.latency_ns.max())
+    # The difference of the two positions identifies the level, and its sign the direction.
+    steps = (np.flatnonzero(source - target == distance) for distance in np.unique(source - target))
+    return sum(step_ns(table, rows, latency_ns[rows]) for rows in steps)
 
 
 def exposed_ns(collective_ns: int, hidden_ns: float) -> int:
@@ -132,5 +164,5 @@ class Collective:
             if len(self._cache) * self._n > _CACHED_RANKS:
                 self._cache.clear()
             lossless_ns = all_reduce_ns(self._links, workers, self._bytes, self._seed, self._kind)
-            self._cache[key] = round(self._attempts * lossless_ns)
+            self._cache[key] = round(min(self._attempts * lossless_ns, LONGEST_NS))
         return self._cache[key]

@@ -29,7 +29,7 @@ from decentral.errors import InvalidInput, Needs, check_choice, check_integer, c
 from decentral.protocol.base import Demand, Network
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
-from decentral.protocol.server import star_links
+from decentral.protocol.server import server_place, star_links
 from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.transport import LinkTable
@@ -236,7 +236,7 @@ class RegionalServer(FederatedServer, Client):
 class Federated(NodeProtocol):
     """Local steps on each worker's own model, followed by a message to a server, which replies at once or after a quorum.
 
-    The server is a separate node with the links and the NIC of worker 0. Only the topology's number of workers matters. A
+    The server is a separate node at ``Cluster.server_site``. Only the topology's number of workers matters. A
     worker computes its message after its last local step. The server applies it to the state that it has on arrival, and
     the worker does the same with the reply. Both queue at the server's NIC. If messages take no time, the round trip is a
     single event (``sync``).
@@ -245,15 +245,18 @@ class Federated(NodeProtocol):
     only if it finishes the next local steps before the reply has arrived.
 
     *Faults.* A lost message or reply is retransmitted at the time when it was due. Messages across a partition wait until it
-    ends, and the server is on the side of worker 0. A crash loses the gradient in progress, but the worker keeps its model.
+    ends. A server is on the side of the first worker at its site or in its region, and of worker 0 if there is none.
+    A crash loses the gradient in progress, but the worker keeps its model.
     A reply that arrives during an outage is sent again when the worker recovers.
 
     *Quorum.* With ``quorum`` or ``grace_s``, the server holds its replies until that many workers have reported and the grace
     window is over, or until all have reported. A quorum of all workers trains in lockstep, so everyone waits for a worker
     that is down.
 
-    *Regions.* With several regions, the workers are split into contiguous blocks of equal size. Each block has a server at
-    the place of its first worker. After ``region_steps`` replies, that server sends its own message to the global server,
+    *Regions.* Regions follow the sites or nodes of ``cluster.links``. If there are as many regions as sites with workers,
+    each site is a region. Fewer regions consist of consecutive whole sites. More regions divide every site into the same
+    number of consecutive blocks, which includes the single site of :class:`~decentral.Links`. Each region has a server at
+    the site of its first worker. After ``region_steps`` replies, that server sends its own message to the global server,
     and it continues to serve its workers meanwhile. Metrics are computed on the global server's model.
 
     Args:
@@ -337,21 +340,38 @@ class Federated(NodeProtocol):
         """Return the number of servers, if there are several."""
         return (("server", self.regions + 1),) if self.regions > 1 else ()
 
-    def _region_of(self, n: int) -> np.ndarray:
-        """Return each worker's server, where 0 is the global one and regions count from 1."""
-        return np.arange(n) * self.regions // n + (self.regions > 1)
+    def _region_of(self, network: Network) -> np.ndarray:
+        """Return each worker's server, where 0 is the global one and regions count from 1.
+
+        Raises:
+            InvalidInput: The regions cannot be made of whole sites, nor of equally many parts of each site.
+        """
+        n, regions = network.topology.n, self.regions
+        sites = network.cluster_or_default.links.site_of(np.arange(n))
+        _, site, sizes = np.unique(sites, return_inverse=True, return_counts=True)
+        if regions <= len(sizes):
+            return site * regions // len(sizes) + (regions > 1)
+        parts, remainder = divmod(regions, len(sizes))
+        if remainder or parts > sizes.min():
+            allowed = f"at most {len(sizes)}, or a multiple of it up to {len(sizes) * sizes.min()}"
+            advice = (
+                f"cluster.links places the workers at {len(sizes)} sites. A region consists of whole sites, or every site "
+                "is divided into the same number of regions."
+            )
+            raise InvalidInput("protocol.regions", regions, allowed, advice)
+        position = np.argsort(np.argsort(site, kind="stable")) - (np.cumsum(sizes) - sizes)[site]
+        return site * parts + position * parts // sizes[site] + 1
 
     def server_places(self, network: Network) -> Sequence[int]:
         """Return the places of the global server, whose rank is n, and of the regional servers, which follow."""
-        return np.searchsorted(
-            self._region_of(network.topology.n), np.arange(self.regions + (self.regions > 1))
-        ).tolist()
+        first_workers = np.unique(self._region_of(network), return_index=True)[1].tolist()
+        return [server_place(network), *(first_workers if self.regions > 1 else ())]
 
     def links(self, network: Network, seed: int) -> LinkTable:
         """Return the links between each worker or regional server and the server above it."""
         n, demand, places = network.topology.n, network.demand, self.server_places(network)
         clients = [*range(n), *range(n + 1, n + len(places))]
-        servers = [*(n + self._region_of(n)).tolist(), *[n] * (len(places) - 1)]
+        servers = [*(n + self._region_of(network)).tolist(), *[n] * (len(places) - 1)]
         return star_links(network, clients, servers, places, (demand.message_bytes, demand.reply_bytes), seed)
 
     def _is_instant(self, network: Network, seed: int) -> bool:
@@ -365,7 +385,7 @@ class Federated(NodeProtocol):
     def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers, the global server and the regional servers."""
         n = network.topology.n
-        speeds, region = network.cluster_or_default.speed_of(n, seed), self._region_of(n)
+        speeds, region = network.cluster_or_default.speed_of(n, seed), self._region_of(network)
         shares = speeds / speeds.max() if self.steps == "speed" else np.ones(n)
         steps = np.maximum(np.floor(self._steps(network.demand) * shares + 1e-9), 1)
         instant = self.regions == 1 and self._is_instant(network, seed)

@@ -8,12 +8,14 @@ import numpy as np
 
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.errors import InvalidInput
+from decentral.protocol.collectives import step_ns
 from decentral.protocol.round_log import RoundLog
 from decentral.protocol.synchronous import NEVER, SynchronousRun
 from decentral.timing import Cluster, Purpose
 from decentral.timing.compute import LONGEST_NS
+from decentral.timing.sharing import finish_times_ns
 from decentral.timing.tapes import uniform_runs
-from decentral.timing.transport import NO_NIC, LinkTable
+from decentral.timing.transport import LinkTable
 from decentral.topology import Schedule
 
 
@@ -93,6 +95,7 @@ class MixingLinks:
         self.is_random = self._lossy or self._jittery
         self._messages = np.full(len(table), first_message)
         self._in_burst = np.zeros(len(table), bool)
+        self._last_links, self._last_ns = np.empty(0, np.int64), 0
 
     def send(self, links: np.ndarray, members: np.ndarray, cuts: list[int]) -> tuple[int, np.ndarray]:
         """Send one message on each of some links, unless one end is absent or a partition separates the ends.
@@ -111,17 +114,14 @@ class MixingLinks:
         for k in cuts:
             arrived &= (source < k) == (target < k)
         used = links[arrived]
-        transmission_ns = self.table.transmission_ns[used]
-        if self._jittery:
-            uniforms = self._uniforms(Purpose.LINK_JITTER, used)
-            transmission_ns = transmission_ns * self._cluster.links.jitter_factor(uniforms)
+        duration_ns = self._duration_ns(used)
         if self._lossy:
             lost, self._in_burst[used] = self._cluster.faults.step_losses(
                 self._uniforms(Purpose.LOSS, used), self._messages[used] == 0, self._in_burst[used]
             )
             arrived[arrived.nonzero()[0][lost]] = False
         self._messages[used] += 1
-        return self._duration_ns(used, transmission_ns, len(members)), arrived
+        return duration_ns, arrived
 
     def _uniforms(self, purpose: Purpose, links: np.ndarray) -> np.ndarray:
         """Return the first two draws of each link's next block of four, shape ``(2, links)``."""
@@ -132,21 +132,17 @@ class MixingLinks:
             .T
         )
 
-    def _duration_ns(self, links: np.ndarray, transmission_ns: np.ndarray, n: int) -> int:
-        """Return the time until the last message has arrived.
-
-        Each NIC transmits its messages one after the other. A half-duplex NIC starts to receive when it has sent everything
-        and the first byte has arrived.
-        """
-        latency_ns = self.table.latency_ns[links]
-        # Bin 0 collects the link ends that have no NIC queue. There are at most 2 n queues.
-        out_nic, in_nic = self.table.out_nic[links] - NO_NIC, self.table.in_nic[links] - NO_NIC
-        sending_ns = np.bincount(out_nic, transmission_ns, minlength=2 * n + 1)
-        receiving_ns = np.bincount(in_nic, transmission_ns, minlength=2 * n + 1)
-        sending_ns[0] = receiving_ns[0] = 0
-        sent_ns = np.maximum(sending_ns[out_nic], transmission_ns) + latency_ns
-        received_ns = np.maximum(sending_ns[in_nic], latency_ns) + receiving_ns[in_nic]
-        return round(min(float(np.maximum(sent_ns, received_ns).max(initial=0)), LONGEST_NS))
+    def _duration_ns(self, links: np.ndarray) -> int:
+        """Return the time until the next message on each of some links has arrived."""
+        table = self.table
+        if self._jittery:
+            factors = self._cluster.links.jitter_factor(self._uniforms(Purpose.LINK_JITTER, links))
+            finish_ns = finish_times_ns(table, links, size_bytes=table.message_bytes[links] * factors)
+            return min(int((finish_ns + table.latency_ns[links]).max(initial=0)), LONGEST_NS)
+        # Consecutive steps use the same links until a worker crashes or recovers, or a partition changes.
+        if not np.array_equal(links, self._last_links):
+            self._last_links, self._last_ns = links, round(min(step_ns(table, links), LONGEST_NS))
+        return self._last_ns
 
 
 class ScheduledMixing:

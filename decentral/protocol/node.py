@@ -187,7 +187,8 @@ class NodeProtocol(ClusterProtocol):
                         "@dataclasses.dataclass(frozen=True) on that class."
                     )
         network = super().network(topology, demand, cluster)
-        return dataclasses.replace(network, rates_are_known=self.meets != "push")
+        has_server = len(self.server_places(network)) > 0
+        return dataclasses.replace(network, rates_are_known=self.meets != "push", has_server=has_server)
 
     def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return, for each rank, a function that creates the node from its context.

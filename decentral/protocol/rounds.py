@@ -58,9 +58,8 @@ class Rounds(ClusterProtocol):
     1. This holds for exchanges, for averages of all workers, and for mixing with symmetric or push-sum weights.
 
     *Timing.* A round ends when its last gradient has finished and then its last message has arrived. In a ``mix`` or an
-    ``exchange``, each NIC sends its messages one after the other and receives them in the same way. It needs the sum of its
-    transmission times in the busier direction, plus the largest latency of its links. A half-duplex NIC receives after it
-    has sent, and the latency elapses while it sends. The duration of an ``average`` is given by
+    ``exchange``, all messages start at once and share links and NICs max-min fairly (see
+    :class:`~decentral.timing.LinkModel`). The duration of an ``average`` is given by
     :class:`~decentral.protocol.collectives.Collective`. It overlaps with the round's gradients if the algorithm sends the
     messages of the previous round (``Demand.sent_before``).
 

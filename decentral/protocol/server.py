@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.simulator import Simulator
-from decentral.timing.transport import NO_NIC, LinkTable
+from decentral.timing.transport import LinkTable
 
 
 class GradientWorker(Node):
@@ -192,6 +191,20 @@ class ParameterServer(Node):
         self.request_parameters(worker)
 
 
+def server_place(network: Network) -> int:
+    """Return the first worker at the site of the global server, or worker 0 if that site has no worker.
+
+    Raises:
+        InvalidInput: The cluster's links do not have the site ``cluster.server_site``.
+    """
+    cluster = network.cluster_or_default
+    if cluster.server_site >= cluster.links.n_sites:
+        allowed = f"a site of cluster.links, from 0 to {cluster.links.n_sites - 1}"
+        advice = "Links of the kinds 'nodes' and 'table' have several sites."
+        raise InvalidInput("cluster.server_site", cluster.server_site, allowed, advice)
+    return int((cluster.links.site_of(np.arange(network.topology.n)) == cluster.server_site).argmax())
+
+
 def star_links(
     network: Network,
     clients: Sequence[int],
@@ -202,24 +215,24 @@ def star_links(
 ) -> LinkTable:
     """Return the links from each client to its server, followed by those back.
 
-    A worker has one message in flight at a time, so its own NIC has no queue.
-
     Args:
         network: Topology and cluster.
         clients: Ranks of the clients, beginning with all workers.
         servers: Rank of each client's server.
-        places: For each server, the worker whose links and NIC it has.
+        places: For each server, a worker at its site. The first entry is the :func:`server_place` of the global server.
         sizes: Bytes of a message to a server, and of a reply.
         seed: Seed of the random latencies.
     """
-    n = network.topology.n
+    n, cluster = network.topology.n, network.cluster_or_default
     source, target = np.concatenate([clients, servers]), np.concatenate([servers, clients])
-    place = np.concatenate([np.arange(n), places])
-    links = LinkTable.between(
-        network.cluster_or_default.links, place[source], place[target], np.repeat(sizes, len(clients)), seed
-    )
-    out_nic, in_nic = np.where(source < n, NO_NIC, links.out_nic), np.where(target < n, NO_NIC, links.in_nic)
-    return dataclasses.replace(links, source=source, target=target, out_nic=out_nic, in_nic=in_nic)
+    links, place = cluster.links, np.concatenate([np.arange(n), places])
+    sites = links.site_of(np.arange(n)).tolist()
+    if cluster.server_site not in sites:  # The server takes the place of an additional worker at its site.
+        links, place[n] = links.placed([*sites, cluster.server_site]), n
+    rate = cluster.server_nic_bytes_per_s
+    nics = None if rate is None else dict.fromkeys(range(n, len(place)), rate)
+    sizes_bytes = np.repeat(sizes, len(clients))
+    return LinkTable.between(links, source, target, sizes_bytes, seed, places=place, dedicated_nics=nics)
 
 
 @dataclass(frozen=True)
@@ -233,14 +246,15 @@ class Server(NodeProtocol):
 
     Only the topology's number of workers matters.
 
-    *Network.* The server is a separate node with the links and the NIC of worker 0. After each gradient it sends that worker
+    *Network.* The server is a separate node at ``Cluster.server_site``. After each gradient it sends that worker
     the parameters. Messages in both directions queue at the server's NIC, first come, first served, and the parameters
     are read when they leave the queue. The step of a learned optimizer takes the server as long as a worker of mean
     speed, and gradients that arrive meanwhile wait.
 
     *Faults.* A crash loses the gradient in progress, but not one that has been sent. Parameters that arrive during an outage
     are dropped, and the worker pulls again when it recovers. After a lost message, the worker pulls again at the time when
-    the message was due. Messages across a partition wait until it ends. The server is on the side of worker 0.
+    the message was due. Messages across a partition wait until it ends. The server is on the side of the first
+    worker at its site, or of worker 0 if that site has none.
 
     *Message counts.* The parameters and the gradient count as one message each, even if they are lost or discarded. With
     ``batch``, both are counted when the gradient is sent, so they are missed if a crash or a loss prevents that.
@@ -283,8 +297,8 @@ class Server(NodeProtocol):
         return {**dict.fromkeys(range(n), GradientWorker), n: ParameterServer}
 
     def server_places(self, network: Network) -> Sequence[int]:
-        """Return the place of the server, which is that of worker 0."""
-        return (0,)
+        """Return the first worker at the server's site."""
+        return (server_place(network),)
 
     def links(self, network: Network, seed: int) -> LinkTable:
         """Return the links between the workers and the server."""

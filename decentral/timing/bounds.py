@@ -3,7 +3,7 @@
 References:
     Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous optimization, NeurIPS 2024,
     arXiv:2405.16218: definition 2, theorems 1 and 7 (read). Where links take no time these are the bounds for one server of
-    arXiv:2305.12387. As there, every message is a whole vector, and network cards have no queues.
+    arXiv:2305.12387. As there, every message is a whole vector, and messages do not contend for NICs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
 from decentral.timing.cluster import Cluster
-from decentral.topology import DirectedTopology, Topology, neighbours
+from decentral.timing.transport import LinkTable
+from decentral.topology import DirectedTopology, Topology
 
 _HOP_S = 1e-12
 """Added to every link: SciPy takes one of no length for none, and of equal paths that with fewer hops wins."""
@@ -39,11 +40,9 @@ class BatchTimes(NamedTuple):
 
 def link_seconds(topology: Topology | DirectedTopology, cluster: Cluster, message_bytes: float, seed: int):
     """SciPy sparse ``(n, n)``: mean seconds of a message along each edge, from row to column."""
-    start, target = neighbours(topology)
-    source = np.repeat(np.arange(topology.n), np.diff(start))
-    latency_ns, ns_per_byte = cluster.links.arc_arrays(source, target, seed)
-    seconds = (latency_ns + ns_per_byte * message_bytes) / 1e9 + _HOP_S
-    return scipy.sparse.csr_matrix((seconds, (source, target)), shape=(topology.n, topology.n))
+    links = LinkTable.of_graph(cluster.links, topology, message_bytes, seed)
+    seconds = (links.latency_ns + links.transmission_ns) / 1e9 + _HOP_S
+    return scipy.sparse.csr_matrix((seconds, (links.source, links.target)), shape=(topology.n, topology.n))
 
 
 def batch_times(batches: ArrayLike, gradient_s: np.ndarray, link_s) -> BatchTimes:

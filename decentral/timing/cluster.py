@@ -42,11 +42,18 @@ class Cluster:
         slow_workers: so many workers, chosen by the seed and the same for the whole run, are slower still.
         slow_factor: by this factor.
         speed_sigma: standard deviation of the logarithm of a factor of mean 1 on each worker's speed, drawn once.
+        server_site: The site or node of the (global) server in :class:`~decentral.Server` and :class:`~decentral.Federated`,
+            see :meth:`LinkModel.site_of <decentral.timing.LinkModel.site_of>`. It may be a site without workers.
+        server_nic_bytes_per_s: Capacity of a dedicated NIC for each server, which all its messages pass through. It may be
+            infinite. With None, a server is connected like the first worker at its site: it shares the node's NIC in
+            :class:`~decentral.timing.NodeLinks`, and otherwise has its own NIC of that worker's capacity.
     """
 
     needs: ClassVar[Needs] = {
         "slow_workers": ("it needs slow_factor above 1", lambda self, _: self.slow_factor > 1),
         "slow_factor": ("it needs slow_workers", lambda self, _: self.slow_workers),
+        "server_site": ("this protocol has no server", lambda self, network: network.has_server),
+        "server_nic_bytes_per_s": ("this protocol has no server", lambda self, network: network.has_server),
     }
     compute: ComputeModel = Constant(1.0)  # noqa: RUF009  frozen
     links: LinkModel = Links()  # noqa: RUF009  frozen
@@ -55,6 +62,8 @@ class Cluster:
     slow_workers: int = 0
     slow_factor: float = 1.0
     speed_sigma: float = 0.0
+    server_site: int = 0
+    server_nic_bytes_per_s: float | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.speeds, tuple | list | np.ndarray) or not len(self.speeds):
@@ -69,6 +78,9 @@ class Cluster:
         check_integer("cluster.slow_workers", self.slow_workers, 0)
         check_number("cluster.slow_factor", self.slow_factor, 1, math.inf)
         check_number("cluster.speed_sigma", self.speed_sigma, 0, WIDEST_SIGMA)
+        check_integer("cluster.server_site", self.server_site, 0)
+        if self.server_nic_bytes_per_s not in (None, math.inf):
+            check_number("cluster.server_nic_bytes_per_s", self.server_nic_bytes_per_s, 0, math.inf, above=True)
 
     @property
     def unequal(self) -> bool:
@@ -161,6 +173,8 @@ def on_network(
     slow_workers: int = 0,
     slow_factor: float = 1.0,
     speed_sigma: float = 0.0,
+    server_site: int = 0,
+    server_nic_bytes_per_s: float | None = None,
 ) -> Cluster:
     """The links of a named network (``topologies/*.toml``, ``topohub:GROUP/NAME``), and its hardware.
 
@@ -174,6 +188,8 @@ def on_network(
         slow_workers: how many are slower.
         slow_factor: by how much.
         speed_sigma: spread of the speeds.
+        server_site: Index of the server's site in the network's list of sites.
+        server_nic_bytes_per_s: Capacity of each server's dedicated NIC.
 
     Raises:
         InvalidInput: no such network; neither or both of ``compute`` and ``flops_per_gradient``; no hardware.
@@ -189,7 +205,10 @@ def on_network(
             allowed = f"compute: {name} says no hardware"
             raise InvalidInput("cluster.flops_per_gradient", flops_per_gradient, allowed)
         compute = Constant(flops_per_gradient / (hardware["peak_flops_per_s"] * hardware["efficiency"]))
-    return Cluster(compute, links_of_network(network), faults, speeds, slow_workers, slow_factor, speed_sigma)
+    return Cluster(
+        compute, links_of_network(network), faults, speeds, slow_workers, slow_factor, speed_sigma, server_site,
+        server_nic_bytes_per_s,
+    )  # fmt: skip
 
 
 def linked(

@@ -7,8 +7,8 @@ capacities is defined in :mod:`decentral.timing.sharing`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, fields
+from collections.abc import Callable, Iterable
+from dataclasses import KW_ONLY, dataclass, fields, replace
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -39,6 +39,7 @@ def _takes(endings: str | tuple[str, ...], usual: float) -> Callable[[LinkModel,
     return needed
 
 
+_MOST_SITES = 2**31
 _NIC_RATES = ("nic_bytes_per_s", "up_bytes_per_s", "down_bytes_per_s")
 
 
@@ -48,6 +49,10 @@ class LinkModel:
 
     A message uses its directed link, the sender's NIC and the receiver's NIC. Each has its own capacity, which concurrent
     messages share max-min fairly. A message arrives one latency, plus the host costs, after its last byte was sent.
+
+    The link model also says where the workers are. A *site* is a node of :class:`NodeLinks` or a row of :class:`TableLinks`,
+    and :class:`Links` has a single site. By default, consecutive workers share a site. Regions, servers and the order of
+    collectives all follow :meth:`site_of`.
 
     Args:
         latency_sigma: Standard deviation of the logarithm of the latency. Each directed link draws its latency once from a
@@ -116,6 +121,27 @@ class LinkModel:
             return exponential
         normal = np.sqrt(2 * exponential) * np.cos(2 * np.pi * uniforms[1])  # Box-Muller transform
         return np.exp(self.jitter_sigma * normal - self.jitter_sigma**2 / 2)
+
+    @property
+    def n_sites(self) -> float:
+        """The number of sites that the model describes, which may be infinite. Some sites may have no worker."""
+        return 1
+
+    def site_of(self, workers: np.ndarray) -> np.ndarray:
+        """Return the site of each worker, counted from 0, as integers of shape ``(workers,)``."""
+        return np.zeros(len(workers), np.int64)
+
+    def placed(self, sites: Iterable[int]) -> LinkModel:
+        """Return a copy in which worker w is at ``sites[w]``. A model with a single site returns itself."""
+        return self
+
+    def for_workers(self, n: int) -> LinkModel:
+        """Return the model for a run of ``n`` workers, in which each of them has a site.
+
+        Raises:
+            InvalidInput: An explicit ``placement`` lists another number of workers.
+        """
+        return self
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the mean latency in seconds and the bandwidth in bytes per second of each link, shapes ``(links,)``.
@@ -228,19 +254,52 @@ class Links(LinkModel):
 
 
 @dataclass(frozen=True)
-class NodeLinks(LinkModel):
-    """A data center in which worker w is in node ``w // node_size``. :class:`LinkModel` describes the keyword arguments.
+class _SitedLinks(LinkModel):
+    """The base class of link models with several sites, which accept an explicit ``placement``."""
+
+    _: KW_ONLY
+    placement: tuple[int, ...] | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.placement is not None:
+            name = "cluster.links.placement"
+            if not isinstance(self.placement, tuple | list | np.ndarray):
+                raise InvalidInput(name, self.placement, "a list with the site of each worker")
+            last = min(self.n_sites, _MOST_SITES) - 1
+            sites = tuple(check_integer(name, site, 0, int(last)) for site in self.placement)
+            object.__setattr__(self, "placement", sites)
+
+    def placed(self, sites: Iterable[int]) -> LinkModel:
+        """See :meth:`LinkModel.placed`."""
+        return replace(self, placement=tuple(sites))
+
+    def for_workers(self, n: int) -> LinkModel:
+        """See :meth:`LinkModel.for_workers`."""
+        if self.placement is not None and len(self.placement) != n:
+            allowed = f"one site for each of the {n} workers"
+            raise InvalidInput("cluster.links.placement", f"{len(self.placement)} sites", allowed)
+        return self
+
+
+@dataclass(frozen=True)
+class NodeLinks(_SitedLinks):
+    """A data center whose workers are grouped into nodes. :class:`LinkModel` describes the further keyword arguments.
 
     Args:
-        node_size: Workers per node.
+        node_size: Workers per node. Worker w is in node ``w // node_size``.
         intra_latency_s: Mean latency within a node.
         intra_bytes_per_s: Capacity of each directed link within a node.
         inter_latency_s: Mean latency between nodes.
         inter_bytes_per_s: Capacity of each directed link between two workers of different nodes.
         nic_bytes_per_s: Total capacity of a node's NICs, which its workers share. Messages within a node do not use it.
+        placement: The node of each worker, instead of ``node_size``.
+
+    Raises:
+        InvalidInput: A setting is out of range, or neither or both of ``node_size`` and ``placement`` are given.
     """
 
-    node_size: int
+    node_size: int | None = None
     intra_latency_s: float = 0.0
     intra_bytes_per_s: float = math.inf
     inter_latency_s: float = 0.0
@@ -249,11 +308,30 @@ class NodeLinks(LinkModel):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_integer("cluster.links.node_size", self.node_size, 1)
+        if (self.node_size is None) == (self.placement is None):
+            allowed, advice = "either node_size or placement", "Exactly one of them must say where the workers are."
+            raise InvalidInput("cluster.links.node_size", self.node_size, allowed, advice)
+        if self.node_size is not None:
+            check_integer("cluster.links.node_size", self.node_size, 1)
+
+    @property
+    def n_sites(self) -> float:
+        """See :attr:`LinkModel.n_sites`. All nodes are alike, so there can be any number."""
+        return math.inf
+
+    def site_of(self, workers: np.ndarray) -> np.ndarray:
+        """See :meth:`LinkModel.site_of`."""
+        if self.node_size is None:
+            return np.array(self.placement)[workers]
+        return np.asarray(workers) // self.node_size
+
+    def placed(self, sites: Iterable[int]) -> LinkModel:
+        """See :meth:`LinkModel.placed`."""
+        return replace(self, node_size=None, placement=tuple(sites))
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.base`."""
-        same = sources // self.node_size == targets // self.node_size
+        same = self.site_of(sources) == self.site_of(targets)
         return (
             np.where(same, float(self.intra_latency_s), float(self.inter_latency_s)),
             np.where(same, float(self.intra_bytes_per_s), float(self.inter_bytes_per_s)),
@@ -266,17 +344,20 @@ class NodeLinks(LinkModel):
 
     def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
         """See :meth:`LinkModel.nic_of`. The workers and servers of a node share one NIC."""
-        return places // self.node_size
+        return self.site_of(places)
 
     def ports(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.ports`: a node's workers share port number node; none is passed within a node."""
-        out, into = np.asarray(sources) // self.node_size, np.asarray(targets) // self.node_size
+        out, into = self.site_of(sources), self.site_of(targets)
         return np.where(out == into, -1, out), np.where(out == into, -1, into)
 
 
 @dataclass(frozen=True)
-class TableLinks(LinkModel):
-    """Sites with a measured or computed latency between every two: worker w is at site w % sites.
+class TableLinks(_SitedLinks):
+    """Sites with a latency between every two. :class:`LinkModel` describes the further keyword arguments.
+
+    By default, the n workers are divided into consecutive blocks, so that worker w is at site ``w * sites // n``. If there
+    are more sites than workers, worker w is at site w.
 
     Args:
         latency_s: (sites, sites) mean seconds from row to column; the diagonal is not used.
@@ -285,6 +366,7 @@ class TableLinks(LinkModel):
         same_latency_s: between workers of one site.
         same_bytes_per_s: between workers of one site.
         nic_bytes_per_s: Capacity of each worker's NIC, either one number or a tuple that is cycled over the workers.
+        placement: The site of each worker, instead of the default.
     """
 
     latency_s: tuple[tuple[float, ...], ...]
@@ -296,6 +378,30 @@ class TableLinks(LinkModel):
     def __post_init__(self) -> None:
         super().__post_init__()
         _ = self._tables
+
+    @property
+    def n_sites(self) -> int:
+        """See :attr:`LinkModel.n_sites`."""
+        return len(self._tables[0])
+
+    def site_of(self, workers: np.ndarray) -> np.ndarray:
+        """See :meth:`LinkModel.site_of`.
+
+        Raises:
+            InvalidInput: There are more workers than sites, and neither ``placement`` nor :meth:`for_workers` has placed them.
+        """
+        if self.placement is not None:
+            return np.array(self.placement)[workers]
+        if np.max(workers, initial=0) >= self.n_sites:
+            allowed = "the site of each worker, because there are more workers than sites"
+            raise InvalidInput("cluster.links.placement", None, allowed, "for_workers(n) sets the default.")
+        return np.asarray(workers)
+
+    def for_workers(self, n: int) -> LinkModel:
+        """See :meth:`LinkModel.for_workers`."""
+        if self.placement is None and n > self.n_sites:
+            return self.placed(worker * self.n_sites // n for worker in range(n))
+        return super().for_workers(n)
 
     @cached_property
     def _tables(self) -> tuple[np.ndarray, np.ndarray]:
@@ -315,7 +421,7 @@ class TableLinks(LinkModel):
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.base`."""
         latency, bandwidth = self._tables
-        arc = sources % len(latency), targets % len(latency)
+        arc = self.site_of(sources), self.site_of(targets)
         return latency[arc], bandwidth[arc]
 
     def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -6,6 +6,7 @@ The simulator and live runs both take the delay and the loss of each message fro
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -68,6 +69,7 @@ class LinkTable:
         seed: int,
         *,
         places: np.ndarray | None = None,
+        dedicated_nics: Mapping[int, float] | None = None,
     ) -> LinkTable:
         """Return the links from each worker in ``source`` to the corresponding worker in ``target``.
 
@@ -79,6 +81,8 @@ class LinkTable:
             seed: Seed of the random latencies.
             places: For each rank, the worker whose location and NIC capacity it has, shape ``(ranks,)``. It is needed if
                 some ranks are servers. By default every rank is a worker.
+            dedicated_nics: Maps the ranks that have a NIC of their own, instead of that of their place, to its capacity in
+                bytes per second. All messages of such a rank pass through it.
         """
         source, target = np.asarray(source, np.int64), np.asarray(target, np.int64)
         origin, destination = (source, target) if places is None else (places[source], places[target])
@@ -93,6 +97,10 @@ class LinkTable:
         sender, receiver = links.nic_of(source, origin), links.nic_of(target, destination)
         rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
         rates[sender == receiver, 1:] = np.inf
+        for rank, bytes_per_s in (dedicated_nics or {}).items():
+            # Negative numbers cannot collide with the NICs of the link model.
+            sender, receiver = np.where(source == rank, ~rank, sender), np.where(target == rank, ~rank, receiver)
+            rates[source == rank, 1] = rates[target == rank, 2] = bytes_per_s
         limited = np.isfinite(rates) & (sizes > 0)[:, None]
         # The remainder modulo 3 tells the three kinds of resources apart.
         incoming = 1 if links.duplex == "half" else 2
@@ -125,7 +133,7 @@ class LinkTable:
         """Return the links of a graph, sorted by sender and receiver. An undirected edge gives two links."""
         start, target = neighbours(topology)
         source = np.repeat(np.arange(topology.n), np.diff(start))
-        return cls.between(links, source, target, message_bytes, seed)
+        return cls.between(links.for_workers(topology.n), source, target, message_bytes, seed)
 
     @property
     def n_nics(self) -> int:
