@@ -247,8 +247,8 @@ class Server(NodeProtocol):
     Only the topology's number of workers matters.
 
     *Network.* The server is a separate node at ``Cluster.server_site``. After each gradient it sends that worker
-    the parameters. Messages in both directions queue at the server's NIC, first come, first served, and the parameters
-    are read when they leave the queue. The step of a learned optimizer takes the server as long as a worker of mean
+    the parameters. The messages of all workers share the server's NIC max-min fairly, and the parameters
+    are read when their transmission begins. The step of a learned optimizer takes the server as long as a worker of mean
     speed, and gradients that arrive meanwhile wait.
 
     *Faults.* A crash loses the gradient in progress, but not one that has been sent. Parameters that arrive during an outage
