@@ -331,23 +331,18 @@ def took(trace, op):
     ).tolist()
 
 
-@pytest.mark.parametrize("card", ["bandwidth_bytes_per_s", "nic_bytes_per_s"])
 @pytest.mark.parametrize(
-    ("duplex", "latency_s", "exchange_s", "all_reduce_s"),
+    ("links", "exchange_s", "all_reduce_s"),
     [
-        ("full", 0.05, 0.25, 0.3),
-        (
-            "half",
-            0.05,
-            0.4,
-            0.4,
-        ),  # both send for 0.2 s, then receive for 0.2 s; the latency has passed by then
-        ("half", 0.5, 0.7, 1.2),  # both have sent long before the first byte comes
+        (Links(0.05, bandwidth_bytes_per_s=1000.0), 0.25, 0.3),
+        (Links(0.05, nic_bytes_per_s=1000.0), 0.25, 0.3),
+        (Links(0.05, nic_bytes_per_s=1000.0, duplex="half"), 0.45, 0.5),  # Both directions share each NIC.
+        (Links(0.05, tcp_window_bytes=100, host_s_per_message=0.01, host_s_per_byte=1e-4), 0.28, 0.34),
     ],
 )
-def test_a_message_takes_as_long_in_every_protocol(duplex, latency_s, exchange_s, all_reduce_s, card):
+def test_a_message_takes_as_long_in_every_protocol(links, exchange_s, all_reduce_s):
     """Two workers send each other 200 bytes at 1,000 bytes/s; an all-reduce is two such exchanges of half the bytes."""
-    cluster = Cluster(links=Links(latency_s=latency_s, duplex=duplex, **{card: 1000.0}))
+    cluster = Cluster(links=links)
     for protocol, meeting, op in (
         (Rendezvous(), "exchange", "exchange_commit"),
         (Mailbox(), "push", "receive"),

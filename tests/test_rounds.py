@@ -190,11 +190,13 @@ def test_durations_are_the_tape_whoever_waits():
         np.testing.assert_array_equal(took, ns[start[worker] : start[worker] + len(took)] / 1e9)
 
 
-def test_the_hub_of_a_star_sends_to_one_after_the_other():
-    """A mix on a star of 9: 8 transmissions of 0.1 s through the hub, and the latency; half duplex twice as many, and the
-    latency passes while the hub still sends."""
-    for duplex, took in (("full", 0.85), ("half", 1.6)):
-        links = Links(latency_s=0.05, bandwidth_bytes_per_s=1e4, duplex=duplex)
+def test_the_messages_of_a_star_share_the_nic_of_its_hub():
+    """On a star of 9, the hub's NIC carries 8 messages of 0.1 s in each direction. Separate links carry them in parallel."""
+    for links, took in (
+        (Links(latency_s=0.05, nic_bytes_per_s=1e4), 0.85),
+        (Links(latency_s=0.05, nic_bytes_per_s=1e4, duplex="half"), 1.65),
+        (Links(latency_s=0.05, bandwidth_bytes_per_s=1e4), 0.15),
+    ):
         trace = run(Rounds(), cluster=Cluster(links=links), stop=9.0, topology=named("star", n=9))
         np.testing.assert_allclose(np.diff(ticks(trace, "mix")[0]), 1 + took, rtol=1e-12)
         assert trace.duration_s[trace.op == 1][0] == pytest.approx(took)
@@ -211,7 +213,7 @@ def test_workers_of_a_node_share_its_nic():
 def test_overlap_hides_the_shorter_of_computing_and_sending():
     """Lian et al. 2017: started before the mix, applied after it; a round takes max(1, 2 x 0.3 + 0.1) = 1 or max(1, 2.1)."""
     for message_s, round_s in ((0.3, 1.0), (1.0, 2.1)):
-        links = Links(latency_s=0.1, bandwidth_bytes_per_s=1000 / message_s)
+        links = Links(latency_s=0.1, nic_bytes_per_s=1000 / message_s)
         trace = run(Rounds(overlap=True), cluster=Cluster(links=links), stop=4.5)
         names = [trace.ops[op].name for op in trace.op]
         assert (

@@ -324,9 +324,10 @@ def test_sites():
         same_latency_s=1e-4,
         same_bytes_per_s=1e9,
         nic_bytes_per_s=(1e12, 1e12, 5e7),
+        placement=(0, 1, 0, 1),
     )
     latency, per_byte = links.arc_arrays([0, 1, 0, 1], [1, 0, 2, 3], 0)
-    assert latency.tolist() == [10_000_000, 30_000_000, 100_000, 100_000], "worker w is at site w % 2"
+    assert latency.tolist() == [10_000_000, 30_000_000, 100_000, 100_000]
     np.testing.assert_allclose(per_byte, [10.0, 5.0, 20.0, 1.0])
 
 
@@ -336,6 +337,7 @@ def test_the_diagonal_of_a_table_is_not_used(sites):
     np.fill_diagonal(bandwidth, 0.0)
     latency = np.where(np.eye(sites, dtype=bool), -1.0, 0.5)
     links = TableLinks(*(tuple(map(tuple, table.tolist())) for table in (latency, bandwidth)))
+    links = links.placed([*range(sites), 0])
     latency_ns, per_byte = links.arc_arrays([0, 0], [sites, sites - 1], 0)
     assert latency_ns.tolist() == [0, 0 if sites == 1 else 500_000_000]
     assert not per_byte.any()

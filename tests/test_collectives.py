@@ -1,0 +1,188 @@
+"""Synchronous steps and collectives share links and NICs like every other message."""
+
+import math
+from collections import Counter
+
+import numpy as np
+import pytest
+
+import decentral
+from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, Time
+from decentral.protocol import Demand
+from decentral.protocol.collectives import all_reduce_ns, step_ns
+from decentral.timing import NodeLinks, TableLinks
+from decentral.timing.sharing import finish_times_ns
+from decentral.timing.transport import LinkTable
+from decentral.topology import named, named_directed
+
+SIZE = 1000
+
+
+class RandomNetwork:
+    """A random link model, and the capacities that it stands for, which are derived without the library."""
+
+    def __init__(self, rng, n):
+        ties = rng.random() < 0.5
+
+        def rates(*shape):
+            return rng.choice([2e3, 4e3, 8e3], shape) if ties else rng.uniform(1e3, 1e4, shape)
+
+        self.duplex, kind = str(rng.choice(["full", "half"])), rng.integers(3)
+        self.site = rng.integers(3, size=n) if kind else np.zeros(n, int)
+        self.nic, self.nic_rate = np.arange(n), rates(n)
+        latency_s, window = rng.uniform(0.001, 0.02), float(rng.choice([math.inf, 50.0]))
+        common = {"duplex": self.duplex, "tcp_window_bytes": window, "tcp_streams": 2}
+        if kind == 0:
+            bandwidth, latency = np.full((1, 1), rates()), np.full((1, 1), latency_s)
+            self.links = Links(latency_s, float(bandwidth[0, 0]), tuple(self.nic_rate), **common)
+        elif kind == 1:
+            intra, inter, nic = rates(3).tolist()
+            bandwidth, latency = np.where(np.eye(3), intra, inter), np.where(np.eye(3), 1e-4, latency_s)
+            self.nic, self.nic_rate = self.site, np.full(3, nic)
+            self.links = NodeLinks(None, 1e-4, intra, latency_s, inter, nic, placement=tuple(self.site), **common)
+        else:
+            bandwidth = np.where(np.eye(3), 9e3, rates(3, 3))
+            latency = np.where(np.eye(3), 1e-4, rng.uniform(0.001, 0.02, (3, 3)))
+            tables = (tuple(map(tuple, table.tolist())) for table in (latency, bandwidth))
+            self.links = TableLinks(*tables, 1e-4, 9e3, tuple(self.nic_rate), placement=tuple(self.site), **common)
+        self.link_rate = np.minimum(bandwidth, 2 * window / (latency + latency.T))
+
+    def busiest_s(self, messages):
+        """Return the seconds that the busiest link or NIC needs for some messages ``(source, target, bytes)``."""
+        busy_s = Counter()
+        for source, target, size in messages:
+            busy_s["link", source, target] += size / self.link_rate[self.site[source], self.site[target]]
+            out, into = self.nic[source], self.nic[target]
+            if out != into:
+                busy_s["out", out] += size / self.nic_rate[out]
+                busy_s["in" if self.duplex == "full" else "out", into] += size / self.nic_rate[into]
+        return max(busy_s.values(), default=0.0)
+
+    def messages_of(self, collective, members):
+        """Return the bytes that a collective sends over each link in total."""
+        members, k = sorted(members, key=lambda worker: (self.site[worker], worker)), len(members)
+        if collective == "tree":
+            edges = [(members[child], members[child & (child - 1)]) for child in range(1, k)]
+            return [(a, b, SIZE) for edge in edges for a, b in (edge, edge[::-1])]
+        size = SIZE * (k - 1) * (2 / k if collective == "ring" else 1)
+        return [(members[i - 1], members[i], size) for i in range(k) if k > 1]
+
+
+PROTOCOLS = {
+    "mix": (Rounds(), "mix", None),
+    "mix, overlap": (Rounds(overlap=True), "mix", None),
+    "mix, push-sum": (Rounds(), "push_sum", None),
+    "matchings": (Rounds("matchings"), "exchange", None),
+    "random pairs": (Rounds("random_pairs"), "pairs", None),
+    "average, ring": (Rounds(), "average", "ring"),
+    "average, tree": (Rounds(collective="tree"), "average", "tree"),
+    "average, gather": (Rounds(), "average", "gather"),
+    "average, participants": (Rounds(participants=4), "average", "ring"),
+    "all-reduce, ring": (AllReduce(overlap=0.7), "gradient", "ring"),
+    "all-reduce, tree": (AllReduce(first=5, collective="tree"), "gradient", "tree"),
+    "overlapped, ring": (Overlapped(), "batches", "ring"),
+    "overlapped, tree": (Overlapped(collective="tree"), "batches", "tree"),
+}
+
+
+@pytest.mark.parametrize("name", PROTOCOLS)
+def test_no_link_or_nic_carries_more_than_its_rate(name):
+    """Every synchronization lasts at least as long as its busiest resource needs, and no two of them overlap."""
+    protocol, meeting, collective = PROTOCOLS[name]
+    demand = Demand(meetings=(meeting,), message_bytes=SIZE, model_bytes=SIZE, gathered=collective == "gather")
+    for seed in range(30):
+        rng = np.random.default_rng(seed)
+        n = int(rng.integers(5, 11))
+        random = RandomNetwork(rng, n)
+        crashes = seed % 2 and "participants" not in name
+        cluster = Cluster(links=random.links, faults=Faults(crash_every_s=15.0, down_s=2.0) if crashes else Faults())
+        graph = named(("star", "ring", "complete", "exponential", "lollipop")[seed % 5], n=n)
+        graph = named_directed("random_digraph", n=n, seed=seed) if meeting == "push_sum" else graph
+        trace = protocol.timeline(protocol.network(graph, demand, cluster), Time(80.0), seed)
+
+        steps, op = {}, trace.ops[-1]
+        for event in np.flatnonzero(trace.op == len(trace.ops) - 1):
+            messages = steps.setdefault((trace.time_s[event], trace.duration_s[event]), [])
+            operands = trace.operands[event, : len(op.operands)].tolist()
+            if not op.is_group:
+                messages += [(*operands, SIZE), (*operands[::-1], SIZE)]
+                continue
+            entries = slice(*trace.groups.start[operands[-1] : operands[-1] + 2])
+            senders, receivers = trace.groups.sender[entries], trace.groups.receiver[entries]
+            if collective is None:
+                messages += [(a, b, SIZE) for a, b in zip(senders, receivers, strict=True) if a != b]
+            else:
+                messages += random.messages_of(collective, set(senders[trace.groups.weight[entries] > 0].tolist()))
+        assert len(steps) > 1
+        free_s = 0.0
+        for (end_s, duration_s), messages in steps.items():
+            assert duration_s >= random.busiest_s(messages) - 1e-7, seed
+            assert end_s - duration_s >= free_s - 1e-7, seed
+            free_s = end_s
+
+
+def test_the_closed_form_of_a_step_equals_max_min_sharing():
+    for seed in range(400):
+        rng = np.random.default_rng(seed)
+        n = int(rng.integers(2, 9))
+        table = LinkTable.of_graph(RandomNetwork(rng, n).links, named("complete", n=n), SIZE, seed)
+        links = np.flatnonzero(rng.random(len(table)) < rng.uniform(0.2, 1.2))
+        expected_ns = (finish_times_ns(table, links) + table.latency_ns[links]).max(initial=0)
+        assert step_ns(table, links) == pytest.approx(expected_ns, abs=20), seed
+
+
+def collective_s(links, n, kind):
+    return all_reduce_ns(links, np.arange(n), SIZE, 0, kind) / 1e9
+
+
+def test_collectives_pay_the_tcp_window_and_the_host_costs():
+    """Two streams with windows of 50 bytes carry 1,000 bytes/s at a round-trip time of 0.1 s."""
+    links = Links(0.05, tcp_window_bytes=50, tcp_streams=2, host_s_per_message=0.01, host_s_per_byte=1e-4)
+    assert collective_s(links, 4, "ring") == pytest.approx(6 * (0.06 + 0.25 + 0.025))
+    assert collective_s(links, 4, "tree") == pytest.approx(4 * (0.06 + 1 + 0.1))
+    assert collective_s(links, 4, "gather") == pytest.approx(3 * (0.06 + 1 + 0.1))
+
+
+def test_the_messages_of_a_step_share_a_nic():
+    half = Links(0.05, nic_bytes_per_s=1e3, duplex="half")
+    assert collective_s(half, 4, "ring") == pytest.approx(6 * (0.05 + 2 * 0.25))
+    # With nodes of 4 and 8 workers, only one of the three levels of the tree leaves a node.
+    assert collective_s(NodeLinks(4, intra_bytes_per_s=1e4, nic_bytes_per_s=1e3), 8, "tree") == pytest.approx(2 * 1.2)
+    # With nodes of 3 and 6 workers, the links 3 -> 2 and 4 -> 0 do, on two different levels.
+    assert collective_s(NodeLinks(3, nic_bytes_per_s=1e3), 6, "tree") == pytest.approx(2 * 2.0)
+
+
+def diloco(compressor, links, collective="ring", n=16):
+    """Return the duration of one mean of 4,096 float32 parameters, and the bytes that each worker sends for it."""
+    problem = decentral.Problem.from_loss(
+        lambda w, sample: 0.5 * ((w - sample) ** 2).sum(), np.zeros(4096, np.float32), np.ones((n, 1)), dtype="float32"
+    )
+    algorithm = decentral.DiLoCo({"kind": "sgd", "learning_rate": 0.05}, local_steps=1, compressor=compressor)
+    result = decentral.simulate(
+        problem, named("complete", n=n), algorithm, Rounds(collective=collective), cluster=Cluster(links=links),
+        stop=decentral.Gradients(2 * n), record=decentral.Record(count=1),
+    )  # fmt: skip
+    trace = result.trace
+    (duration_s,) = trace.duration_s[trace.op == len(trace.ops) - 1]
+    return duration_s, result.metrics["bytes"][0, -1] / n
+
+
+@pytest.mark.parametrize(
+    ("compressor", "message_bytes", "messages"),
+    [
+        (None, 4 * 4096, 2 * 15 / 16),
+        ("int8", 4096 + 4, 2 * 15 / 16),
+        ("sign", 512 + 4, 2 * 15 / 16),
+        ({"kind": "top_k", "fraction": 1 / 32}, 128 * 8, 15),
+    ],
+)
+def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(compressor, message_bytes, messages):
+    duration_s, sent_bytes = diloco(compressor, Links(bandwidth_bytes_per_s=4096.0))
+    assert duration_s == pytest.approx(messages * message_bytes / 4096)
+    assert sent_bytes == pytest.approx(messages * message_bytes)
+
+
+@pytest.mark.parametrize("collective", ["ring", "tree"])
+@pytest.mark.parametrize("links", [Links(0.1, 1e12), NodeLinks(4, inter_latency_s=0.01, nic_bytes_per_s=1e4)])
+def test_8_bits_are_never_slower_than_32(links, collective):
+    assert diloco("int8", links, collective)[0] < diloco(None, links, collective)[0]
