@@ -18,6 +18,7 @@ from decentral.experiment.projected import TooLarge
 from decentral.experiment.shapes import bytes_per_parameter
 from decentral.planning.question import Question
 from decentral.protocol.collectives import all_reduce_ns
+from decentral.timing.sharing import NO_RESOURCE
 from decentral.timing.transport import LinkTable
 from decentral.topology import Topology, named
 
@@ -233,8 +234,12 @@ def estimate(question: Question, one: Candidate) -> Estimate:
     if one.method.gossips:
         links = LinkTable.of_graph(cluster.links, graph, size, 0)
         each_s = (links.latency_ns + links.transmission_ns) / 1e9
-        card_s = np.bincount(links.out_nic + 1, each_s / graph.degrees[links.source])[1:].max(initial=0)
-        message_s = max(card_s, each_s.max() if one.waits else each_s.mean())
+        # Each worker sends one message, to a random neighbor. It takes as long as the slowest worker or the busiest NIC.
+        probability, used = 1 / graph.degrees[links.source], links.resources != NO_RESOURCE
+        messages = np.bincount(links.resources[used], probability.repeat(used.sum(axis=1)))
+        nic_s = (messages * size / links.capacity_bytes_per_s).max(initial=0)
+        worker_s = each_s.max() if one.waits else np.bincount(links.source, probability * each_s).max()
+        message_s = max(nic_s, worker_s)
         apart *= math.sqrt(graph.chi_1 * graph.chi_2) if one.name == "a2cid2" else graph.chi_1
     else:
         kind = "gather" if one.name == "sparse_loco" else "ring"
