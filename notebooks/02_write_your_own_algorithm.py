@@ -174,7 +174,7 @@ ideal
 # %%
 cluster = decentral.Cluster(
     compute=LogNormal(mean_s=0.1, sigma=0.3),
-    links=decentral.Links(latency_s=0.005, bandwidth_bytes_per_s=1e6),
+    links=decentral.Links(latency_s=0.005, nic_bytes_per_s=1e6),
     faults=decentral.Faults(loss=0.01),
     slow_workers=max(1, workers // 8),
     slow_factor=4.0,

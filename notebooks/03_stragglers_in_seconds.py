@@ -42,7 +42,7 @@ plt.rcParams.update(analysis.STYLE)
 def cluster(slow_factor):
     return decentral.Cluster(
         compute=LogNormal(mean_s=0.1, sigma=0.3),
-        links=decentral.Links(latency_s=0.005, bandwidth_bytes_per_s=1e6),
+        links=decentral.Links(latency_s=0.005, nic_bytes_per_s=1e6),
         slow_workers=workers // 8,
         slow_factor=slow_factor,
     )

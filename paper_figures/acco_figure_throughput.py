@@ -72,7 +72,7 @@ def micro_batch_s(tokens: int = TOKENS) -> float:
 @cache
 def all_reduce_s(gpus: int, between: float = INTER_BYTES_PER_S) -> float:
     """Seconds of an all-reduce of the model's gradient among nodes of eight, with so many bytes/s between them."""
-    links = NodeLinks(node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, inter_bytes_per_s=between)
+    links = NodeLinks(node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, nic_bytes_per_s=between)
     cluster, model_bytes = Cluster(Constant(micro_batch_s()), links), BYTES * MODEL_PARAMETERS
     trace = timeline("ddp", cluster, gpus, Gradients(gpus), accumulate=1, model_bytes=model_bytes)
     return float(trace.duration_s[-1])

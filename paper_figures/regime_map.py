@@ -11,6 +11,7 @@ from decentral.analysis.plots import INK, colours
 from decentral.analysis.statistics import Paired, censored_ratio, missing_and_mean, paired, time_to_target
 from decentral.experiment.figures import Experiment, canvas, edge_of_tuning, final, legend_above
 from decentral.timing.cluster import on_network
+from decentral.timing.transport import LinkTable
 from decentral.topology import load_network
 
 HORIZON_S = {0.01: 15.0, 0.1: 15.0, 1.0: 30.0, 10.0: 150.0}
@@ -41,7 +42,7 @@ def cell(ratio: float, spread: int, partition: str, *, rescale: bool) -> Experim
     speeds = (speeds / speeds.mean())[(7 * np.arange(WORKERS)) % WORKERS].round(9).tolist()
     overrides = [
         f"problem.partition={partition}",
-        f"cluster.links.bandwidth_bytes_per_s={MESSAGE_BYTES / (ratio * GRADIENT_S)!r}",
+        f"cluster.links.nic_bytes_per_s={MESSAGE_BYTES / (ratio * GRADIENT_S)!r}",
         f"cluster.speeds={speeds}",
         f"stop.time_s={HORIZON_S[ratio]}",
         f"algorithm.ad-psgd.protocol.messages_per_gradient={min(1.0, 0.25 / ratio)!r}",
@@ -87,7 +88,7 @@ def message_over_gradient(name: str) -> float:
     cluster = on_network(name, flops_per_gradient=FLOPS_PER_TOKEN * TOKENS * PARAMETERS)
     edges = load_network(name).topology().edges
     source, target = np.concatenate([edges, edges[:, ::-1]]).T
-    _, bytes_per_s = cluster.links.base(source, target)
+    bytes_per_s = 1e9 / LinkTable.between(cluster.links, source, target, 1, 0).transmission_ns
     sharing = getattr(cluster.links, "node_size", 1)
     between = source // sharing != target // sharing
     s_per_byte = (sharing / bytes_per_s[between]).mean() if between.any() else (1 / bytes_per_s).mean()

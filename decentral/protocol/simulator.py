@@ -266,7 +266,7 @@ class Simulator(Environment):
             flight = link, message, number, on_departure
             if not self._sharing.send(link.row, link.size_bytes(transmission_ns), flight, now_ns):
                 return
-            if not self._rates_are_outdated:
+            if not self._rates_are_outdated:  # One update covers all messages of this instant.
                 self._rates_are_outdated = True
                 self.deferred.append((self._update_rates, ()))
         else:
@@ -280,7 +280,7 @@ class Simulator(Environment):
             on_departure(message)
 
     def _update_rates(self) -> None:
-        """Schedule the next end of a transmission. The call is deferred so that it covers all changes of an instant."""
+        """Share the NICs again, and schedule the next end of a transmission."""
         self._rates_are_outdated = False
         finish_ns, wakeups_ns = self._sharing.next_finish_ns(), self._wakeups_ns
         if finish_ns < wakeups_ns[-1]:
@@ -295,14 +295,13 @@ class Simulator(Environment):
     def _finish_transmissions(self, _: None) -> None:
         now_ns = self.now_ns
         self._wakeups_ns.pop()
-        if not self._rates_are_outdated:
-            self._rates_are_outdated = True
-            self.deferred.append((self._update_rates, ()))
         for (link, message, number, _), successor in self._sharing.finish(now_ns):
             on_arrival = self.nodes[link.target].on_arrival
             heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
             if successor is not None and successor[3] is not None:
                 successor[3](successor[1])
+        if not self._rates_are_outdated:
+            self._update_rates()
 
 
 class SimulatedContext(Context):

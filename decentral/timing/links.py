@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
-from decentral.timing.compute import LONGEST_NS, WIDEST_SIGMA, log_normal
+from decentral.timing.compute import WIDEST_SIGMA, log_normal
 from decentral.timing.tapes import Purpose, uniform_runs
 from decentral.topology.units import link_numbers
 
@@ -186,31 +186,6 @@ class LinkModel:
             latency_s = latency_s * log_normal(uniform, self.latency_sigma)
         return latency_s, bytes_per_s
 
-    def ports(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """``(out, into)``: the NICs that each link's messages leave and enter by, numbers from 0, or -1 for none; (A,)."""
-        return np.asarray(sources, np.int64), np.asarray(targets, np.int64)
-
-    def arc_arrays(
-        self, sources: np.ndarray, targets: np.ndarray, seed: int
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """What a message takes on each directed link.
-
-        Args:
-            sources: (A,) senders.
-            targets: (A,) receivers.
-            seed: of the tapes; the draw is keyed by (sender, receiver).
-
-        Returns:
-            ``(latency_ns, ns_per_byte)``: int64 and float64, shapes (A,). ns_per_byte is 0 where bandwidth is infinite.
-        """
-        sources, targets = np.asarray(sources, np.int64), np.asarray(targets, np.int64)
-        latency_s, bytes_per_s = self.latency_and_capacity(sources, targets, seed)
-        nics = np.minimum(self.nic_rates(sources)[0], self.nic_rates(targets)[1])
-        bytes_per_s = np.where(
-            self.ports(sources, targets)[0] < 0, bytes_per_s, np.minimum(bytes_per_s, nics)
-        )
-        return np.rint(np.minimum(latency_s * 1e9, LONGEST_NS)).astype(np.int64), 1e9 / bytes_per_s
-
 
 @dataclass(frozen=True)
 class Links(LinkModel):
@@ -345,11 +320,6 @@ class NodeLinks(_SitedLinks):
     def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
         """See :meth:`LinkModel.nic_of`. The workers and servers of a node share one NIC."""
         return self.site_of(places)
-
-    def ports(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """See :meth:`LinkModel.ports`: a node's workers share port number node; none is passed within a node."""
-        out, into = self.site_of(sources), self.site_of(targets)
-        return np.where(out == into, -1, out), np.where(out == into, -1, into)
 
 
 @dataclass(frozen=True)

@@ -20,12 +20,12 @@ References:
 
 from __future__ import annotations
 
-import itertools
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Sequence
+from functools import cached_property
 from heapq import heapify, heappop, heappush
 from math import inf
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -40,7 +40,7 @@ NO_RESOURCE = -1
 """The resource number of a link or NIC whose capacity is unlimited."""
 _TOLERANCE = 1e-12
 """Rates that differ by less than this fraction count as equal, so that rounding errors do not propagate endlessly."""
-_LEVEL = attrgetter("level")
+_LONGEST_NS = float(LONGEST_NS)
 
 
 def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
@@ -76,20 +76,23 @@ class _Flow:
 
     Attributes:
         limit: The rate without contention.
+        rank: The link's position among all links, sorted by limit.
         nics: The NICs at which the link can meet contention.
         competes_at: Those of them that currently account for the flow.
-        queue: Pairs ``(bytes, item)``. The first one is being transmitted.
+        item: The item of the message that is being transmitted, or None if the link is idle.
+        waiting: Pairs ``(bytes, item)`` of the messages behind it. It is None until a message has to wait.
         rate: The flow's rate, or None while it follows the level of its only contended NIC.
         remaining: The bytes left at ``since_ns``. If ``rate`` is None, the NIC's ``served`` at which the message ends.
         stamp: Identifies the flow's valid heap entry. Entries with other stamps are outdated.
     """
 
-    __slots__ = ("competes_at", "key", "limit", "nics", "queue", "rate", "remaining", "since_ns", "stamp")
+    __slots__ = ("competes_at", "item", "limit", "nics", "rank", "rate", "remaining", "since_ns", "stamp", "waiting")
 
-    def __init__(self, link: int, limit: float, nics: tuple[_Nic, ...]) -> None:
-        self.limit, self.nics, self.key = limit, nics, (limit, link, self)
+    def __init__(self, limit: float, rank: int, nics: tuple[_Nic, ...]) -> None:
+        self.limit, self.rank, self.nics = limit, rank, nics
         self.competes_at: tuple[_Nic, ...] = ()
-        self.queue: deque[tuple[float, Any]] = deque()
+        self.item: Any = None
+        self.waiting: deque[tuple[float, Any]] | None = None
         self.rate: float | None = 0.0
         self.remaining, self.since_ns, self.stamp = 0.0, 0, -1
 
@@ -98,38 +101,35 @@ class _Nic:
     """One NIC and the flows through it. Rates are in bytes per nanosecond.
 
     Attributes:
-        flows: All flows through the NIC, as an ordered set.
+        n_flows: The number of flows through the NIC.
+        lone: The only one of them, if it is not in the accounts because it has met no other flow here.
         coupled: Maps each flow that also competes at another NIC to that NIC.
-        members: The keys of the flows that compete only here, sorted by limit. The first ``split`` of them run at their
-            limits, which add up to ``limited_rate``. The others run at ``level``.
+        members: The flows that compete only here, sorted by limit. The first ``split`` of them run at their limits, which
+            add up to ``limited_rate``. The others, which number ``followers``, run at ``level``.
+        ranks: The members' ranks, for bisection.
         served: The bytes that a flow at ``level`` has sent up to ``since_ns``.
         ends: A heap of ``(served at the end, stamp, flow)`` for the members at ``level``.
+        is_outdated: Whether the level has to be recomputed.
     """
 
     __slots__ = (
-        "capacity", "coupled", "ends", "flows", "level", "limited_rate", "members", "served", "since_ns", "split", "stamp",
+        "capacity", "coupled", "ends", "followers", "is_outdated", "level", "limited_rate", "lone", "members",
+        "n_flows", "ranks", "served", "since_ns", "split", "stamp",
     )  # fmt: skip
 
     def __init__(self, capacity: float) -> None:
         self.capacity, self.level, self.limited_rate, self.served = capacity, inf, 0.0, 0.0
-        self.split, self.since_ns, self.stamp = 0, 0, -1
-        self.flows: dict[_Flow, None] = {}
+        self.n_flows, self.split, self.followers, self.since_ns, self.stamp = 0, 0, 0, 0, -1
+        self.is_outdated = False
+        self.lone: _Flow | None = None
         self.coupled: dict[_Flow, _Nic] = {}
-        self.members: list[tuple[float, int, _Flow]] = []
+        self.members: list[_Flow] = []
+        self.ranks: list[int] = []
         self.ends: list[tuple[float, int, _Flow]] = []
 
-    def serve_until(self, now_ns: int) -> None:
-        """Advance the virtual time. It restarts whenever no flow depends on it, which limits rounding errors."""
-        if self.split < len(self.members):
-            self.served += self.level * (now_ns - self.since_ns)
-        else:
-            self.served = 0.0
-        self.since_ns = now_ns
-
-    def fair_level(self, coupled_limits: list[float]) -> float:
+    def fair_level(self, coupled_limits: Sequence[float]) -> float:
         """Return the level that fills the NIC, given the current ``split`` and the sorted limits of the coupled flows."""
-        spare = self.capacity - self.limited_rate
-        sharers = len(self.members) - self.split + len(coupled_limits)
+        spare, sharers = self.capacity - self.limited_rate, self.followers + len(coupled_limits)
         for limit in coupled_limits:
             if limit * sharers > spare:
                 break
@@ -168,9 +168,13 @@ class FairSharing:
         self.unfinished = 0
         self._flows: dict[int, _Flow] = {}
         self._nics: dict[int, _Nic] = {}
-        self._changed: dict[_Nic, None] = {}
+        self._outdated: list[_Nic] = []
         self._ends: list[tuple[int, int, Any]] = []
-        self._stamps, self._now_ns = itertools.count(), 0
+        self._stamp, self._now_ns = 0, 0
+
+    @cached_property
+    def _ranks(self) -> np.ndarray:
+        return np.argsort(np.argsort(self._limits))
 
     def send(self, link: int, size_bytes: float, item: Any, now_ns: int) -> bool:
         """Queue a message, and return whether its transmission begins at once.
@@ -183,34 +187,31 @@ class FairSharing:
         """
         self._now_ns = now_ns
         flow = self._flows.get(link) or self._create_flow(link)
-        flow.queue.append((size_bytes, item))
         self.unfinished += 1
-        if len(flow.queue) > 1:
+        if flow.item is not None:
+            if flow.waiting is None:
+                flow.waiting = deque()
+            flow.waiting.append((size_bytes, item))
             return False
+        flow.item = item
         for nic in flow.nics:
-            flows = nic.flows
-            flows[flow] = None
-            if len(flows) == 2 and nic not in (other := next(iter(flows))).competes_at:
+            nic.n_flows += 1
+            if nic.lone is not None:
+                other, nic.lone = nic.lone, None
                 self._attach(other, self._detach(other))
         self._attach(flow, size_bytes)
         return True
 
     def next_finish_ns(self) -> float:
         """Update the rates, and return when the next transmission ends: an integer, or infinity if none is in progress."""
-        changed, ends = self._changed, self._ends
-        coupled: dict[_Flow, _Nic] = {}
-        while changed:
-            # A level depends only on lower ones, so this order saves repetitions.
-            for nic in sorted(changed, key=_LEVEL):
-                del changed[nic]
-                self._balance(nic)
-                if nic.coupled:
-                    coupled |= nic.coupled
-        for flow in coupled:
-            first, second = flow.competes_at
-            rate, before = min(flow.limit, first.level, second.level), flow.rate or 0.0
-            if rate != before:
-                self._run_at(flow, rate, flow.remaining - before * (self._now_ns - flow.since_ns))
+        outdated, ends, is_coupled = self._outdated, self._ends, False
+        for nic in outdated:  # The list grows as changes propagate.
+            self._balance(nic)
+            if nic.coupled:
+                is_coupled = True
+        if is_coupled:
+            self._update_coupled_flows()
+        outdated.clear()
         if len(ends) > 4 * self.unfinished + 64:
             _drop_outdated(ends)
         while ends:
@@ -227,45 +228,30 @@ class FairSharing:
             For each transmission that ended, its item and the item of its successor on the link, or None.
         """
         self._now_ns = now_ns
-        ends, due = self._ends, []
+        ends, finished = self._ends, []
         while ends and ends[0][0] <= now_ns:
             _, stamp, owner = heappop(ends)
             if stamp != owner.stamp:
                 continue
             if type(owner) is _Flow:
-                due.append(owner)
+                finished.append(self._complete(owner))
                 continue
-            owner.serve_until(now_ns)
-            self._changed[owner] = None
+            if not owner.is_outdated:
+                self._touch(owner)
+            members, reached = owner.ends, owner.served + owner.level / 2
             # The first member is due by construction. Taking it unconditionally guards against rounding errors.
-            members = owner.ends
-            reached = max(owner.served + owner.level / 2, members[0][0])
-            while members and members[0][0] <= reached:
+            while True:
                 _, stamp, flow = heappop(members)
                 if stamp == flow.stamp:
-                    due.append(flow)
-        finished = []
-        self.unfinished -= len(due)
-        for flow in due:
-            queue = flow.queue
-            item = queue.popleft()[1]
-            if queue:
-                size_bytes, successor = queue[0]
-                finished.append((item, successor))
-                if flow.rate is None:
-                    self._follow_level(flow, flow.competes_at[0], size_bytes)
-                else:
-                    self._run_at(flow, flow.rate, size_bytes)
-            else:
-                finished.append((item, None))
-                self._detach(flow)
-                for nic in flow.nics:
-                    del nic.flows[flow]
+                    finished.append(self._complete(flow))
+                if not members or members[0][0] > reached:
+                    break
         return finished
 
     def queue_length(self, link: int) -> int:
         """Return the number of messages that a link has not transmitted completely."""
-        return len(self._flows[link].queue) if link in self._flows else 0
+        flow = self._flows.get(link)
+        return 0 if flow is None or flow.item is None else 1 + len(flow.waiting or ())
 
     def _create_flow(self, link: int) -> _Flow:
         numbers = [number for number in self._nics_of[link].tolist() if number != NO_RESOURCE]
@@ -273,88 +259,116 @@ class FairSharing:
             if number not in self._nics:
                 self._nics[number] = _Nic(float(self._capacities[number]))
         nics = tuple(self._nics[number] for number in numbers)
-        flow = self._flows[link] = _Flow(link, float(self._limits[link]), nics)
+        flow = self._flows[link] = _Flow(float(self._limits[link]), int(self._ranks[link]), nics)
         return flow
+
+    def _complete(self, flow: _Flow) -> tuple[Any, Any]:
+        """End a flow's message, and return its item and that of its successor, which inherits the rate."""
+        item = flow.item
+        self.unfinished -= 1
+        if flow.waiting:
+            size_bytes, flow.item = flow.waiting.popleft()
+            if flow.rate is None:
+                self._follow_level(flow, flow.competes_at[0], size_bytes)
+            else:
+                self._run_at(flow, flow.rate, size_bytes)
+        else:
+            flow.item = None
+            self._detach(flow)
+            for nic in flow.nics:
+                nic.n_flows -= 1
+                nic.lone = None
+        return item, flow.item
+
+    def _touch(self, nic: _Nic) -> None:
+        """Mark a NIC's level as outdated, and bring its virtual time up to date."""
+        nic.is_outdated = True
+        self._outdated.append(nic)
+        # The virtual time restarts whenever no flow depends on it, which limits rounding errors.
+        nic.served = nic.served + nic.level * (self._now_ns - nic.since_ns) if nic.followers else 0.0
+        nic.since_ns = self._now_ns
 
     def _run_at(self, flow: _Flow, rate: float, remaining: float) -> None:
         flow.rate, flow.remaining, flow.since_ns = rate, remaining, self._now_ns
-        flow.stamp = stamp = next(self._stamps)
+        flow.stamp = self._stamp = self._stamp + 1
         duration_ns = remaining / rate if remaining > 0 else 0
-        end_ns = self._now_ns + (round(duration_ns) if duration_ns < LONGEST_NS else LONGEST_NS)
-        heappush(self._ends, (end_ns, stamp, flow))
+        end_ns = self._now_ns + (int(duration_ns + 0.5) if duration_ns < _LONGEST_NS else LONGEST_NS)
+        heappush(self._ends, (end_ns, flow.stamp, flow))
 
     def _follow_level(self, flow: _Flow, nic: _Nic, remaining: float) -> None:
         flow.rate, flow.remaining = None, nic.served + remaining
-        flow.stamp = stamp = next(self._stamps)
-        heappush(nic.ends, (flow.remaining, stamp, flow))
+        flow.stamp = self._stamp = self._stamp + 1
+        heappush(nic.ends, (flow.remaining, flow.stamp, flow))
 
     def _attach(self, flow: _Flow, remaining: float) -> None:
         """Enter a flow in the accounts of those of its NICs that carry other flows too."""
         nics = flow.nics
-        if len(nics) == 2 and len(nics[1].flows) == 1:
-            nics = nics[:1]
-        if nics and len(nics[0].flows) == 1:
-            nics = nics[1:]
+        for nic in nics:
+            if nic.n_flows == 1:
+                nic.lone = flow
+                nics = nics[1:] if nic is nics[0] else nics[:1]
+            elif not nic.is_outdated:
+                self._touch(nic)
         flow.competes_at = nics
-        if not nics:
-            self._run_at(flow, flow.limit, remaining)
-        elif len(nics) == 2:
-            first, second = nics
-            first.coupled[flow], second.coupled[flow] = second, first
-            self._changed[first] = self._changed[second] = None
-            flow.rate, flow.remaining = 0.0, remaining
-        else:
+        if len(nics) == 1:
             nic = nics[0]
-            self._changed[nic] = None
-            if nic.since_ns != self._now_ns:
-                nic.serve_until(self._now_ns)
-            place = bisect_left(nic.members, flow.key)
-            nic.members.insert(place, flow.key)
+            place = bisect_left(nic.ranks, flow.rank)
+            nic.ranks.insert(place, flow.rank)
+            nic.members.insert(place, flow)
             if place < nic.split or (place == nic.split and flow.limit < nic.level):
                 nic.split += 1
                 nic.limited_rate += flow.limit
                 self._run_at(flow, flow.limit, remaining)
             else:
+                nic.followers += 1
                 self._follow_level(flow, nic, remaining)
+        elif nics:
+            first, second = nics
+            first.coupled[flow], second.coupled[flow] = second, first
+            flow.rate, flow.remaining = 0.0, remaining
+        else:
+            self._run_at(flow, flow.limit, remaining)
 
     def _detach(self, flow: _Flow) -> float:
         """Remove a flow from the accounts of its NICs, and return the bytes that it has left to send."""
         nics, rate, flow.stamp = flow.competes_at, flow.rate, -1
-        if len(nics) == 2:
-            for nic in nics:
+        for nic in nics:
+            if not nic.is_outdated:
+                self._touch(nic)
+            if len(nics) == 2:
                 del nic.coupled[flow]
-                self._changed[nic] = None
-        elif nics:
-            nic = nics[0]
-            self._changed[nic] = None
-            if nic.since_ns != self._now_ns:
-                nic.serve_until(self._now_ns)
-            del nic.members[bisect_left(nic.members, flow.key)]
-            if rate is not None:
-                nic.split -= 1
-                nic.limited_rate = nic.limited_rate - rate if nic.split else 0.0
-        if rate is None:
-            return flow.remaining - nics[0].served
-        return flow.remaining - rate * (self._now_ns - flow.since_ns)
+                continue
+            place = bisect_left(nic.ranks, flow.rank)
+            del nic.ranks[place], nic.members[place]
+            if rate is None:
+                nic.followers -= 1
+                return flow.remaining - nic.served
+            nic.split -= 1
+            nic.limited_rate = nic.limited_rate - rate if nic.split else 0.0
+        return flow.remaining - (rate or 0.0) * (self._now_ns - flow.since_ns)
 
     def _balance(self, nic: _Nic) -> None:
         """Recompute the level of a NIC from the levels of its neighbors, and schedule the end of its next member."""
-        now_ns, members, coupled = self._now_ns, nic.members, nic.coupled
-        if nic.since_ns != now_ns:
-            nic.serve_until(now_ns)
-        limits = sorted([min(flow.limit, other.level) for flow, other in coupled.items()]) if coupled else []
-        level = nic.fair_level(limits)
-        while nic.split and members[nic.split - 1][0] > level:
-            nic.split -= 1
-            limit, _, flow = members[nic.split]
-            nic.limited_rate = nic.limited_rate - limit if nic.split else 0.0
-            self._follow_level(flow, nic, flow.remaining - limit * (now_ns - flow.since_ns))
+        nic.is_outdated = False
+        members, coupled = nic.members, nic.coupled
+        if coupled:
+            limits = [other.level if other.level < flow.limit else flow.limit for flow, other in coupled.items()]
+            limits.sort()
             level = nic.fair_level(limits)
-        while nic.split < len(members) and members[nic.split][0] < level:
-            limit, _, flow = members[nic.split]
-            nic.split += 1
-            nic.limited_rate += limit
-            self._run_at(flow, limit, flow.remaining - nic.served)
+        else:
+            limits = ()
+            level = (nic.capacity - nic.limited_rate) / nic.followers if nic.followers else nic.fair_level(())
+        while nic.split and members[nic.split - 1].limit > level:
+            nic.split, nic.followers = nic.split - 1, nic.followers + 1
+            flow = members[nic.split]
+            nic.limited_rate = nic.limited_rate - flow.limit if nic.split else 0.0
+            self._follow_level(flow, nic, flow.remaining - flow.limit * (self._now_ns - flow.since_ns))
+            level = nic.fair_level(limits)
+        while nic.followers and members[nic.split].limit < level:
+            flow = members[nic.split]
+            nic.split, nic.followers = nic.split + 1, nic.followers - 1
+            nic.limited_rate += flow.limit
+            self._run_at(flow, flow.limit, flow.remaining - nic.served)
             level = nic.fair_level(limits)
 
         if not coupled:
@@ -362,20 +376,30 @@ class FairSharing:
         elif not nic.level * (1 - _TOLERANCE) <= level <= nic.level * (1 + _TOLERANCE):
             lower, nic.level = min(level, nic.level), level
             for flow, other in coupled.items():
-                if lower < flow.limit and lower < other.level:
-                    self._changed[other] = None
+                if lower < other.level and lower < flow.limit and not other.is_outdated:
+                    self._touch(other)
 
         ends = nic.ends
-        nic.stamp = stamp = next(self._stamps)
-        if len(ends) > 4 * len(members) + 16:
+        nic.stamp = self._stamp = self._stamp + 1
+        if not nic.followers:
+            ends.clear()
+            return
+        if len(ends) > 4 * nic.followers + 16:
             _drop_outdated(ends)
-        while ends and ends[0][1] != ends[0][2].stamp:
+        while ends[0][1] != ends[0][2].stamp:
             heappop(ends)
-        if ends:
-            remaining = ends[0][0] - nic.served
-            duration_ns = remaining / nic.level if remaining > 0 else 0
-            end_ns = now_ns + (round(duration_ns) if duration_ns < LONGEST_NS else LONGEST_NS)
-            heappush(self._ends, (end_ns, stamp, nic))
+        remaining = ends[0][0] - nic.served
+        duration_ns = remaining / nic.level if remaining > 0 else 0
+        end_ns = self._now_ns + (int(duration_ns + 0.5) if duration_ns < _LONGEST_NS else LONGEST_NS)
+        heappush(self._ends, (end_ns, nic.stamp, nic))
+
+    def _update_coupled_flows(self) -> None:
+        now_ns = self._now_ns
+        for nic in dict.fromkeys(self._outdated):
+            for flow, other in nic.coupled.items():
+                rate, before = min(flow.limit, nic.level, other.level), flow.rate or 0.0
+                if rate != before:
+                    self._run_at(flow, rate, flow.remaining - before * (now_ns - flow.since_ns))
 
 
 def finish_times_ns(

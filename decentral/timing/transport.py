@@ -18,8 +18,6 @@ from decentral.timing.sharing import NO_RESOURCE, FairSharing, uncontended_bytes
 from decentral.timing.tapes import Purpose, four_uniforms
 from decentral.topology import DirectedTopology, Topology, neighbours
 
-NO_NIC = -1
-"""The NIC number of a link end at which messages never queue."""
 _LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
 
 
@@ -40,9 +38,6 @@ class LinkTable:
         resources: The numbers of the link itself, of the outgoing NIC and of the incoming NIC, int64 of shape
             ``(links, 3)``. An entry is :data:`NO_RESOURCE` if that capacity is unlimited or the messages have no size.
         capacity_bytes_per_s: Capacity of each resource, float64 of shape ``(resources,)``.
-        out_nic: Number of the NIC queue at the sender, or :data:`NO_NIC`.
-        in_nic: Number of the NIC queue at the receiver, or :data:`NO_NIC`. A half-duplex NIC has the same number in both
-            columns, and a full-duplex NIC has two different numbers.
     """
 
     source: np.ndarray
@@ -53,8 +48,6 @@ class LinkTable:
     transmission_ns: np.ndarray
     resources: np.ndarray
     capacity_bytes_per_s: np.ndarray
-    out_nic: np.ndarray
-    in_nic: np.ndarray
 
     def __len__(self) -> int:
         return len(self.source)
@@ -109,22 +102,7 @@ class LinkTable:
         _, first, resources[limited] = np.unique(keys[limited], return_index=True, return_inverse=True)
         capacities = rates[limited][first]
         transmission_ns = 1e9 / uncontended_bytes_per_s(resources, capacities) * sizes
-        out_nic, in_nic = links.ports(origin, destination)
-        if links.duplex == "full":
-            nics = int(max(out_nic.max(initial=NO_NIC), in_nic.max(initial=NO_NIC))) + 1
-            in_nic = np.where(in_nic == NO_NIC, NO_NIC, in_nic + nics)
-        return cls(
-            source,
-            target,
-            sizes,
-            latency_ns,
-            empty_latency_ns,
-            transmission_ns,
-            resources,
-            capacities,
-            out_nic,
-            in_nic,
-        )
+        return cls(source, target, sizes, latency_ns, empty_latency_ns, transmission_ns, resources, capacities)
 
     @classmethod
     def of_graph(

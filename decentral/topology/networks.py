@@ -46,9 +46,11 @@ TOPOHUB_BYTES_PER_S = 1.25e9  # 10 Gb/s: the collection says who is linked and h
 _NODES = ("intra_latency_s", "intra_bytes_per_s", "inter_latency_s", "inter_bytes_per_s")
 _LINKS = {
     "nodes": ("node_size", *_NODES),
-    "sites": ("latency_s", "km", "bandwidth_bytes_per_s"),
+    "sites": ("latency_s", "km", "bandwidth_bytes_per_s", "nic_bytes_per_s"),
     "uniform": ("latency_s", "up_bytes_per_s", "down_bytes_per_s"),
 }
+_WIDE_AREA = ("tcp_window_bytes", "tcp_streams", "host_s_per_message", "host_s_per_byte")
+"""Optional keys of every kind of links. The link models check their values."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -64,12 +66,14 @@ class RealNetwork:
         links: a table of one of three kinds; bytes/s in one direction, latencies one way.
 
             - ``kind = "nodes"``: ``node_size`` workers per node, worker i on node i // node_size; ``intra_latency_s`` and
-              ``intra_bytes_per_s`` of a worker's port inside the node; ``inter_latency_s`` and ``inter_bytes_per_s`` of a
+              ``intra_bytes_per_s`` of each link inside the node; ``inter_latency_s`` and ``inter_bytes_per_s`` of a
               node's network card(s), which its workers share.
             - ``kind = "sites"``: ``latency_s`` (n, n) float64 array, 0 on the diagonal; ``bandwidth_bytes_per_s`` a
-              number, or an (n, n) array (the diagonal means nothing).
+              number, or an (n, n) array (the diagonal means nothing); optionally ``nic_bytes_per_s``, a number or an (n,) array.
             - ``kind = "uniform"``: ``latency_s`` a number, between any two; ``up_bytes_per_s`` and
               ``down_bytes_per_s`` (n,) float64 arrays, what worker i can send and receive.
+
+            Each kind may also have the TCP and host settings of :class:`~decentral.timing.LinkModel`.
         hardware: the file's table, empty if it has none: ``device``, ``devices_per_worker`` (1 unless given),
             ``peak_flops_per_s`` of a device and ``efficiency``, the part of it that training reaches.
         sources: dotted key -> where its value is from, e.g. ``"links.inter_bytes_per_s": "measured: ..."``.
@@ -161,8 +165,9 @@ def _build(tables: Mapping[str, Any], n: int | None) -> RealNetwork:
     kind = links.get("kind")
     if kind not in _LINKS:
         raise InvalidInput("links.kind", kind, "a kind of links", suggest(str(kind), _LINKS))
-    optional = ("latency_s", "km") if kind == "sites" else ()  # one of the two
-    check_keys("links", links, ("kind", *_LINKS[kind]), optional)
+    optional = ("latency_s", "km", "nic_bytes_per_s") if kind == "sites" else ()
+    check_keys("links", links, ("kind", *_LINKS[kind], *_WIDE_AREA), (*optional, *_WIDE_AREA))
+    wide_area = {key: links[key] for key in _WIDE_AREA if key in links}
     own = len(graph.get("sites", ())) or graph.get("n")
     n = check_integer("topology.n", own if n is None else n, 2)
     builder = {"nodes": _nodes, "sites": _sites, "uniform": _uniform}[kind]
@@ -174,7 +179,7 @@ def _build(tables: Mapping[str, Any], n: int | None) -> RealNetwork:
         n=n,
         sites=sites,
         graph=built,
-        links={"kind": kind} | links,
+        links={"kind": kind} | links | wide_area,
         hardware=_hardware(tables),
         sources=_flat_sources(_table("sources", tables["sources"])),
         units=units_from(tables.get("units"), n),
@@ -270,6 +275,9 @@ def _sites(n: int, graph: dict, links: dict) -> tuple[tuple[str, ...], nx.Graph,
         raise InvalidInput("links.latency_s", np.diag(latency).tolist(), "zeros on the diagonal")
     bandwidth = link_numbers("links.bandwidth_bytes_per_s", links["bandwidth_bytes_per_s"], (), (n, n))
     found = {"latency_s": latency, "bandwidth_bytes_per_s": bandwidth if bandwidth.ndim else float(bandwidth)}
+    if "nic_bytes_per_s" in links:
+        nics = link_numbers("links.nic_bytes_per_s", links["nic_bytes_per_s"], (), (n,))
+        found["nic_bytes_per_s"] = nics if nics.ndim else float(nics)
     return tuple(place), built, found
 
 
@@ -334,12 +342,14 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
             "kind": "sites",
             "km": [edge["dist"] for edge in edges],
             "bandwidth_bytes_per_s": TOPOHUB_BYTES_PER_S,
+            "nic_bytes_per_s": TOPOHUB_BYTES_PER_S,
         },
         "sources": {
             "graph": {"sites": source, "coordinates": source, "edges": source},
             "links": {
                 "latency_s": f"derived: kilometres of {source[6:]}, over 200,000 km/s (2/3 of c), along shortest paths",
                 "bandwidth_bytes_per_s": "assumed: 10 Gb/s on every link; the collection does not say",
+                "nic_bytes_per_s": "assumed: each site has one NIC of 10 Gb/s",
             },
         },
     }
