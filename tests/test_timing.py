@@ -324,9 +324,10 @@ def test_sites():
         same_latency_s=1e-4,
         same_bytes_per_s=1e9,
         nic_bytes_per_s=(1e12, 1e12, 5e7),
+        placement=(0, 1, 0, 1),
     )
     latency, per_byte = links.arc_arrays([0, 1, 0, 1], [1, 0, 2, 3], 0)
-    assert latency.tolist() == [10_000_000, 30_000_000, 100_000, 100_000], "worker w is at site w % 2"
+    assert latency.tolist() == [10_000_000, 30_000_000, 100_000, 100_000]
     np.testing.assert_allclose(per_byte, [10.0, 5.0, 20.0, 1.0])
 
 
@@ -336,6 +337,7 @@ def test_the_diagonal_of_a_table_is_not_used(sites):
     np.fill_diagonal(bandwidth, 0.0)
     latency = np.where(np.eye(sites, dtype=bool), -1.0, 0.5)
     links = TableLinks(*(tuple(map(tuple, table.tolist())) for table in (latency, bandwidth)))
+    links = links.placed([*range(sites), 0])
     latency_ns, per_byte = links.arc_arrays([0, 0], [sites, sites - 1], 0)
     assert latency_ns.tolist() == [0, 0 if sites == 1 else 500_000_000]
     assert not per_byte.any()
@@ -523,8 +525,7 @@ def test_faults_that_fit_no_cluster_of_this_size_are_refused():
     with pytest.raises(InvalidInput, match="from 1 to 3"):
         Partitions(Faults(partitions=((0.0, 1.0, 4),)), 4)
     everyone = Faults(down=((0, 3.0, math.inf), (1, 2.0, 7.0), (1, 6.0, 50.0)))
-    with pytest.raises(InvalidInput, match="up at the end"):
-        everyone.outages(0, 2, 10.0)
+    assert everyone.outages(0, 2, 10.0)[0].tolist() == [0, 1, 2], "all are down at the end"
     assert everyone.outages(0, 3, 10.0)[0].tolist() == [0, 1, 2, 2], "one is left"
     assert everyone.outages(0, 2, 100.0)[0].tolist() == [0, 1, 2], "one returns"
     with pytest.raises(InvalidInput, match="draws"):

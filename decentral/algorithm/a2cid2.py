@@ -15,6 +15,7 @@ from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import check_choice
 from decentral.protocol.base import Network
+from decentral.protocol.delays import DelayedGossip
 
 ORDERS = ("sde", "released")
 
@@ -52,7 +53,8 @@ class A2CiD2(WithOptimizer):
         compressor: of the models that are sent, as in gossip: "int8" makes a quarter of the float32 bytes. Both ends apply
             the difference of the decoded messages, so what is conserved stays so (but with ``order="released"``).
         rescale: ``"realised_rate"`` divides gradients by how often the worker takes one, as in gossip.
-        step_sizes: With ``"cluster"``, an exchange on a link that takes time has a weight below 1, and the defaults use
+        step_sizes: With ``"cluster"``, an exchange on a link that takes time has a weight w below 1. Its steps are
+            :math:`w \alpha` and :math:`w^2 \tilde\alpha`, and the defaults use
             :math:`\chi_1` and :math:`\chi_2` of the weighted graph with its delays. This rule is ours (``docs/delays.md``).
             ``"paper"`` keeps the paper's constants, which on a ring diverge from delays of about half a gradient time.
 
@@ -95,7 +97,9 @@ class A2CiD2(WithOptimizer):
         chi_2 = known("chi_2", graph and graph.chi_2, source)
         root = math.sqrt(chi_1 * chi_2)
         rated = dataclasses.replace(self, optimizer=theory_learning_rate(optimizer, problem, root))
-        return fill(rated, eta=0.5 / root, alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2))
+        # Stability depends only on the product of the two. Delays raise the settled error, and a larger alpha_tilde lowers it.
+        shift = 1 + (1 - graph.mean_weight) / 2 if isinstance(graph, DelayedGossip) else 1.0
+        return fill(rated, eta=0.5 / root / shift, alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2) * shift)
 
     def init(self, params, key) -> A2CiD2State:
         return A2CiD2State(params, params, self.optimizer.transformation().init(params))
@@ -121,7 +125,7 @@ class A2CiD2(WithOptimizer):
 
         def leaf(x, x_tilde, ours, theirs):
             gap = weight * (ours - theirs)
-            return x - self.alpha * gap, x_tilde - self.alpha_tilde * gap
+            return x - self.alpha * gap, x_tilde - self.alpha_tilde * weight * gap
 
         x, x_tilde = leafwise(leaf, state.x, state.x_tilde, mine, message)
         return state._replace(x=x, x_tilde=x_tilde)

@@ -133,6 +133,11 @@ class Result:
         return self._session("its data").problems
 
     @property
+    def networks(self) -> tuple[Any, ...]:
+        """The :class:`~decentral.Network` of every seed, which has the edge rates and the exchange weights that were used."""
+        return self._session("the network as an object").networks
+
+    @property
     def protocol(self) -> Any:
         """What decided when things happened; None where a trace was replayed."""
         return self._session("the protocol as an object").protocol

@@ -187,7 +187,8 @@ class NodeProtocol(ClusterProtocol):
                         "@dataclasses.dataclass(frozen=True) on that class."
                     )
         network = super().network(topology, demand, cluster)
-        return dataclasses.replace(network, rates_are_known=self.meets != "push")
+        has_server = len(self.server_places(network)) > 0
+        return dataclasses.replace(network, rates_are_known=self.meets != "push", has_server=has_server)
 
     def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return, for each rank, a function that creates the node from its context.
@@ -269,7 +270,8 @@ class NodeProtocol(ClusterProtocol):
         except Exception as error:
             raise_in_node(error, "simulated time")
             raise
-        return self.diagnose(simulator)
+        warnings = self.diagnose(simulator), simulator.saturation.warning()
+        return " ".join(filter(None, warnings)) or None
 
 
 def raise_in_node(error: Exception, clock: str) -> None:
