@@ -255,9 +255,8 @@ def test_weights_and_constants_of_a_ring_have_closed_forms():
     delayed = network_of(topology.named("ring", n=n), d.Cluster(Constant(2.0), d.Links(6.0))).delayed
     weight = 1 / (1 + 2 * rate * delay)
     np.testing.assert_allclose(delayed.weights, weight)
-    chi_1 = 1 / (rate * (2 - 2 * math.cos(2 * math.pi / n)))
-    assert (delayed.gossip_chi_1, delayed.chi_1) == pytest.approx((chi_1 / weight, chi_1 / weight**2))
-    assert delayed.chi_2 == pytest.approx(weight * ((n - 1) / n / rate + delay) / 2)
+    assert delayed.chi_1 == pytest.approx(1 / (rate * weight * (2 - 2 * math.cos(2 * math.pi / n))))
+    assert delayed.chi_2 == pytest.approx(((n - 1) / n / rate + delay) / 2)
 
     ring = alternating_ring(n, delay)
     is_slow = np.array([i % 2 == 1 or j > i + 1 for i, j in ring.edges])
@@ -278,7 +277,7 @@ def test_a_slow_link_that_is_bypassed_does_not_slow_dadao_down():
         network = d.Poisson().network(graph, demand, linked(d.Cluster(), graph))
         return d.DADAO(mu=0.1, L=1.0).resolve(None, network).time_unit
 
-    assert time_unit(with_edges(nx.complete_graph(12), latency_s=[100.0] + [0.0] * 65)) < 1.2
+    assert time_unit(with_edges(nx.complete_graph(12), latency_s=[100.0] + [0.0] * 65)) < 2
     assert time_unit(with_edges(nx.path_graph(12), latency_s=[100.0] + [0.0] * 10)) > 100
 
 

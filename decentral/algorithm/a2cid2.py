@@ -53,8 +53,7 @@ class A2CiD2(WithOptimizer):
         compressor: of the models that are sent, as in gossip: "int8" makes a quarter of the float32 bytes. Both ends apply
             the difference of the decoded messages, so what is conserved stays so (but with ``order="released"``).
         rescale: ``"realised_rate"`` divides gradients by how often the worker takes one, as in gossip.
-        step_sizes: With ``"cluster"``, an exchange on a link that takes time has a weight w below 1. Its steps are
-            :math:`w \alpha` and :math:`w^2 \tilde\alpha`, and the defaults use
+        step_sizes: With ``"cluster"``, an exchange on a link that takes time has a weight below 1, and the defaults use
             :math:`\chi_1` and :math:`\chi_2` of the weighted graph with its delays. This rule is ours (``docs/delays.md``).
             ``"paper"`` keeps the paper's constants, which on a ring diverge from delays of about half a gradient time.
 
@@ -98,7 +97,7 @@ class A2CiD2(WithOptimizer):
         root = math.sqrt(chi_1 * chi_2)
         rated = dataclasses.replace(self, optimizer=theory_learning_rate(optimizer, problem, root))
         # Stability depends only on the product of the two. Delays raise the settled error, and a larger alpha_tilde lowers it.
-        shift = 1 + (1 - graph.mean_weight) / 2 if isinstance(graph, DelayedGossip) else 1.0
+        shift = 2 - graph.mean_weight if isinstance(graph, DelayedGossip) else 1.0
         return fill(rated, eta=0.5 / root / shift, alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2) * shift)
 
     def init(self, params, key) -> A2CiD2State:
@@ -125,7 +124,7 @@ class A2CiD2(WithOptimizer):
 
         def leaf(x, x_tilde, ours, theirs):
             gap = weight * (ours - theirs)
-            return x - self.alpha * gap, x_tilde - self.alpha_tilde * weight * gap
+            return x - self.alpha * gap, x_tilde - self.alpha_tilde * gap
 
         x, x_tilde = leafwise(leaf, state.x, state.x_tilde, mine, message)
         return state._replace(x=x, x_tilde=x_tilde)

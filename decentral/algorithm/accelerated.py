@@ -425,8 +425,7 @@ class DADAO(Accelerated):
     in total, so that the run's rates have :math:`\chi_1 \chi_2 = 1/2`, as the theory requires. Ideal clocks with fewer
     exchanges cause a warning.
 
-    *On a cluster* we use a rule of our own, which ``docs/delays.md`` derives. An exchange with weight w has the
-    steps :math:`w \beta` and :math:`w^2 \tilde\beta`, and
+    *On a cluster* we use a rule of our own, which ``docs/delays.md`` derives. Exchanges are weighted per edge, and
     :math:`\chi_1` and :math:`\chi_2` are those of the weighted graph with its delays. The time unit is the larger of
     :math:`\sqrt{2 \chi_1 \chi_2}` and the slowest worker's gradient time. The update of a worker is weighted by its own
     gradient time divided by the unit, so that all workers count equally.
@@ -598,7 +597,7 @@ class DADAO(Accelerated):
     def receive(self, state, message, mine, weight) -> DADAOState:
         def leaf(z, z_tilde, ours, theirs):
             gap = weight * (ours - theirs)
-            return z - self.beta * gap, z_tilde - self.beta_tilde * weight * gap
+            return z - self.beta * gap, z_tilde - self.beta_tilde * gap
 
         z, z_tilde = leafwise(leaf, state.z, state.z_tilde, mine, message)
         return state._replace(z=z, z_tilde=z_tilde)

@@ -127,10 +127,8 @@ class Gossip(Averaging):
         optimizer = as_optimizer(self.optimizer)
         # Else chi_1 would be computed for nothing: seconds on a large graph.
         if optimizer.needs_learning_rate:
-            chi_1 = network and (
-                network.delayed.gossip_chi_1 if self.step_sizes == "cluster" else network.chi_1
-            )
-            optimizer = theory_learning_rate(optimizer, problem, chi_1)
+            graph = network and (network.delayed if self.step_sizes == "cluster" else network)
+            optimizer = theory_learning_rate(optimizer, problem, None if graph is None else graph.chi_1)
         return dataclasses.replace(self, optimizer=optimizer)
 
     def message(self, state, local, key):
