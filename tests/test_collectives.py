@@ -10,8 +10,9 @@ import decentral
 from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, Time
 from decentral.protocol import Demand
 from decentral.protocol.collectives import all_reduce_ns, step_ns
-from decentral.timing import NodeLinks, TableLinks
+from decentral.timing import NodeLinks, Purpose, TableLinks
 from decentral.timing.sharing import finish_times_ns
+from decentral.timing.tapes import four_uniforms
 from decentral.timing.transport import LinkTable
 from decentral.topology import named, named_directed
 
@@ -96,7 +97,7 @@ def test_no_link_or_nic_carries_more_than_its_rate(name):
         random = RandomNetwork(rng, n)
         crashes = seed % 2 and "participants" not in name
         cluster = Cluster(links=random.links, faults=Faults(crash_every_s=15.0, down_s=2.0) if crashes else Faults())
-        graph = named(("star", "ring", "complete", "exponential", "lollipop")[seed % 5], n=n)
+        graph = named(("star", "ring", "complete", "path", "lollipop")[seed % 5], n=n)
         graph = named_directed("random_digraph", n=n, seed=seed) if meeting == "push_sum" else graph
         trace = protocol.timeline(protocol.network(graph, demand, cluster), Time(80.0), seed)
 
@@ -129,6 +130,27 @@ def test_the_closed_form_of_a_step_equals_max_min_sharing():
         links = np.flatnonzero(rng.random(len(table)) < rng.uniform(0.2, 1.2))
         expected_ns = (finish_times_ns(table, links) + table.latency_ns[links]).max(initial=0)
         assert step_ns(table, links) == pytest.approx(expected_ns, abs=20), seed
+
+
+def test_messages_with_jitter_share_a_nic():
+    """The hub's NIC is busy until it has sent, and received, all 8 messages, so a step takes the larger of two sums."""
+    links = Links(nic_bytes_per_s=(1e3, *[math.inf] * 8), jitter="log_normal", jitter_sigma=0.3)
+    network = Rounds().network(named("star", n=9), Demand(meetings=("mix",), message_bytes=SIZE), Cluster(links=links))
+    trace = Rounds().timeline(network, Time(100.0), 0)
+
+    def total_s(pairs, step):
+        return sum(links.jitter_factor(four_uniforms(0, int(Purpose.LINK_JITTER), *pair, step)) for pair in pairs)
+
+    directions = [(0, leaf) for leaf in range(1, 9)], [(leaf, 0) for leaf in range(1, 9)]
+    expected_s = [max(total_s(pairs, step) for pairs in directions) for step in range(8)]
+    np.testing.assert_allclose(trace.duration_s[trace.op == 1][:8], expected_s, atol=1e-7)
+
+
+def test_jitter_on_a_dense_graph_warns_that_it_is_slow():
+    cluster = Cluster(links=Links(nic_bytes_per_s=1e3, jitter="exponential"))
+    network = Rounds().network(named("complete", n=40), Demand(meetings=("mix",), message_bytes=SIZE), cluster)
+    with pytest.raises(UserWarning, match="1,560 messages that share NICs"):  # The error spares the test the simulation.
+        Rounds().timeline(network, Time(1.0), 0)
 
 
 def collective_s(links, n, kind):

@@ -5,6 +5,7 @@ Nothing here depends on how fast the machine is; benchmarks/live.py compares tim
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import json
 import os
@@ -57,6 +58,7 @@ MORE_WAYS = {
     "quorum": (d.DecoupledDiLoCo, d.Federated(local_steps=2, quorum=2, grace_s=0.005, overlap=True)),
     "mix": (d.DPSGD, d.Rounds()),
     "pairs": (d.NoLoCo, d.Rounds(local_steps=2)),
+    "quantized": (functools.partial(d.DiLoCo, compressor="int8"), d.Rounds(local_steps=2)),
     "gather": (d.SparseLoCo, d.Rounds(local_steps=2)),
     "backup": (d.SGD, d.AllReduce(first=2, accumulate=2)),
 }
@@ -134,6 +136,16 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
     event, worker = trace.applied
     assert trace.time_s[event[worker == 2]].min() > 0.1
     assert trace.time_s[event[worker == 0]].max() > 0.45
+
+
+@slow
+@pytest.mark.parametrize("way", WAYS)
+def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
+    kind, protocol = WAYS[way]
+    down = tuple((worker, *span_s) for worker in range(3) for span_s in ((0.4, 0.7), (1.3, float("inf"))))
+    cluster = dataclasses.replace(CLUSTER, faults=d.Faults(down=down))
+    trace = checked(pool, kind(MOMENTUM), protocol, cluster, stop=2.0).trace
+    assert 0.7 < trace.time_s[trace.gradients_of_events > 0].max() < 1.8
 
 
 @slow

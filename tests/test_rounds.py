@@ -505,13 +505,13 @@ def test_machines_of_an_edge_list_keep_their_data():
 
 
 def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
-    """A path with 0.5 s between b and c; 4 bytes at 40 bytes/s: the middle sends both messages one after the other."""
+    """A path with 0.5 s between b and c; each link carries its 8 bytes at 80 bytes/s."""
     graph = nx.path_graph(["a", "b", "c"])
     nx.set_edge_attributes(graph, {("a", "b"): 0.1, ("b", "c"): 0.5}, "latency_s")
     nx.set_edge_attributes(graph, 80.0, "bandwidth_bytes_per_s")
     topology = Topology.from_graph(graph)
     trace = dpsgd(topology, Rounds(), 5).trace
-    np.testing.assert_allclose(ticks(trace, "mix")[0], [1.7, 3.4])  # float64: 8 bytes
+    np.testing.assert_allclose(ticks(trace, "mix")[0], [1.6, 3.2, 4.8])
     with pytest.warns(UserWarning, match=r"cluster\.links counts"):
         simulate(
             targets(3), topology, DPSGD(optimizer=STEP), Rounds(), cluster=Cluster(links=Links(1.0)), stop=1.0

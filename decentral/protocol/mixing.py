@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import NamedTuple
 
 import numpy as np
@@ -13,10 +14,13 @@ from decentral.protocol.round_log import RoundLog
 from decentral.protocol.synchronous import NEVER, SynchronousRun
 from decentral.timing import Cluster, Purpose
 from decentral.timing.compute import LONGEST_NS
-from decentral.timing.sharing import finish_times_ns
+from decentral.timing.sharing import NO_RESOURCE, finish_times_ns
 from decentral.timing.tapes import uniform_runs
 from decentral.timing.transport import LinkTable
 from decentral.topology import Schedule
+
+_MOST_COMPETING_PAIRS = 50_000
+"""The number of pairs of messages at a common NIC above which a step with jitter takes more than about a second."""
 
 
 class Mixing(NamedTuple):
@@ -164,6 +168,8 @@ class ScheduledMixing:
         self._rows = np.split(rows, np.cumsum([len(key) for key in keys])[:-1])
         table = LinkTable.between(run.cluster.links, unique // run.n, unique % run.n, message_bytes, run.seed)
         self._links = MixingLinks(table, run.cluster, run.seed)
+        if run.cluster.links.jitter != "none":
+            _warn_if_expensive(table.resources[max(self._rows, key=len)])
         # Steps without faults or randomness always take the same time, and complete steps have the same table.
         self._fault_free: dict[int, tuple[int, np.ndarray]] = {}
         self._complete_tables: dict[int, int] = {}
@@ -221,6 +227,19 @@ class RandomPairMixing:
         end_ns = min(start_ns + duration_ns, NEVER)
         _log_exchanges(run.log, source, target, arrived, end_ns, duration_ns)
         return end_ns
+
+
+def _warn_if_expensive(resources: np.ndarray) -> None:
+    """Warn if a step with jitter takes seconds to simulate, given the rows of ``LinkTable.resources`` that it uses."""
+    nics = resources[:, 1:]
+    messages = np.bincount(nics[nics != NO_RESOURCE])
+    if messages @ messages > _MOST_COMPETING_PAIRS:
+        warnings.warn(
+            f"rounds: each mixing step has {len(resources):,} messages that share NICs, and with cluster.links.jitter every "
+            "one of them changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "
+            "For a faster run, remove the jitter or use a sparser graph or schedule, such as mixing = 'matchings'.",
+            stacklevel=2,
+        )
 
 
 def mask_of(workers: np.ndarray, n: int) -> np.ndarray:
