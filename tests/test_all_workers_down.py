@@ -57,7 +57,8 @@ def test_a_run_ends_or_continues(name, stagger_s):
     """The events until the stop do not depend on whether the workers recover after it."""
     temporary, permanent = (everyone(10.0, until_s, stagger_s=stagger_s) for until_s in (40.0, math.inf))
     continued = timeline(name, temporary, Time(55.0))
-    assert gradients(continued, 0.0, 10.0) > 0 and gradients(continued, 45.0) > 0
+    assert gradients(continued, 0.0, 10.0) > 0
+    assert gradients(continued, 45.0) > 0
     assert gradients(continued, 15.0, 40.0) == 0
     for faults in (temporary, permanent):
         ended = timeline(name, faults, Time(30.0))
@@ -101,7 +102,9 @@ def test_a_single_worker(name):
     protocol, meeting = ALONE[name]
 
     def gradient_times_s(faults, stop):
-        network = protocol.network(named("complete", n=1), Demand(meetings=(meeting,)), Cluster(faults=faults))
+        network = protocol.network(
+            named("complete", n=1), Demand(meetings=(meeting,)), Cluster(faults=faults)
+        )
         trace = protocol.timeline(network, stop, 0)
         return trace.time_s.repeat(trace.gradients_of_events).tolist()
 
@@ -128,5 +131,6 @@ def test_metrics_stay_constant_while_all_workers_are_down(algorithm, protocol):
     )  # fmt: skip
     assert result.metrics["gradients"][0, -1] == 16
     loss = result.metrics["loss"][0]
-    assert np.isfinite(loss).all() and (loss[5:] == loss[-1]).all()
+    assert np.isfinite(loss).all()
+    assert (loss[5:] == loss[-1]).all()
     assert loss[-1] < loss[0]

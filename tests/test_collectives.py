@@ -40,12 +40,16 @@ class RandomNetwork:
             intra, inter, nic = rates(3).tolist()
             bandwidth, latency = np.where(np.eye(3), intra, inter), np.where(np.eye(3), 1e-4, latency_s)
             self.nic, self.nic_rate = self.site, np.full(3, nic)
-            self.links = NodeLinks(None, 1e-4, intra, latency_s, inter, nic, placement=tuple(self.site), **common)
+            self.links = NodeLinks(
+                None, 1e-4, intra, latency_s, inter, nic, placement=tuple(self.site), **common
+            )
         else:
             bandwidth = np.where(np.eye(3), 9e3, rates(3, 3))
             latency = np.where(np.eye(3), 1e-4, rng.uniform(0.001, 0.02, (3, 3)))
             tables = (tuple(map(tuple, table.tolist())) for table in (latency, bandwidth))
-            self.links = TableLinks(*tables, 1e-4, 9e3, tuple(self.nic_rate), placement=tuple(self.site), **common)
+            self.links = TableLinks(
+                *tables, 1e-4, 9e3, tuple(self.nic_rate), placement=tuple(self.site), **common
+            )
         self.link_rate = np.minimum(bandwidth, 2 * window / (latency + latency.T))
 
     def busiest_s(self, messages):
@@ -90,13 +94,17 @@ PROTOCOLS = {
 def test_no_link_or_nic_carries_more_than_its_rate(name):
     """Every synchronization lasts at least as long as its busiest resource needs, and no two of them overlap."""
     protocol, meeting, collective = PROTOCOLS[name]
-    demand = Demand(meetings=(meeting,), message_bytes=SIZE, model_bytes=SIZE, gathered=collective == "gather")
+    demand = Demand(
+        meetings=(meeting,), message_bytes=SIZE, model_bytes=SIZE, gathered=collective == "gather"
+    )
     for seed in range(30):
         rng = np.random.default_rng(seed)
         n = int(rng.integers(5, 11))
         random = RandomNetwork(rng, n)
         crashes = seed % 2 and "participants" not in name
-        cluster = Cluster(links=random.links, faults=Faults(crash_every_s=15.0, down_s=2.0) if crashes else Faults())
+        cluster = Cluster(
+            links=random.links, faults=Faults(crash_every_s=15.0, down_s=2.0) if crashes else Faults()
+        )
         graph = named(("star", "ring", "complete", "path", "lollipop")[seed % 5], n=n)
         graph = named_directed("random_digraph", n=n, seed=seed) if meeting == "push_sum" else graph
         trace = protocol.timeline(protocol.network(graph, demand, cluster), Time(80.0), seed)
@@ -113,7 +121,9 @@ def test_no_link_or_nic_carries_more_than_its_rate(name):
             if collective is None:
                 messages += [(a, b, SIZE) for a, b in zip(senders, receivers, strict=True) if a != b]
             else:
-                messages += random.messages_of(collective, set(senders[trace.groups.weight[entries] > 0].tolist()))
+                messages += random.messages_of(
+                    collective, set(senders[trace.groups.weight[entries] > 0].tolist())
+                )
         assert len(steps) > 1
         free_s = 0.0
         for (end_s, duration_s), messages in steps.items():
@@ -135,11 +145,15 @@ def test_the_closed_form_of_a_step_equals_max_min_sharing():
 def test_messages_with_jitter_share_a_nic():
     """The hub's NIC is busy until it has sent, and received, all 8 messages, so a step takes the larger of two sums."""
     links = Links(nic_bytes_per_s=(1e3, *[math.inf] * 8), jitter="log_normal", jitter_sigma=0.3)
-    network = Rounds().network(named("star", n=9), Demand(meetings=("mix",), message_bytes=SIZE), Cluster(links=links))
+    network = Rounds().network(
+        named("star", n=9), Demand(meetings=("mix",), message_bytes=SIZE), Cluster(links=links)
+    )
     trace = Rounds().timeline(network, Time(100.0), 0)
 
     def total_s(pairs, step):
-        return sum(links.jitter_factor(four_uniforms(0, int(Purpose.LINK_JITTER), *pair, step)) for pair in pairs)
+        return sum(
+            links.jitter_factor(four_uniforms(0, int(Purpose.LINK_JITTER), *pair, step)) for pair in pairs
+        )
 
     directions = [(0, leaf) for leaf in range(1, 9)], [(leaf, 0) for leaf in range(1, 9)]
     expected_s = [max(total_s(pairs, step) for pairs in directions) for step in range(8)]
@@ -148,8 +162,12 @@ def test_messages_with_jitter_share_a_nic():
 
 def test_jitter_on_a_dense_graph_warns_that_it_is_slow():
     cluster = Cluster(links=Links(nic_bytes_per_s=1e3, jitter="exponential"))
-    network = Rounds().network(named("complete", n=40), Demand(meetings=("mix",), message_bytes=SIZE), cluster)
-    with pytest.raises(UserWarning, match="1,560 messages that share NICs"):  # The error spares the test the simulation.
+    network = Rounds().network(
+        named("complete", n=40), Demand(meetings=("mix",), message_bytes=SIZE), cluster
+    )
+    with pytest.raises(
+        UserWarning, match="1,560 messages that share NICs"
+    ):  # The error spares the test the simulation.
         Rounds().timeline(network, Time(1.0), 0)
 
 
@@ -169,7 +187,9 @@ def test_the_messages_of_a_step_share_a_nic():
     half = Links(0.05, nic_bytes_per_s=1e3, duplex="half")
     assert collective_s(half, 4, "ring") == pytest.approx(6 * (0.05 + 2 * 0.25))
     # With nodes of 4 and 8 workers, only one of the three levels of the tree leaves a node.
-    assert collective_s(NodeLinks(4, intra_bytes_per_s=1e4, nic_bytes_per_s=1e3), 8, "tree") == pytest.approx(2 * 1.2)
+    assert collective_s(NodeLinks(4, intra_bytes_per_s=1e4, nic_bytes_per_s=1e3), 8, "tree") == pytest.approx(
+        2 * 1.2
+    )
     # With nodes of 3 and 6 workers, the links 3 -> 2 and 4 -> 0 do, on two different levels.
     assert collective_s(NodeLinks(3, nic_bytes_per_s=1e3), 6, "tree") == pytest.approx(2 * 2.0)
 
@@ -177,7 +197,10 @@ def test_the_messages_of_a_step_share_a_nic():
 def diloco(compressor, links, collective="ring", n=16):
     """Return the duration of one mean of 4,096 float32 parameters, and the bytes that each worker sends for it."""
     problem = decentral.Problem.from_loss(
-        lambda w, sample: 0.5 * ((w - sample) ** 2).sum(), np.zeros(4096, np.float32), np.ones((n, 1)), dtype="float32"
+        lambda w, sample: 0.5 * ((w - sample) ** 2).sum(),
+        np.zeros(4096, np.float32),
+        np.ones((n, 1)),
+        dtype="float32",
     )
     algorithm = decentral.DiLoCo({"kind": "sgd", "learning_rate": 0.05}, local_steps=1, compressor=compressor)
     result = decentral.simulate(

@@ -28,7 +28,9 @@ def events(protocol, cluster, n, op, stop_s=5.0):
 
 def upload_s(protocol, cluster, n):
     """Return how long the first message of each worker takes to the server."""
-    _, operands, duration_s = events(protocol, cluster, n, "push" if isinstance(protocol, Server) else "answer")
+    _, operands, duration_s = events(
+        protocol, cluster, n, "push" if isinstance(protocol, Server) else "answer"
+    )
     return duration_s[np.unique(operands[:, 0], return_index=True)[1]]
 
 
@@ -56,13 +58,19 @@ def test_sites(links, n, sites):
 
 @pytest.mark.parametrize(
     ("protocol", "op"),
-    [(Server(), "push"), (Federated(regions=3), "answer"), (AllReduce(), "step"), (decentral.Mailbox(), "receive")],
+    [
+        (Server(), "push"),
+        (Federated(regions=3), "answer"),
+        (AllReduce(), "step"),
+        (decentral.Mailbox(), "receive"),
+    ],
 )
 def test_nodes_and_a_table_of_the_same_cluster_agree(protocol, op):
     nodes = NodeLinks(2, intra_latency_s=0.01, inter_latency_s=0.3)
     table = TableLinks(((0.3,) * 3,) * 3, same_latency_s=0.01)
     first, second = (events(protocol, Cluster(links=links), 6, op)[0] for links in (nodes, table))
-    assert len(first) and first.tolist() == second.tolist()
+    assert len(first)
+    assert first.tolist() == second.tolist()
 
 
 @pytest.mark.parametrize(
@@ -129,7 +137,10 @@ class TestServers:
         (lambda: TableLinks(TABLE, placement=(0, 3)), "placement.*from 0 to 2"),
         (lambda: TableLinks(TABLE, placement=1), "the site of each worker"),
         (lambda: Cluster(server_nic_bytes_per_s=0.0), "server_nic_bytes_per_s"),
-        (lambda: network_of(Server(), Cluster(links=NodeLinks(placement=(0, 1))), 3), "each of the 3 workers"),
+        (
+            lambda: network_of(Server(), Cluster(links=NodeLinks(placement=(0, 1))), 3),
+            "each of the 3 workers",
+        ),
         (lambda: network_of(Server(), Cluster(server_site=1), 3), "server_site.*from 0 to 0"),
         (lambda: network_of(Federated(), Cluster(links=TableLinks(TABLE), server_site=3), 3), "from 0 to 2"),
         (lambda: regions_of(NodeLinks(2), 6, 4), "protocol.regions.*at 3 sites"),
@@ -149,8 +160,14 @@ def test_a_spec_states_the_placement():
 
 
 def test_server_settings_without_a_server_warn():
-    run = decentral.problem.quadratic(n=2, d=2), named("path", n=2), decentral.SGD({"kind": "sgd", "learning_rate": 0.1})
+    run = (
+        decentral.problem.quadratic(n=2, d=2),
+        named("path", n=2),
+        decentral.SGD({"kind": "sgd", "learning_rate": 0.1}),
+    )
     options = {"cluster": Cluster(server_nic_bytes_per_s=1e3), "stop": 3.0}
     decentral.simulate(*run, Server(), **options)
-    with pytest.warns(UserWarning, match="server_nic_bytes_per_s = .* is not used: this protocol has no server"):
+    with pytest.warns(
+        UserWarning, match="server_nic_bytes_per_s = .* is not used: this protocol has no server"
+    ):
         decentral.simulate(*run, AllReduce(), **options)

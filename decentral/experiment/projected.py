@@ -194,7 +194,9 @@ def _between(network: RealNetwork, workers: int) -> LinkModel:
         return links.for_workers(workers)
     if workers <= network.n_sites:
         common = {field.name: getattr(links, field.name) for field in dataclasses.fields(LinkModel)}
-        return Links(links.inter_latency_s, nic_bytes_per_s=links.nic_bytes_per_s * network.n_sites / workers, **common)
+        return Links(
+            links.inter_latency_s, nic_bytes_per_s=links.nic_bytes_per_s * network.n_sites / workers, **common
+        )
     inside_bytes_per_s = links.intra_bytes_per_s * network.n / workers
     return dataclasses.replace(
         links, node_size=workers // network.n_sites, intra_bytes_per_s=inside_bytes_per_s

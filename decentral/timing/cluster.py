@@ -80,7 +80,9 @@ class Cluster:
         check_number("cluster.speed_sigma", self.speed_sigma, 0, WIDEST_SIGMA)
         check_integer("cluster.server_site", self.server_site, 0)
         if self.server_nic_bytes_per_s not in (None, math.inf):
-            check_number("cluster.server_nic_bytes_per_s", self.server_nic_bytes_per_s, 0, math.inf, above=True)
+            check_number(
+                "cluster.server_nic_bytes_per_s", self.server_nic_bytes_per_s, 0, math.inf, above=True
+            )
 
     @property
     def unequal(self) -> bool:

@@ -284,7 +284,10 @@ class NodeLinks(_SitedLinks):
     def __post_init__(self) -> None:
         super().__post_init__()
         if (self.node_size is None) == (self.placement is None):
-            allowed, advice = "either node_size or placement", "Exactly one of them must say where the workers are."
+            allowed, advice = (
+                "either node_size or placement",
+                "Exactly one of them must say where the workers are.",
+            )
             raise InvalidInput("cluster.links.node_size", self.node_size, allowed, advice)
         if self.node_size is not None:
             check_integer("cluster.links.node_size", self.node_size, 1)

@@ -92,7 +92,10 @@ class LinkTable:
         rates[sender == receiver, 1:] = np.inf
         for rank, bytes_per_s in (dedicated_nics or {}).items():
             # Negative numbers cannot collide with the NICs of the link model.
-            sender, receiver = np.where(source == rank, ~rank, sender), np.where(target == rank, ~rank, receiver)
+            sender, receiver = (
+                np.where(source == rank, ~rank, sender),
+                np.where(target == rank, ~rank, receiver),
+            )
             rates[source == rank, 1] = rates[target == rank, 2] = bytes_per_s
         limited = np.isfinite(rates) & (sizes > 0)[:, None]
         # The remainder modulo 3 tells the three kinds of resources apart.
@@ -102,7 +105,9 @@ class LinkTable:
         _, first, resources[limited] = np.unique(keys[limited], return_index=True, return_inverse=True)
         capacities = rates[limited][first]
         transmission_ns = 1e9 / uncontended_bytes_per_s(resources, capacities) * sizes
-        return cls(source, target, sizes, latency_ns, empty_latency_ns, transmission_ns, resources, capacities)
+        return cls(
+            source, target, sizes, latency_ns, empty_latency_ns, transmission_ns, resources, capacities
+        )
 
     @classmethod
     def of_graph(
