@@ -261,7 +261,7 @@ def _check(name: str, run: Conditions, problem: Problem, algorithm: Algorithm, n
             run.record.schedule(
                 Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
             )
-    if isinstance(cluster.links, NodeLinks) and 1 < cluster.links.node_size < n:
+    if isinstance(cluster.links, NodeLinks) and 1 < len(set(cluster.links.site_of(np.arange(n)))) < n:
         warnings.warn(
             "live: workers of a node do not queue for its network card; each has one.", stacklevel=4
         )
