@@ -7,6 +7,9 @@ queue only if all earlier ones are empty:
 2. scheduled events, in the order of the priorities below and then by message or worker number;
 3. deferred calls (``ctx.defer``);
 4. gradients that are about to start.
+
+Transmissions that share NICs are not in these queues, because their ends move whenever another one begins or ends. Before
+time advances, their rates are updated, and those that end first are turned into scheduled arrivals.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import math
 import struct
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -53,8 +56,8 @@ if TYPE_CHECKING:
 # never compares two callbacks.
 _MINOR_BITS = 48
 (
-    _EARLY_CALL, _DEPARTURE, _SENT, _ARRIVAL, _AT_UNIT, _SERVED, _UNIT_REQUEST, _COMPUTED, _CRASH, _RECOVERY, _CALL,
-) = (priority << 2 * _MINOR_BITS for priority in range(11))  # fmt: skip
+    _EARLY_CALL, _DEPARTURE, _ARRIVAL, _AT_UNIT, _SERVED, _UNIT_REQUEST, _COMPUTED, _CRASH, _RECOVERY, _CALL,
+) = (priority << 2 * _MINOR_BITS for priority in range(10))  # fmt: skip
 
 _ROW = struct.Struct("<qqh5i")
 _pack = _ROW.pack
@@ -94,9 +97,9 @@ class Simulator(Environment):
         self.serials, self.gradients_started = itertools.count(), 0
         self.slots: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
 
-        self._sharing, self._rates_are_outdated = self.transport.sharing, False
-        # The times of the scheduled calls of _finish_transmissions, in decreasing order.
-        self._wakeups_ns: list[float] = [math.inf]
+        self._sharing = self.transport.sharing
+        # Time may advance up to here without a look at the transmissions. It is -1 while their rates are outdated.
+        self._pause_ns: float = -1
         self.saturation = SaturationMonitor(self.transport, self.n_workers, self.horizon_ns)
 
         service = network.demand.service
@@ -122,12 +125,12 @@ class Simulator(Environment):
     @property
     def stalled(self) -> bool:
         """Whether no event will ever happen again, although a worker is up and the horizon has not been reached."""
-        return self.now_ns < self.horizon_ns and self.heap[0][0] >= LONGEST_NS and self.has_worker_up
+        return self.now_ns < self.horizon_ns and min(self.heap[0][0], self._sharing.next_finish_ns()) >= LONGEST_NS and self.has_worker_up
 
     @property
     def is_idle(self) -> bool:
         """Whether a worker is up but no gradient, message or timer is pending, so that only an outage could revive the run."""
-        if not self.has_worker_up:
+        if not self.has_worker_up or self._sharing.next_finish_ns() < LONGEST_NS:
             return False
         for time_ns, _, function, argument in self.heap:
             is_canceled = isinstance(argument, Timer) and argument.canceled
@@ -200,7 +203,7 @@ class Simulator(Environment):
     def _advance(self, calls: int, until_ns: int) -> bool:
         """Make up to ``calls`` callbacks, and return whether all events up to ``until_ns`` have happened."""
         heap, control, deferred, starting = self.heap, self.control, self.deferred, self.starting
-        now_ns = self.now_ns
+        now_ns, sharing, self._pause_ns = self.now_ns, self._sharing, -1
         for _ in range(calls):
             if control:
                 function, arguments = control.popleft()
@@ -214,8 +217,15 @@ class Simulator(Environment):
                 if starting:
                     starting.popleft().begin_gradient()
                     continue
-                if heap[0][0] > until_ns:
-                    return True
+                if heap[0][0] > self._pause_ns:
+                    finish_ns = sharing.next_finish_ns()
+                    if finish_ns <= heap[0][0] and finish_ns <= until_ns:
+                        self.now_ns = now_ns = finish_ns
+                        self._finish_transmissions()
+                        continue
+                    if heap[0][0] > until_ns:
+                        return True
+                    self._pause_ns = until_ns if finish_ns > until_ns else finish_ns - 1
             now_ns, _, function, argument = heappop(heap)
             self.now_ns = now_ns
             function(argument)
@@ -264,11 +274,10 @@ class Simulator(Environment):
         now_ns = self.now_ns
         if link.can_contend:
             flight = link, message, number, on_departure
-            if not self._sharing.send(link.row, link.size_bytes(transmission_ns), flight, now_ns):
+            size_bytes = link.message_bytes if link.fixed_draw else link.size_bytes(transmission_ns)
+            if not self._sharing.send(link.row, size_bytes, flight, now_ns):
                 return
-            if not self._rates_are_outdated:  # One update covers all messages of this instant.
-                self._rates_are_outdated = True
-                self.deferred.append((self._update_rates, ()))
+            self._pause_ns = -1
         else:
             begin_ns = link.enqueue(now_ns, transmission_ns)
             arrival_ns = begin_ns + transmission_ns + link.latency_ns
@@ -279,29 +288,13 @@ class Simulator(Environment):
         if on_departure is not None:
             on_departure(message)
 
-    def _update_rates(self) -> None:
-        """Share the NICs again, and schedule the next end of a transmission."""
-        self._rates_are_outdated = False
-        finish_ns, wakeups_ns = self._sharing.next_finish_ns(), self._wakeups_ns
-        if finish_ns < wakeups_ns[-1]:
-            wakeups_ns.append(finish_ns)
-            heappush(self.heap, (finish_ns, _SENT, self._finish_transmissions, None))
-        elif finish_ns == math.inf and len(wakeups_ns) > 1:
-            # Outdated wakeups are harmless, except that they would hide a deadlock.
-            self.heap[:] = [entry for entry in self.heap if entry[1] != _SENT]
-            heapify(self.heap)
-            del wakeups_ns[1:]
-
-    def _finish_transmissions(self, _: None) -> None:
-        now_ns = self.now_ns
-        self._wakeups_ns.pop()
+    def _finish_transmissions(self) -> None:
+        now_ns, self._pause_ns = self.now_ns, -1
         for (link, message, number, _), successor in self._sharing.finish(now_ns):
             on_arrival = self.nodes[link.target].on_arrival
             heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
             if successor is not None and successor[3] is not None:
                 successor[3](successor[1])
-        if not self._rates_are_outdated:
-            self._update_rates()
 
 
 class SimulatedContext(Context):

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from math import inf
 
 from decentral.runtime.process import Process
+from decentral.timing.sharing import NEVER
 from decentral.timing.transport import Link, Transport
 
 
@@ -40,7 +40,7 @@ class EmulatedLinks:
     def __init__(self, process: Process, transport: Transport) -> None:
         self._process, self._table, self._sharing = process, transport.table, transport.sharing
         self._incoming: dict[str, _Incoming] = {}
-        self._now_ns, self._wakeup_ns = 0, inf
+        self._now_ns, self._wakeup_ns = 0, NEVER
 
     def send(
         self,
@@ -126,7 +126,7 @@ class EmulatedLinks:
 
     def _advance(self, until_ns: int) -> None:
         while (finish_ns := self._sharing.next_finish_ns()) <= until_ns:
-            self._now_ns = int(finish_ns)
+            self._now_ns = finish_ns
             for (_, finish), successor in self._sharing.finish(self._now_ns):
                 finish(self._now_ns)
                 if successor is not None and successor[0] is not None:
@@ -136,10 +136,10 @@ class EmulatedLinks:
         finish_ns = self._sharing.next_finish_ns()
         if finish_ns < self._wakeup_ns:
             self._wakeup_ns = finish_ns
-            self._process.at(int(finish_ns), self._wake, int(finish_ns))
+            self._process.at(finish_ns, self._wake, finish_ns)
 
     def _wake(self, time_ns: int) -> None:
         if time_ns == self._wakeup_ns:
-            self._wakeup_ns = inf
+            self._wakeup_ns = NEVER
             self._advance(time_ns)
             self._schedule()

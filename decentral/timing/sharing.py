@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 NO_RESOURCE = -1
 """The resource number of a link or NIC whose capacity is unlimited."""
+NEVER = 2**80
+"""A time in nanoseconds that is later than the end of any transmission."""
 _TOLERANCE = 1e-12
 """Rates that differ by less than this fraction count as equal, so that rounding errors do not propagate endlessly."""
 _LONGEST_NS = float(LONGEST_NS)
@@ -202,24 +204,26 @@ class FairSharing:
         self._attach(flow, size_bytes)
         return True
 
-    def next_finish_ns(self) -> float:
-        """Update the rates, and return when the next transmission ends: an integer, or infinity if none is in progress."""
-        outdated, ends, is_coupled = self._outdated, self._ends, False
-        for nic in outdated:  # The list grows as changes propagate.
-            self._balance(nic)
-            if nic.coupled:
-                is_coupled = True
-        if is_coupled:
-            self._update_coupled_flows()
-        outdated.clear()
-        if len(ends) > 4 * self.unfinished + 64:
-            _drop_outdated(ends)
+    def next_finish_ns(self) -> int:
+        """Update the rates, and return when the next transmission ends, or ``NEVER`` if none is in progress."""
+        outdated, ends = self._outdated, self._ends
+        if outdated:
+            is_coupled = False
+            for nic in outdated:  # The list grows as changes propagate.
+                self._balance(nic)
+                if nic.coupled:
+                    is_coupled = True
+            if is_coupled:
+                self._update_coupled_flows()
+            outdated.clear()
+            if len(ends) > 4 * self.unfinished + 64:
+                _drop_outdated(ends)
         while ends:
             time_ns, stamp, owner = ends[0]
             if stamp == owner.stamp:
                 return time_ns
             heappop(ends)
-        return inf
+        return NEVER
 
     def finish(self, now_ns: int) -> list[tuple[Any, Any]]:
         """End the transmissions that are due, and begin the next one on each of their links.
@@ -434,7 +438,7 @@ def finish_times_ns(
         zip(*(x.tolist() for x in (flows[order], sizes[order], order, start_ns[order])), strict=True)
     )
     while waiting or sharing.unfinished:
-        now_ns = int(min(sharing.next_finish_ns(), waiting[0][-1] if waiting else inf))
+        now_ns = min(sharing.next_finish_ns(), waiting[0][-1] if waiting else NEVER)
         for message, _ in sharing.finish(now_ns):
             finish_ns[message] = min(now_ns, LONGEST_NS)
         while waiting and waiting[0][-1] == now_ns:
