@@ -256,7 +256,7 @@ def test_weights_and_constants_of_a_ring_have_closed_forms():
     weight = 1 / (1 + 2 * rate * delay)
     np.testing.assert_allclose(delayed.weights, weight)
     assert delayed.chi_1 == pytest.approx(1 / (rate * weight * (2 - 2 * math.cos(2 * math.pi / n))))
-    assert delayed.chi_2 == pytest.approx(((n - 1) / n / rate + delay) / 2)
+    assert delayed.chi_2 == pytest.approx(((n - 1) / n / rate + delay / (1 - 0.23 * 4 * rate * weight * delay)) / 2)
 
     ring = alternating_ring(n, delay)
     is_slow = np.array([i % 2 == 1 or j > i + 1 for i, j in ring.edges])

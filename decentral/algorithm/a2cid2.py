@@ -97,7 +97,7 @@ class A2CiD2(WithOptimizer):
         root = math.sqrt(chi_1 * chi_2)
         rated = dataclasses.replace(self, optimizer=theory_learning_rate(optimizer, problem, root))
         # Stability depends only on the product of the two. Delays raise the settled error, and a larger alpha_tilde lowers it.
-        shift = 2 - graph.mean_weight if isinstance(graph, DelayedGossip) else 1.0
+        shift = min(1 / graph.mean_weight, 2.0) if isinstance(graph, DelayedGossip) else 1.0
         return fill(rated, eta=0.5 / root / shift, alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2) * shift)
 
     def init(self, params, key) -> A2CiD2State:

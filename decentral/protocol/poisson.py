@@ -159,7 +159,10 @@ class Poisson(NodeProtocol):
         self, topology: Topology, message_bytes: int, cluster: Cluster, unit_s: float
     ) -> Topology:
         """Return the topology with edge rates that keep every link and NIC at or below ``max_utilization``."""
-        links, requested = EdgeLinks(cluster.links.for_workers(topology.n), topology, message_bytes, 0), topology.edge_rates
+        links, requested = (
+            EdgeLinks(cluster.links.for_workers(topology.n), topology, message_bytes, 0),
+            topology.edge_rates,
+        )
         limits = links.busy_s / (unit_s * self.max_utilization)
         if not (limits @ requested > 1).any():
             return topology
