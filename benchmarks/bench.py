@@ -500,6 +500,32 @@ def bare_heap(n: int, events: int) -> Callable[[], None]:
     return loop
 
 
+def edge_clocks(table: Table, quick: bool) -> None:
+    """Compare Poisson clocks on a cluster with latencies to ideal Poisson clocks."""
+    from decentral import Cluster, Links, Poisson, Time, topology
+    from decentral.protocol import Demand
+    from decentral.timing.compute import LogNormal
+
+    table.section(
+        "Edge clocks on a ring, a million gradients, log-normal compute times, latencies of about 0.5 s"
+    )
+    cluster = Cluster(LogNormal(1.0, 0.3), Links(latency_s=0.5, latency_sigma=0.5), speeds=(1.5, 0.5))
+    for n in (64,) if quick else (64, 1024):
+        ring, stop, sides, events = topology.named("ring", n=n), Time(2**20 / n), {}, {}
+        for name, machines in (("ideal", None), ("cluster", cluster)):
+            network = Poisson().network(ring, Demand(), machines)
+            events[name] = len(Poisson().timeline(network, stop, 0))
+            sides[name] = clock(lambda network=network, stop=stop: Poisson().timeline(network, stop, 0))
+        rates = {name: events[name] / seconds for name, seconds in take_turns(sides, 3).items()}
+        table.add(f"edge clocks, n={n:,}", rates["cluster"], "events/s")
+        table.add(
+            f"edge clocks, n={n:,}: events/s / those of ideal clocks",
+            rates["cluster"] / rates["ideal"],
+            "x",
+            at_least=0.5,
+        )
+
+
 def timelines(table: Table, quick: bool) -> None:
     """Protocols alone: how fast they make events, and what they need for them."""
     table.section(
@@ -560,7 +586,10 @@ def contention(table: Table, quick: bool) -> None:
     from decentral.timing.compute import LogNormal
 
     table.section("Contention: messages of 1,000 bytes, log-normal compute times, latency 10 ms")
-    sgd, client_rates = {"kind": "sgd", "learning_rate": 0.1}, np.random.default_rng(0).uniform(100, 1000, 999)
+    sgd, client_rates = (
+        {"kind": "sgd", "learning_rate": 0.1},
+        np.random.default_rng(0).uniform(100, 1000, 999),
+    )
     scenarios = {
         "server, 1,000 clients": (
             decentral.Server(), decentral.SGD(sgd), topology.named("ring", n=1000), 1 / 4,
@@ -582,7 +611,9 @@ def contention(table: Table, quick: bool) -> None:
             network = protocol.network(graph, demand, Cluster(LogNormal(1.0, 0.3), links))
             timeline = partial(protocol.timeline, network, Time(time_s / 4 if quick else time_s), 0)
             sides[case], events[case] = clock(timeline), len(timeline())
-        rates = {case: events[case] / seconds for case, seconds in take_turns(sides, 1 if quick else 3).items()}
+        rates = {
+            case: events[case] / seconds for case, seconds in take_turns(sides, 1 if quick else 3).items()
+        }
         table.add(f"{name}, unlimited bandwidth", rates["unlimited"], "events/s")
         for case in cases:
             table.add(f"{name}, {case} / unlimited", rates[case] / rates["unlimited"], "x", at_least=at_least)
@@ -1104,6 +1135,7 @@ MEASUREMENTS = {
     "ring": ring,
     "gossip": gossip,
     "timelines": timelines,
+    "edge_clocks": edge_clocks,
     "contention": contention,
     "running": running,
     "wide": wide,

@@ -175,6 +175,8 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "recorded": (LOG, "exchange"),
     "poisson, rates": (Poisson(exchanges_per_s=2.3, schedule="random_geometric", switch_s=1.7, rounds=4, radius=0.8), "exchange"),
     "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
+    "rendezvous, released pairing": (Rendezvous(pairing="released"), "exchange"),
+    "poisson, optical": (Poisson(max_utilization=0.2), "exchange"),
     "rendezvous, rarely": (Rendezvous(0.4, count="fixed", messages="atomic"), "exchange"),
     "rendezvous, optical": (Rendezvous(0.7), "exchange"),
     "mailbox, push-sum": (Mailbox(0.6), "push"),
@@ -206,6 +208,7 @@ OPTICAL = {"service": Service(RandomProjection(inputs=100, outputs=400, batch=60
 DEMANDS: dict[str, dict[str, Any]] = {
     "rendezvous, rate of the algorithm": SIZES | {"exchanges_per_s": 1.7},
     "rendezvous, optical": OPTICAL,
+    "poisson, optical": OPTICAL,
     "mailbox, push-sum": SIZES | {"returns_lost": True, "reply": True},
     "mailbox, optical": OPTICAL,
     "rounds, several mixings": SIZES | {"mixings": 3, "local_steps": 2},
@@ -332,7 +335,7 @@ ALGORITHMS: dict[str, Any] = {
     "a2cid2": A2CiD2(MOMENTUM, eta=0.3, alpha=0.45, alpha_tilde=0.7, compressor="int8"),
     "dadao": DADAO(
         nu=0.6, eta=0.07, alpha=0.13, alpha_tilde=0.05, theta=0.9, beta=0.4, beta_tilde=2.3, gamma=0.11, gamma_tilde=0.21,
-        delta=0.15, delta_tilde=0.8,
+        delta=0.15, delta_tilde=0.8, time_unit=1.15, step_sizes="paper",
     ),
     "adpsgd": ADPSGD(MOMENTUM, rescale="realised_rate"),
     "sgp": SGP(MOMENTUM, share=0.7),
@@ -389,6 +392,10 @@ VARIANTS: dict[str, Any] = {
     "gossip, theory | poisson": Gossip(),
     "a2cid2, theory | poisson": A2CiD2(order="released"),
     "dadao, theory | poisson": DADAO(chi_1=1.4, mu_factor=0.8, L_factor=1.2, **CURVATURE),
+    "gossip, theory | edge clocks": Gossip(),
+    "a2cid2, theory | edge clocks": A2CiD2(),
+    "a2cid2, theory | rendezvous": A2CiD2(),
+    "dadao, theory | edge clocks": DADAO(**CURVATURE),
     "continuized, theory | poisson": Continuized(**CURVATURE),
     "msda, theory | rounds": MSDA(**CURVATURE),
     "adom, theory | rounds": ADOM(multi_consensus=True, chi=2.4, **CURVATURE),
@@ -416,7 +423,8 @@ def failing(**changes: Any) -> Cluster:
 
 
 WAYS: dict[str, tuple[Any, Any]] = {
-    "poisson": (Poisson(), Cluster(Constant(0.8))),
+    "poisson": (Poisson(), None),
+    "edge clocks": (Poisson(), failing()),
     "rendezvous": (
         Rendezvous(1.3),
         dataclasses.replace(UNEQUAL, faults=Faults(loss=0.1, partitions=((3.0, 5.0, 2),))),

@@ -103,7 +103,10 @@ def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph):
 
 
 def test_a_changing_graph_runs_on_a_cluster_with_instant_links():
-    protocol, graph = d.Poisson(schedule="random_geometric", radius=0.9, switch_s=2.0), topology.named("ring", n=6)
+    protocol, graph = (
+        d.Poisson(schedule="random_geometric", radius=0.9, switch_s=2.0),
+        topology.named("ring", n=6),
+    )
     network = network_of(graph, d.Cluster(), protocol)
     ideal = protocol.timeline(protocol.network(graph, Demand()), d.Time(50.0), 1)
     for trace in (
@@ -256,7 +259,9 @@ def test_weights_and_constants_of_a_ring_have_closed_forms():
     weight = 1 / (1 + 2 * rate * delay)
     np.testing.assert_allclose(delayed.weights, weight)
     assert delayed.chi_1 == pytest.approx(1 / (rate * weight * (2 - 2 * math.cos(2 * math.pi / n))))
-    assert delayed.chi_2 == pytest.approx(((n - 1) / n / rate + delay / (1 - 0.23 * 4 * rate * weight * delay)) / 2)
+    assert delayed.chi_2 == pytest.approx(
+        ((n - 1) / n / rate + delay / (1 - 0.23 * 4 * rate * weight * delay)) / 2
+    )
 
     ring = alternating_ring(n, delay)
     is_slow = np.array([i % 2 == 1 or j > i + 1 for i, j in ring.edges])
