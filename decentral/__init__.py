@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     )
     from decentral.engine.ops import Op, Operand
     from decentral.engine.trace import Trace
-    from decentral.errors import DecentralError, InvalidInput, ProtocolError, RunFailed
+    from decentral.errors import DecentralError, InvalidInput, ProtocolError, RunFailed, RunWarning
     from decentral.experiment import (
         Comparison,
         Diverged,
@@ -142,7 +142,7 @@ _HOMES = {
     ),
     "decentral.engine.ops": "Op Operand",
     "decentral.engine.trace": "Trace",
-    "decentral.errors": "DecentralError InvalidInput ProtocolError RunFailed",
+    "decentral.errors": "DecentralError InvalidInput ProtocolError RunFailed RunWarning",
     "decentral.experiment": (
         "Comparison Diverged ProblemTask Record Result Simulation Sweep cite "
         "load meta_train register replay simulate sweep tune_by_gradient"
@@ -177,7 +177,7 @@ __all__ = [
     "Mailbox", "MetaTrained", "MetaTrainingFailed", "MomentumLookAhead", "Network", "NoLoCo", "Node", "NodeProtocol", "Op",
     "Operand", "Optimizer", "Overlapped", "Pipeline", "Poisson", "Problem", "ProblemTask", "Processes", "ProtocolError",
     "Record", "Recorded", "Rendezvous", "Result", "Ringleader",
-    "Rounds", "RunFailed", "Server", "Simulation", "SpanningTree", "SparseLoCo", "StreamingDiLoCo", "Sweep", "Time",
+    "Rounds", "RunFailed", "RunWarning", "Server", "Simulation", "SpanningTree", "SparseLoCo", "StreamingDiLoCo", "Sweep", "Time",
     "Topology", "Trace", "algorithm", "analysis", "cite", "coordinate_check", "cost", "engine", "errors", "experiment",
     "hardware", "learned", "live", "load", "meta_train", "optical", "plan",
     "problem", "protocol", "pytree", "register", "replay", "run",

@@ -732,6 +732,11 @@ def _report_sweep(found, asked: Container[str]) -> int:
     if finished and len(found.having("finished")) <= TABLE_RUNS:
         print(load(found.folder).table())
     print(f"{finished} of {len(mine)} runs finished, {len(failed)} failed")
+    diverged = [run for run in found.diverged() if run.id in asked]
+    for run in diverged[:TOLD]:
+        print(f"diverged      {run.id}  {run.label}")
+    if len(diverged) > TOLD:
+        print(f"              and {len(diverged) - TOLD} more")
     for run in failed[:TOLD]:
         print(f"failed        {run.id}  {run.label}\n              {run.failure['message']}")
     if len(failed) > TOLD:

@@ -143,6 +143,18 @@ class Interrupted(RunFailed, KeyboardInterrupt):
     """Ctrl-C ended it (exit status 130). What was done is kept; the message says how to go on."""
 
 
+class RunWarning(UserWarning):
+    """A run went wrong without failing: it diverged while staying finite, mixed poorly, or overloaded its network.
+
+    The message begins with the algorithm's name, and is also kept in :attr:`decentral.Result.warnings`.
+    """
+
+
+def without_numbers(message: str) -> str:
+    """Return a message without its numbers, so that warnings about the same thing in several seeds or runs compare equal."""
+    return re.sub(r"\d+(\.\d+)?(e[+-]?\d+)?", "", message)
+
+
 def suggest(word: str, allowed: Iterable[str]) -> str:
     """The sentence that lists the allowed names, nearest one first: ``"Did you mean 'ring'? Allowed: ..."``."""
     names = sorted(allowed)

@@ -267,6 +267,7 @@ PUBLIC = [
     "Ringleader",
     "Rounds",
     "RunFailed",
+    "RunWarning",
     "SGD",
     "SGP",
     "Server",

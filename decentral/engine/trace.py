@@ -581,14 +581,19 @@ class Meetings:
         self.pairs, number = np.unique(pairs, return_inverse=True)
         self.times = np.bincount(number, times, len(self.pairs))
 
-    def topology(self, n: int, replica: int, horizon_s: float, unit_s: float) -> Topology | None:
-        """The graph of a replica's ``n`` workers; None where it is not connected."""
+    def edges(self, n: int, replica: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return the sorted pairs ``(pairs, 2)`` among a replica's ``n`` workers, and their exchanges ``(pairs,)``."""
         first, last = np.searchsorted(self.pairs, np.array([replica, replica + 1]) * n << 32)
         ends = np.stack([self.pairs[first:last] >> 32, self.pairs[first:last] & (2**32 - 1)], 1) - replica * n
+        return ends, self.times[first:last]
+
+    def topology(self, n: int, replica: int, horizon_s: float, unit_s: float) -> Topology | None:
+        """The graph of a replica's ``n`` workers; None where it is not connected."""
+        ends, times = self.edges(n, replica)
         if not len(ends) or not horizon_s:
             return None
         try:
-            return Topology("realised", n, ends, self.times[first:last] * unit_s / horizon_s)
+            return Topology("realised", n, ends, times * unit_s / horizon_s)
         except InvalidInput:
             return None
 

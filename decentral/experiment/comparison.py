@@ -295,5 +295,7 @@ def how_it_ran(result: Result) -> dict[str, Any]:
     if session := result.session:
         entries |= {"algorithm": str(result.algorithm), "protocol": str(session.protocol or "")}
         entries |= {"trace_hash": session.trace.hash} if session.trace else {}
-    entries |= {key: value for key, value in result.constants.items() if key not in ("to_target", "units")}
+    entries |= {
+        key: value for key, value in result.constants.items() if key not in ("to_target", "units", "warnings")
+    }
     return entries | {"wall_s": result.wall_s}

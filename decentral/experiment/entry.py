@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,11 +17,12 @@ from decentral.algorithm import Algorithm
 from decentral.engine import stream as windows
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Replica, Trace, merge
-from decentral.errors import InvalidInput, check_choice, check_integer
+from decentral.errors import InvalidInput, RunWarning, check_choice, check_integer, without_numbers
 from decentral.experiment.conditions import Conditions
 from decentral.experiment.devices import Devices
 from decentral.experiment.gradient_time import charged
 from decentral.experiment.memory import check_memory
+from decentral.experiment.poor_mixing import mixing_warning
 from decentral.experiment.record import Record
 from decentral.experiment.result import Result
 from decentral.experiment.shapes import (
@@ -88,6 +90,10 @@ def simulate(
     Raises:
         InvalidInput: something does not fit together; nothing was run.
         Diverged: a state became NaN or infinite; holds everything recorded before.
+
+    Warns:
+        RunWarning: The error grew by orders of magnitude, the realized graph mixes much worse than assumed, or the protocol
+            found saturated links or starved workers. ``Result.warnings`` keeps the messages.
 
     Example:
         >>> from decentral import A2CiD2, problem, simulate, topology
@@ -178,6 +184,7 @@ class Decided:
         trace_of: algorithm -> the name of its events; those with the same clocks share them.
         traces: name -> events.
         wall_s: name -> how long it took to draw them.
+        trace_warnings: For each algorithm, the warnings that were issued about its events.
     """
 
     conditions: dict[str, Conditions]
@@ -187,6 +194,7 @@ class Decided:
     trace_of: dict[str, str]
     traces: dict[str, Trace | Stream]
     wall_s: dict[str, float]
+    trace_warnings: dict[str, list[str]]
 
     def simulation(self, name: str, **options: Any) -> Simulation:
         """An algorithm's run at its start; ``options``: more arguments of :class:`Simulation`."""
@@ -201,6 +209,7 @@ class Decided:
         )
         simulation.wall_s["timeline"] += self.wall_s.get(name, 0.0)
         simulation.protocol = self.conditions[name].protocol
+        simulation.trace_warnings = self.trace_warnings[name]
         return simulation
 
 
@@ -221,7 +230,8 @@ def decide(
     Raises:
         InvalidInput: what does not fit together, or into memory.
     """
-    found = Decided(dict(conditions), problems, {}, {}, {}, {}, {})
+    found = Decided(dict(conditions), problems, {}, {}, {}, {}, {}, {})
+    findings: dict[str, list[str]] = {}
     clocks: dict[Any, str] = {}
     # Seeds that share graph and problem share their network, for which the algorithm has to be traced.
     pairs = [(tuple(map(id, pair)), pair) for pair in zip(topologies, problems, strict=True)]
@@ -241,10 +251,16 @@ def decide(
             check_memory(run, networks[0], problems[0], algorithm, len(set(map(id, problems))))
             began = time.perf_counter()
             clocks[same] = name
-            found.traces[name] = events_of(run, networks, problems)
+            with _collected_warnings() as findings[name]:
+                found.traces[name] = events_of(run, networks, problems)
+            if run.is_modelled and (message := mixing_warning(found.traces[name], networks, run.protocol)):
+                findings[name].append(message)
             found.wall_s[name] = time.perf_counter() - began
             run.record.schedule(found.traces[name])  # refuses records beyond the end
         found.networks[name], found.trace_of[name] = networks, clocks.get(same, name)
+        found.trace_warnings[name] = [f"{name}: {text}" for text in findings.get(found.trace_of[name], ())]
+        for message in found.trace_warnings[name]:
+            warnings.warn(message, RunWarning, stacklevel=5)
         known = networks if run.live else constants_of(run.constants, found.traces[clocks[same]], networks)
         found.algorithms[name] = [
             algorithm.resolve(problem, network) for problem, network in zip(problems, known, strict=True)
@@ -252,6 +268,26 @@ def decide(
         if run.constants == "assumed":
             _warn_of_unknown_rates(name, algorithm, run.protocol, problems[0], networks[0])
     return found
+
+
+@contextlib.contextmanager
+def _collected_warnings() -> Iterator[list[str]]:
+    """Collect the messages of user warnings instead of showing them. Of those that differ only in numbers, keep the first.
+
+    Warnings of other categories pass through. If the block raises, all warnings do, because they may explain the error.
+    """
+    messages, caught, kinds, failed = [], [], set(), True
+    try:
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            yield messages
+        failed = False
+    finally:
+        for warning in caught:
+            if failed or not issubclass(warning.category, UserWarning):
+                warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
+            elif (kind := without_numbers(str(warning.message))) not in kinds:
+                kinds.add(kind)
+                messages.append(str(warning.message))
 
 
 def _warn_of_unknown_rates(

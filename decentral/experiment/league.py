@@ -87,7 +87,9 @@ def league(
     name = f"{tables['name']}{'-smoke' * smoke}"
     plan = plan_sweep({"name": name}, points=runs, out=out or Path("runs") / name, retry=retry)
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*of those tried|There are more warnings")  # the table says it
+        warnings.filterwarnings(
+            "ignore", ".*(of those tried|the run diverged)|There are more warnings"
+        )  # the table says it
         found = run_plan(plan, executor=executor, progress=progress)
     scores = {plan.specs[run.id].name: _score(run) for run in found.runs if run.id in plan.specs}
     result = League({name: {one: scores[".".join((name, *one))] for one in settings} for name in names})
@@ -160,6 +162,8 @@ def _score(run: SweepRun) -> Score | None:
         return None
     folder = RunFolder(run.folder)
     (name,) = folder.algorithms
+    if folder.results[name].diverged_seeds:
+        return None
     return Score(
         folder.metric(name, "loss")[:, -1], bool(folder.tuning and folder.tuning["algorithms"][name]["edge"])
     )

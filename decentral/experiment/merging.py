@@ -174,6 +174,7 @@ def _run_batch(
         if key not in missing or key in diverged:
             continue
         folder, own = runs / key, results[key]
+        told[key].extend(text for result in own.values() for text in result.warnings if text not in told[key])
         manifest = {
             "status": "running",
             "name": one.spec.name,

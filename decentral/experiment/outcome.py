@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import jax
@@ -15,6 +17,7 @@ from decentral.engine.stream import count_events
 from decentral.engine.trace import Trace
 from decentral.experiment.bounds import Bounds
 from decentral.experiment.devices import fetched
+from decentral.experiment.divergence import HUGE, Growth, error_metrics, growth, magnitude, remedy
 from decentral.experiment.gradient_time import optimizer_costs
 from decentral.experiment.result import Result, Session
 from decentral.experiment.start import unequal_samples
@@ -34,10 +37,14 @@ class Outcome:
         run: the run.
         first: the first of its replicas that are meant.
         trace: the events of these; None: the whole run.
+        trace_warnings: The warnings about ``trace``, if that is given.
     """
 
-    def __init__(self, run: Simulation, first: int = 0, trace: Trace | None = None) -> None:
+    def __init__(
+        self, run: Simulation, first: int = 0, trace: Trace | None = None, trace_warnings: Sequence[str] = ()
+    ) -> None:
         self.run = run
+        self.trace_warnings = run.trace_warnings if trace is None else trace_warnings
         self.trace = run.trace if trace is None else trace
         self.mine = mine = slice(first, first + len(self.trace.replicas))
         self.problems, self.algorithms = run.problems[mine], run.algorithms[mine]
@@ -50,8 +57,52 @@ class Outcome:
 
     @property
     def bad(self) -> np.ndarray:
-        """Bool ``(replicas,)``: which have diverged."""
+        """Bool ``(replicas,)``: which have become NaN or infinite."""
         return self.run.bad[self.mine]
+
+    @property
+    def diverged(self) -> np.ndarray:
+        """Bool ``(replicas,)``: which have become NaN or infinite, or ended with an error that grew by orders of magnitude."""
+        return self.bad | np.array([found is not None for found in self._growths])
+
+    @cached_property
+    def _growths(self) -> list[Growth | None]:
+        """For each replica, what grew by orders of magnitude while staying finite. An unfinished run is not judged."""
+        run = self.run
+        if not run.done or not run.recorded:
+            return [None] * len(self.trace.replicas)
+        before, after = (
+            [run.unrecorded[end]] if end in run.unrecorded else [] for end in ("initial", "final")
+        )
+        points = [*before, *run.recorded, *after]
+        names = [*error_metrics(points[0]), "consensus_distance"]
+        curves = {name: np.stack([point[name][self.mine] for point in points], axis=1) for name in names}
+        found = []
+        for k, replica in enumerate(self.trace.replicas):
+            shares = self.times_s[k] / (replica.horizon_s or 1.0)
+            progress = np.concatenate([np.zeros(len(before)), shares, np.ones(len(after))])
+            own = {name: values[k] for name, values in curves.items()}
+            found.append(growth(own, progress, float(np.finfo(run.dtype).eps)))
+        if not error_metrics(curves):
+            # The consensus distance misses a single model that diverges, and workers that diverge together.
+            sizes = magnitude(run.held()).reshape(len(run.bad), -1).max(1)[self.mine]
+            for k in np.flatnonzero(sizes > HUGE):
+                found[k] = found[k] or Growth("the largest entry of the state", np.nan, float(sizes[k]))
+        return [None if bad else one for one, bad in zip(found, self.bad, strict=True)]
+
+    @cached_property
+    def divergence_warning(self) -> str | None:
+        """The warning about the seeds whose error grew by orders of magnitude while staying finite, or None."""
+        grown = [(k, found) for k, found in enumerate(self._growths) if found is not None]
+        if not grown:
+            return None
+        (k, found), replicas = grown[0], self.trace.replicas
+        initial = "" if np.isnan(found.initial) else f" from {found.initial:.2g}"
+        return (
+            f"{self.run.name}: the run diverged in {len(grown)} of {len(replicas)} seeds. In seed {replicas[k].seed or 0}, "
+            f"{found.quantity} grew{initial} to {found.final:.2g} within {replicas[k].horizon_s:.6g} s. "
+            + remedy(self.algorithms[k], self.networks[k], self.run.holder)
+        )
 
     def metrics(self) -> dict[str, np.ndarray]:
         """What was recorded so far, ``(seeds, records)`` each; the state is not asked."""
@@ -145,6 +196,10 @@ class Outcome:
             "memory_bytes": self._memory_bytes(),
             "time_unit_s": run.unit_s,
         }
+        if messages := [*self.trace_warnings, *filter(None, [self.divergence_warning])]:
+            constants["warnings"] = messages
+        if self.divergence_warning:
+            constants["diverged_seeds"] = [trace.replicas[k].seed or 0 for k in np.flatnonzero(self.diverged)]
         if run.mesh is not None:
             constants["devices"] = {"count": run.mesh.size, "platform": run.mesh.devices.flat[0].platform}
         if not self._in_pairs:

@@ -66,7 +66,7 @@ def together(runs: Sequence[tuple[Prepared, str]], name: str) -> Simulation:
 def outcomes(simulation: Simulation, runs: Sequence[tuple[Prepared, str]]) -> Iterator[Outcome]:
     """What each of the runs of :func:`together` came to, as if it had run by itself."""
     first = 0
-    for run in runs:
-        trace = trace_of(*run)
-        yield Outcome(simulation, first, trace)
+    for prepared, name in runs:
+        trace = trace_of(prepared, name)
+        yield Outcome(simulation, first, trace, prepared.trace_warnings[name])
         first += len(trace.replicas)

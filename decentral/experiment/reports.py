@@ -162,7 +162,7 @@ def _run(run: RunFolder) -> _Report:
         run.name,
         str(run.manifest.get("status")),
         f"{problem.get('kind')} on {graph}" if run.spec else "The run was cut off before it began.",
-        [*_unfinished(run.path, run.manifest), *run.manifest.get("warnings", [])],
+        [*_unfinished(run.path, run.manifest), *_warnings(run)],
         {
             "Results": tables,
             "Plots": _plots(curves),
@@ -171,6 +171,12 @@ def _run(run: RunFolder) -> _Report:
         details,
         {"curves": curves, "timelines": timelines},
     )
+
+
+def _warnings(run: RunFolder) -> list[str]:
+    """Return a run's warnings, each once. The summary also has those that a warnings filter kept out of the manifest."""
+    kept = [text for entry in run.summary["algorithms"].values() for text in entry.get("warnings", ())]
+    return list(dict.fromkeys([*run.manifest.get("warnings", []), *kept]))
 
 
 def _drawn(records: int) -> np.ndarray:
@@ -244,16 +250,27 @@ def _sweep(path: Path) -> _Report:
                 element("p", flatters, class_="small"),
             ]
     reasons = {run.id: {"settings": run.label, **(run.failure or {})} for run in failed}
+    warned = [
+        element("li", f"{run.id} ({run.label}): {text}")
+        for run in sweep.having("finished")
+        for text in _warnings(RunFolder(run.folder))
+    ]
+    notes = ["To go on, give the same decentral sweep command again."] if missing else []
+    if diverged := sweep.diverged():
+        notes.append(
+            f"{len(diverged)} of the finished runs diverged while staying finite. They are listed under Warnings."
+        )
     count = Counter(run.status for run in sweep.runs)
     return _Report(
         sweep.name,
         "not finished" if missing else "finished",
         f"A sweep of {len(sweep.runs)} runs: {', '.join(f'{number} {status}' for status, number in count.items())}.",
-        ["To go on, give the same decentral sweep command again."] if missing else [],
+        notes,
         {
             "Best settings": best,
             "Plots": _plots(curves),
             "Runs": tables,
+            "Warnings": element("ul", warned) if warned else None,
             "Failed runs": table_markup(comparison_table(reasons, "html", first="run")) if failed else None,
         },
         [folded("Spec, before what varies", facts(sweep.source)), _provenance(sweep.provenance)],

@@ -166,6 +166,16 @@ class Result:
     # -- numbers -------------------------------------------------------------------------------------------------------
 
     @property
+    def warnings(self) -> tuple[str, ...]:
+        """The messages of this run's :class:`~decentral.RunWarning` warnings: divergence, poor mixing, saturation, starvation."""
+        return tuple(self.constants.get("warnings", ()))
+
+    @property
+    def diverged_seeds(self) -> tuple[int, ...]:
+        """The seeds whose error grew by orders of magnitude while staying finite."""
+        return tuple(self.constants.get("diverged_seeds", ()))
+
+    @property
     def units(self) -> tuple[tuple[UnitAccount, ...], ...]:
         """Per seed what each optical unit of the topology did; empty where gradients asked none."""
         from decentral.analysis.units import UnitAccount

@@ -24,7 +24,7 @@ from decentral.analysis.timeline import summary_of
 from decentral.engine.metrics import DECIDING, require_direction
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, RunFailed, described
+from decentral.errors import InvalidInput, RunFailed, RunWarning, described
 from decentral.experiment import folder as folders
 from decentral.experiment.comparison import Comparison, load
 from decentral.experiment.divergence import Diverged
@@ -294,7 +294,9 @@ def _tuning(
     Raises:
         InvalidInput: what does not fit together.
     """
-    tune, trials = spec.tune_object(), prepare_run(trials_of(spec))
+    # Every trial would repeat what the run with the chosen values reports once.
+    with warnings.catch_warnings(action="ignore", category=RunWarning):
+        tune, trials = spec.tune_object(), prepare_run(trials_of(spec))
     assert tune is not None
     record: dict[str, Any] = {"spec": spec.as_dict(), "seeds": trials.spec.seed_list, "target": tune.target}
     record["algorithms"] = dict(done)

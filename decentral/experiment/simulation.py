@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import time
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any
@@ -39,7 +40,7 @@ from decentral.engine.plan import (
 from decentral.engine.record import held, recorder
 from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, RunWarning
 from decentral.experiment.bars import bar
 from decentral.experiment.bounds import bounds_of
 from decentral.experiment.devices import Devices, as_devices, compiled, fetched, mesh_of, on_host, placed
@@ -120,6 +121,9 @@ class Simulation:
         self.name = name or type(self.algorithms[0]).__name__.lower()
         self.initial, self.given, self.tolerant = initial, states, tolerant
         self.protocol: Any = None  # what made the trace, where that is known
+        self.trace_warnings: list[str] = []  # These were issued when the trace was generated.
+        # The metrics of the initial and the final state, if no record falls there. They serve to detect divergence.
+        self.unrecorded: dict[str, dict[str, np.ndarray]] = {}
         self.dtype = np.dtype(self.problems[0].dtype)
         self.unit_s = stored_s if self.networks[0] is None else self.networks[0].time_unit_s
         self.wall_s: dict[str, float] = dict.fromkeys(("timeline", "plan", "compile", "run", "record"), 0.0)
@@ -267,7 +271,8 @@ class Simulation:
 
     def next_window(self) -> None:
         """Make the next window the one at hand, and plan it."""
-        with self._timed("timeline"):
+        # A stream is simulated again here, and its first pass has already reported the protocol's warnings.
+        with self._timed("timeline"), warnings.catch_warnings(action="ignore", category=UserWarning):
             self.window = next(self._windows)
         self.window_number, self.position = self.window_number + 1, 0
         with self._timed("plan"):
@@ -374,6 +379,8 @@ class Simulation:
         self.position += 1
         if barrier < 0 and self.done:  # no record will notice
             self._judge(finite(self.held()).reshape(len(self.bad), -1).all(1))
+            with self._timed("record"):
+                self.unrecorded["final"] = self._measured(self._no_time).as_dict()
 
     def _advance(self, first: int, last: int, section: int, end: int) -> None:
         if self.plan is None:
@@ -451,6 +458,9 @@ class Simulation:
         Args:
             progress: show a progress bar.
             after_step: called after every piece (checkpoints).
+
+        Warns:
+            RunWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` run does not warn.
         """
         self.warm_up()
         layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
@@ -460,14 +470,19 @@ class Simulation:
                 self.step()
                 shown.update(self.reached_s - shown.n)
                 after_step()
-        return self.result()
+        outcome = Outcome(self)
+        if not self.tolerant and outcome.divergence_warning:
+            warnings.warn(outcome.divergence_warning, RunWarning, stacklevel=3)
+        return outcome.result()
 
     def warm_up(self) -> None:
         """Compile on a chunk of padding, so that the run's wall time is the run's."""
         with self._timed("compile"):
             if self.plan is not None and len(self.trace):
                 self._advance(0, 0, 0, 0)
-            jax.block_until_ready(self._measured(self._no_time))
+            metrics = self._measured(self._no_time).as_dict()
+        if self.window_number == self.position == 0 and self.events[0] > 0:
+            self.unrecorded["initial"] = metrics
 
     def metric_names(self) -> tuple[str, ...]:
         """The metrics of a record, known before there is one."""
@@ -501,6 +516,8 @@ class Simulation:
             arrays[f"state_{number}"] = leaf
         for key in self.recorded[0] if self.recorded else ():
             arrays[f"metric_{key}"] = np.stack([entry[key] for entry in self.recorded])
+        for end, metrics in self.unrecorded.items():
+            arrays |= {f"{end}_{key}": values for key, values in metrics.items()}
         return arrays
 
     def restore(self, arrays: dict[str, np.ndarray]) -> None:
@@ -523,6 +540,10 @@ class Simulation:
         put = jnp.array if self.mesh is None else partial(placed, mesh=self.mesh, spec=BLOCKS)
         self.banks = wrap_keys(jax.tree.unflatten(structure, [put(value) for value in stored]), self.banks)
         self.position, self.bad = int(arrays["position"]), arrays.get("bad", self.bad)
+        for key, values in arrays.items():
+            end, _, metric = key.partition("_")
+            if end in ("initial", "final"):
+                self.unrecorded.setdefault(end, {})[metric] = values
         columns = {key[7:]: values for key, values in arrays.items() if key.startswith("metric_")}
         records = zip(*columns.values(), strict=True)
         self.recorded = [dict(zip(columns, values, strict=True)) for values in records]

@@ -132,16 +132,29 @@ class Sweep:
         """The runs that are ``"finished"``, ``"failed"`` or ``"missing"``."""
         return [run for run in self.runs if run.status == status]
 
+    def diverged(self) -> list[SweepRun]:
+        """Return the finished runs in which the error of some algorithm grew by orders of magnitude."""
+        return [
+            run
+            for run in self.having("finished")
+            if any(
+                entry.get("diverged_seeds") for entry in RunFolder(run.folder).summary["algorithms"].values()
+            )
+        ]
+
     def best(self) -> list[Best]:
         """Of what varies inside an algorithm, the best; what else varies makes other tasks, among which nothing is best.
 
-        By the time to the target where there is one, or else suboptimality, loss or test accuracy.
+        By the time to the target where there is one, or else suboptimality, loss or test accuracy. An algorithm that diverged
+        in some seed is never the best.
         """
         found: list[
             tuple[SweepRun, str, dict[str, float | None]]
         ] = []  # run, algorithm, metric -> final mean
         for run in self.having("finished"):
             for name, entry in RunFolder(run.folder).summary["algorithms"].items():
+                if entry.get("diverged_seeds"):  # It may have reached the target before it diverged.
+                    continue
                 means = {metric: final["mean"] for metric, final in entry["final"].items()}
                 # Times to a level of each run's own say nothing beside each other.
                 if entry.get("to_target") and "target" in run.tables.get("record", {}):

@@ -19,7 +19,7 @@ from typing import Any
 import jax
 
 from decentral.analysis.tables import comparison_table
-from decentral.errors import InvalidInput, InvalidInputs
+from decentral.errors import InvalidInput, InvalidInputs, without_numbers
 from decentral.experiment import folder as folders
 from decentral.experiment.axes import Point, points_of
 from decentral.experiment.bars import bar, say
@@ -226,14 +226,14 @@ def _same(point: Point) -> str:
 
 
 def _warn(key: str, point: Point, heard: Sequence[str], told: set[str]) -> None:
-    """Warn of what a run warned of, unless that has been told of another one."""
+    """Warn of what a run warned of, unless another run gave the same warning with other numbers."""
     for words in heard:
-        if words not in told and len(told) <= SHOWN:
+        if without_numbers(words) not in told and len(told) <= SHOWN:
             more = "There are more warnings, in the runs' manifest.json."
             warnings.warn(
                 f"run {key} ({_words(point)}): {words}" if len(told) < SHOWN else more, stacklevel=3
             )
-            told.add(words)
+            told.add(without_numbers(words))
 
 
 def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None:

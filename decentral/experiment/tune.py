@@ -234,7 +234,7 @@ def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = Fal
             entry = {
                 key: [
                     None if bad or not math.isfinite(value) else value
-                    for value, bad in zip(values.tolist(), outcome.bad, strict=True)
+                    for value, bad in zip(values.tolist(), outcome.diverged, strict=True)
                 ]
                 for key, values in found.items()
             }

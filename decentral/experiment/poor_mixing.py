@@ -1,0 +1,197 @@
+"""Detection of runs whose realized communication graph mixes much worse than the graph that was assumed.
+
+Both graphs are weighted by numbers of exchanges: those that happened, and those that the assumed edge rates predict for the
+number of gradients that the run applied. A run that is merely slow, such as synchronous rounds behind a straggler, therefore
+mixes exactly as assumed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import scipy.sparse as sp
+import scipy.sparse.linalg as sla
+from scipy.sparse.csgraph import connected_components
+from scipy.special import xlogy
+
+from decentral.engine.ops import EXCHANGE, MIX
+from decentral.engine.stream import Stream
+from decentral.engine.trace import Trace
+from decentral.protocol import Network, Recorded
+from decentral.timing.transport import LinkTable
+from decentral.topology import Topology, spectra
+
+SHORTFALL = 10.0
+"""The ratio of the realized to the assumed chi_1 from which a run is reported."""
+FALSE_ALARM_PROBABILITY = 1e-4
+"""A bound on the probability of a warning for one seed if the edges follow Poisson clocks with the assumed rates."""
+_STARVED_SHARE, _FEWEST_EXPECTED = 0.2, 10
+"""An edge or a worker is named if it had less than this share of at least this many expected exchanges."""
+_NAMED = 4
+_MOST_EDGES = 100_000
+"""In larger graphs, only a sample of the edges is searched for slow links."""
+
+
+def mixing_warning(trace: Trace | Stream, networks: Sequence[Network], protocol: Any) -> str | None:
+    """Return a warning about the first seed that mixes much worse than assumed, or None if there is no such seed.
+
+    Args:
+        trace: The events, with one replica per seed.
+        networks: The assumed rates of each seed.
+        protocol: The protocol that generated the events, which is used to name the cause.
+    """
+    if isinstance(protocol, Recorded):  # Its network is derived from the events, so nothing was assumed.
+        return None
+    if trace.has_stages or not any(op.meeting in (EXCHANGE.meeting, MIX.meeting) for op in trace.ops):
+        return None
+    gradients = trace.gradients_of_workers.reshape(len(networks), -1).mean(1)
+    for index, (replica, network) in enumerate(zip(trace.replicas, networks, strict=True)):
+        if not _assumes_fixed_graph(network):
+            continue
+        graph, rate = network.undirected, network.gradients_per_s
+        duration = (gradients[index] / rate if rate else replica.horizon_s) / network.time_unit_s
+        # By Foster's theorem some edge has at least this resistance, so short runs are dismissed without linear algebra.
+        if not duration or not _is_significant(0.0, graph.n, (graph.n - 1) / (graph.total_rate * duration)):
+            continue
+        edges, counts = trace.meetings.edges(graph.n, index)
+        share = _share_of_connectivity(graph, duration, edges, counts)
+        if share > 1 / SHORTFALL or not _is_significant(share, graph.n, 2 * graph.chi_2 / duration):
+            continue
+        finding = (
+            f"mixes {1 / share:.0f} times more slowly than assumed (chi_1 is {graph.chi_1 / share:.3g} instead of "
+            f"{graph.chi_1:.3g})"
+            if share
+            else "is disconnected, so the workers cannot reach consensus"
+        )
+        realized = spectra.weighted_laplacian(graph.n, edges, counts)
+        return (
+            f"the realized communication graph of seed {replica.seed} {finding}. "
+            f"{_starved(graph, realized, graph.laplacian * duration)} {_causes(network, protocol, replica.seed or 0)}"
+        )
+    return None
+
+
+def _assumes_fixed_graph(network: Network) -> bool:
+    """Return whether the edge rates of the network's topology say how often each pair of workers should communicate."""
+    return (
+        isinstance(network.topology, Topology)
+        and network.topology.n > 1
+        and network.rates_are_known
+        and network.worst is None
+        and network.demand.meetings not in (("average",), ("pairs",), ("push_sum",))
+        and (network.schedule is None or network.schedule.symmetric)
+    )
+
+
+def _share_of_connectivity(graph: Topology, duration: float, edges: np.ndarray, counts: np.ndarray) -> float:
+    """Return the assumed chi_1 divided by the realized one, or a lower bound on this ratio that rules out a warning."""
+    if np.array_equal(edges, graph.edges_in_use):
+        # If every edge has at least some share of its rate, then so has every eigenvalue of the Laplacian.
+        share = float((counts / graph.edge_rates[graph.edge_rates > 0]).min() / duration)
+        if share > 1 / SHORTFALL:
+            return share
+    realized = spectra.weighted_laplacian(graph.n, edges, counts)
+    if connected_components(realized, directed=False)[0] > 1:
+        return 0.0
+    return spectra.second_eigenvalue(realized) * graph.chi_1 / duration
+
+
+def _is_significant(share: float, n: int, resistance: float) -> bool:
+    """Return whether chance alone is unlikely to leave so small a share of the expected algebraic connectivity.
+
+    The matrix Chernoff bound (Tropp, "User-friendly tail bounds for sums of random matrices", 2012, Theorem 1.1, cited from
+    memory) limits that probability to n exp(-(1 - share + share log share) / resistance), where ``resistance`` is the largest
+    effective resistance of an edge when edges are weighted by their expected numbers of exchanges. It holds for dense graphs
+    too, in which most edges are never used.
+    """
+    return (1 - share + xlogy(share, share)) / resistance > math.log(n / FALSE_ALARM_PROBABILITY)
+
+
+def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) -> str:
+    """Return a sentence that says where exchanges are missing, given the Laplacians of both numbers of exchanges."""
+    names = [str(label) for label in graph.labels or range(graph.n)]
+    had, due = realized.diagonal(), expected.diagonal()
+    workers = _below_expectation(had, due)
+    if len(workers) == graph.n:
+        return f"All workers are starved: they had {had.mean():.0f} exchanges on average instead of {due.mean():.0f}."
+    if len(workers):
+        items = [f"{names[k]} ({had[k]:.0f} of {due[k]:.0f})" for k in workers]
+        return f"Starved workers, with their realized and expected exchanges: {_listed(items)}."
+    i, j = graph.edges_in_use.T
+    had, due = (-np.asarray(laplacian[i, j]).ravel() for laplacian in (realized, expected))
+    if len(edges := _below_expectation(had, due)):
+        items = [f"{names[i[k]]}-{names[j[k]]} ({abs(had[k]):.0f} of {due[k]:.0f})" for k in edges]
+        return f"Starved edges, with their realized and expected exchanges: {_listed(items)}."
+    # No single edge of a dense graph expects enough exchanges to stand out, but a cut does.
+    side = _smaller_side(realized)
+    cut = side[i] != side[j]
+    return (
+        f"Workers {_listed([names[k] for k in np.flatnonzero(side)])} had {abs(had[cut].sum()):.0f} exchanges with the "
+        f"other workers instead of {due[cut].sum():.0f}."
+    )
+
+
+def _below_expectation(had: np.ndarray, due: np.ndarray) -> np.ndarray:
+    """Return the indices of the starved entries, worst first."""
+    starved = np.flatnonzero((had < _STARVED_SHARE * due) & (due >= _FEWEST_EXPECTED))
+    return starved[np.argsort(had[starved] / due[starved], kind="stable")]
+
+
+def _smaller_side(laplacian: sp.csr_matrix) -> np.ndarray:
+    """Return a mask ``(n,)`` of the smallest component, or of the smaller side of the Fiedler vector's cut."""
+    count, component = connected_components(laplacian, directed=False)
+    if count > 1:
+        return component == np.bincount(component).argmin()
+    n, shift = len(component), 2 * laplacian.diagonal().max()
+    lifted = sla.LinearOperator((n, n), lambda x: laplacian @ x + shift * x.mean(), dtype=float)
+    side = sla.eigsh(lifted, 1, which="SA", v0=np.arange(n) - n / 2, tol=1e-3)[1][:, 0] > 0
+    return side if 2 * side.sum() <= n else ~side
+
+
+def _listed(items: Sequence[str]) -> str:
+    return ", ".join(items[:_NAMED]) + (f" and {len(items) - _NAMED} more" if len(items) > _NAMED else "")
+
+
+def _causes(network: Network, protocol: Any, seed: int) -> str:
+    """Return sentences that name the settings that can starve edges, each with its remedy."""
+    cluster, graph = network.cluster_or_default, network.undirected
+    faults, causes = cluster.faults, []
+    if faults.partitions:
+        causes.append(
+            "a network partition (shorten cluster.faults.partitions, or run for longer after it ends)"
+        )
+    if faults.outage:
+        causes.append(
+            "workers that are down (shorten the outages in cluster.faults, or add edges around these workers)"
+        )
+    if faults.mean_loss > 0.2:
+        causes.append(
+            f"the loss of {faults.mean_loss:.0%} of all messages (reduce the losses in cluster.faults)"
+        )
+    edges = graph.edges_in_use[:: 1 + len(graph.edges_in_use) // _MOST_EDGES]
+    links = LinkTable.between(
+        cluster.links, edges.ravel(), edges[:, ::-1].ravel(), network.demand.message_bytes, seed
+    )
+    delay_s = (links.latency_ns + links.transmission_ns) / 1e9
+    if delay_s.max() > network.time_unit_s / 2:
+        if getattr(protocol, "pairing", None) == "released" and delay_s.max() > 2 * delay_s.min():
+            causes.append(
+                'pairing="released", which locks workers into pairs across slow links (use the default pairing)'
+            )
+        causes.append(
+            f"slow links, on which a message takes up to {delay_s.max():.3g} s while a gradient takes "
+            f"{network.time_unit_s:.3g} s (use Poisson(), which keeps several messages in flight, send smaller messages, "
+            "or choose a topology without these links)"
+        )
+    gradient_s = cluster.gradient_s(graph.n, seed)
+    if gradient_s.max() > 4 * gradient_s.min():
+        causes.append(
+            f"workers that are up to {gradient_s.max() / gradient_s.min():.0f} times slower than others (use Poisson(), "
+            "whose edge clocks do not wait for gradients)"
+        )
+    if not causes:
+        return "Check that the protocol uses every edge at the rate that its network method declares."
+    return f"The likely cause is {', or '.join(causes)}."
