@@ -1,11 +1,11 @@
-"""The directed links of one run and the queues of their NICs.
+"""The directed links of one run and the resources that they share.
 
 The simulator and live runs both take the delay and the loss of each message from the classes in this module.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import math
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,6 +13,7 @@ import numpy as np
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.links import LinkModel
+from decentral.timing.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
 from decentral.timing.tapes import Purpose, four_uniforms
 from decentral.topology import DirectedTopology, Topology, neighbours
 
@@ -23,13 +24,21 @@ _LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
 
 @dataclass(frozen=True, eq=False)
 class LinkTable:
-    """A set of directed links, stored as arrays of shape ``(links,)``.
+    """A set of directed links and the resources that their messages use.
+
+    A resource is a link or one direction of a NIC with a finite capacity. A half-duplex NIC is a single resource. Every row
+    is a connection of its own, even if another row has the same ends.
 
     Attributes:
-        source: Rank of the sender. Together with ``target`` it keys the link's random streams.
-        target: Rank of the receiver.
-        latency_ns: One-way latency, int64.
-        transmission_ns: Mean time that one message occupies the link, float64.
+        source: Rank of the sender, shape ``(links,)``. Together with ``target`` it keys the link's random streams.
+        target: Rank of the receiver, shape ``(links,)``.
+        message_bytes: Size of a message, float64 of shape ``(links,)``.
+        latency_ns: Time from the last byte sent to the arrival, including the host costs, int64 of shape ``(links,)``.
+        empty_latency_ns: The same for a message without a payload, which has no host cost per byte.
+        transmission_ns: Mean time to transmit one message without contention, float64 of shape ``(links,)``.
+        resources: The numbers of the link itself, of the outgoing NIC and of the incoming NIC, int64 of shape
+            ``(links, 3)``. An entry is :data:`NO_RESOURCE` if that capacity is unlimited or the messages have no size.
+        capacity_bytes_per_s: Capacity of each resource, float64 of shape ``(resources,)``.
         out_nic: Number of the NIC queue at the sender, or :data:`NO_NIC`.
         in_nic: Number of the NIC queue at the receiver, or :data:`NO_NIC`. A half-duplex NIC has the same number in both
             columns, and a full-duplex NIC has two different numbers.
@@ -37,8 +46,12 @@ class LinkTable:
 
     source: np.ndarray
     target: np.ndarray
+    message_bytes: np.ndarray
     latency_ns: np.ndarray
+    empty_latency_ns: np.ndarray
     transmission_ns: np.ndarray
+    resources: np.ndarray
+    capacity_bytes_per_s: np.ndarray
     out_nic: np.ndarray
     in_nic: np.ndarray
 
@@ -53,6 +66,8 @@ class LinkTable:
         target: np.ndarray,
         message_bytes: float | np.ndarray,
         seed: int,
+        *,
+        places: np.ndarray | None = None,
     ) -> LinkTable:
         """Return the links from each worker in ``source`` to the corresponding worker in ``target``.
 
@@ -62,14 +77,46 @@ class LinkTable:
             target: Receivers, shape ``(links,)``.
             message_bytes: Size of a message, either one number or one for each link.
             seed: Seed of the random latencies.
+            places: For each rank, the worker whose location and NIC capacity it has, shape ``(ranks,)``. It is needed if
+                some ranks are servers. By default every rank is a worker.
         """
         source, target = np.asarray(source, np.int64), np.asarray(target, np.int64)
-        latency_ns, ns_per_byte = links.arc_arrays(source, target, seed)
-        out_nic, in_nic = links.ports(source, target)
+        origin, destination = (source, target) if places is None else (places[source], places[target])
+        sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
+        latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
+        empty_s = latency_s + links.host_s_per_message
+        latency_ns, empty_latency_ns = (
+            np.rint(np.minimum(seconds * 1e9, LONGEST_NS)).astype(np.int64)
+            for seconds in (empty_s + links.host_s_per_byte * sizes, empty_s)
+        )
+
+        sender, receiver = links.nic_of(source, origin), links.nic_of(target, destination)
+        rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
+        rates[sender == receiver, 1:] = np.inf
+        limited = np.isfinite(rates) & (sizes > 0)[:, None]
+        # The remainder modulo 3 tells the three kinds of resources apart.
+        incoming = 1 if links.duplex == "half" else 2
+        keys = np.stack([3 * np.arange(len(source)), 3 * sender + 1, 3 * receiver + incoming], axis=1)
+        resources = np.full(keys.shape, NO_RESOURCE)
+        _, first, resources[limited] = np.unique(keys[limited], return_index=True, return_inverse=True)
+        capacities = rates[limited][first]
+        transmission_ns = 1e9 / uncontended_bytes_per_s(resources, capacities) * sizes
+        out_nic, in_nic = links.ports(origin, destination)
         if links.duplex == "full":
             nics = int(max(out_nic.max(initial=NO_NIC), in_nic.max(initial=NO_NIC))) + 1
             in_nic = np.where(in_nic == NO_NIC, NO_NIC, in_nic + nics)
-        return cls(source, target, latency_ns, ns_per_byte * message_bytes, out_nic, in_nic)
+        return cls(
+            source,
+            target,
+            sizes,
+            latency_ns,
+            empty_latency_ns,
+            transmission_ns,
+            resources,
+            capacities,
+            out_nic,
+            in_nic,
+        )
 
     @classmethod
     def of_graph(
@@ -80,39 +127,43 @@ class LinkTable:
         source = np.repeat(np.arange(topology.n), np.diff(start))
         return cls.between(links, source, target, message_bytes, seed)
 
-    @property
-    def n_nics(self) -> int:
-        """The number of NIC queues, which is one more than the largest NIC number."""
-        return int(max(self.out_nic.max(initial=NO_NIC), self.in_nic.max(initial=NO_NIC))) + 1
-
-    def without_queues(self) -> LinkTable:
-        """Return the same links with NICs at which no message ever waits."""
-        none = np.full(len(self), NO_NIC)
-        return dataclasses.replace(self, out_nic=none, in_nic=none)
-
 
 class Link:
     """One directed link during a run.
 
-    Its attributes are the columns of :class:`LinkTable`, and ``fixed_draw``: what :meth:`draw` always returns on a link
-    without jitter and losses, or None on other links.
+    Besides the columns of :class:`LinkTable`, it has the following attributes.
+
+    Attributes:
+        row: Its row in the table.
+        is_limited: Whether it or one of its NICs has a finite capacity.
+        can_contend: Whether messages on other links can slow it down. If so, its messages must go through
+            :attr:`Transport.sharing`. Otherwise :meth:`enqueue` gives their times.
+        fixed_draw: What :meth:`draw` always returns on a link without jitter and losses, or None on other links.
+        transmissions: The number of messages with a payload so far. It is counted only on limited links.
     """
 
     __slots__ = (
-        "_cluster", "_in_burst", "_messages", "_seed", "fixed_draw",
-        "in_nic", "latency_ns", "out_nic", "source", "target", "transmission_ns",
+        "_cluster", "_free_ns", "_in_burst", "_messages", "_seed", "can_contend", "empty_latency_ns", "fixed_draw",
+        "is_limited", "latency_ns", "message_bytes", "row", "source", "target", "transmission_ns", "transmissions",
     )  # fmt: skip
 
-    def __init__(self, table: LinkTable, row: int, cluster: Cluster, seed: int) -> None:
-        self.source, self.target = int(table.source[row]), int(table.target[row])
-        self.latency_ns, self.transmission_ns = int(table.latency_ns[row]), float(table.transmission_ns[row])
-        self.out_nic, self.in_nic = int(table.out_nic[row]), int(table.in_nic[row])
+    def __init__(
+        self, table: LinkTable, row: int, cluster: Cluster, seed: int, can_contend: bool = False
+    ) -> None:
+        self.row, self.source, self.target = row, int(table.source[row]), int(table.target[row])
+        self.latency_ns, self.empty_latency_ns = int(table.latency_ns[row]), int(table.empty_latency_ns[row])
+        self.message_bytes, self.transmission_ns = (
+            float(table.message_bytes[row]),
+            float(table.transmission_ns[row]),
+        )
+        self.is_limited, self.can_contend = self.transmission_ns > 0, can_contend
+        self.transmissions = self._free_ns = 0
         self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), 0, False
         random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
         self.fixed_draw = None if random else (round(min(self.transmission_ns, LONGEST_NS)), False)
 
     def draw(self) -> tuple[int, bool]:
-        """Return the transmission time of the next message in nanoseconds, and whether the message is lost."""
+        """Return the next message's transmission time without contention in nanoseconds, and whether it is lost."""
         if self.fixed_draw is not None:
             return self.fixed_draw
         links, count, transmission_ns = self._cluster.links, self._messages, self.transmission_ns
@@ -124,21 +175,41 @@ class Link:
             transmission_ns *= float(links.jitter_factor(uniforms))
         return round(min(transmission_ns, LONGEST_NS)), lost
 
+    def size_bytes(self, transmission_ns: int) -> float:
+        """Return the bytes, including jitter, of a message on a limited link for which :meth:`draw` gave this time."""
+        if self._cluster.links.jitter == "none":
+            return self.message_bytes
+        return self.message_bytes * transmission_ns / self.transmission_ns
+
+    def enqueue(self, now_ns: int, transmission_ns: int) -> int:
+        """Queue a message on a link that meets no contention, and return the time at which its transmission begins."""
+        begin_ns = self._free_ns if self._free_ns > now_ns else now_ns
+        self._free_ns = begin_ns + transmission_ns
+        return begin_ns
+
+    def queue_length(self, now_ns: int) -> int:
+        """Return how many of the messages given to :meth:`enqueue` are unfinished. With jitter this is an estimate."""
+        return math.ceil(max(self._free_ns - now_ns, 0) / max(round(self.transmission_ns), 1))
+
 
 class Transport:
-    """The links and NIC queues of a run. Links are created on first use, so that dense graphs stay cheap."""
+    """The links of a run. They are created on first use, so that dense graphs stay cheap.
+
+    Attributes:
+        table: The links and their resources.
+        sharing: The transmissions in progress on the links that can meet contention.
+    """
 
     def __init__(self, table: LinkTable, cluster: Cluster, seed: int) -> None:
-        # Messages that take no time to transmit never wait, so their NICs need no events.
-        self.table = table if table.transmission_ns.any() else table.without_queues()
+        self.table, self.sharing = table, FairSharing(table.resources, table.capacity_bytes_per_s)
         self._cluster, self._seed = cluster, seed
         keys = table.source << 32 | table.target
         self._rows = np.argsort(keys, kind="stable")
         self._keys = keys[self._rows]
-        self._nic_free_ns = [0] * table.n_nics
+        self._limited: dict[int, Link] = {}
 
     def open(self, source: int, target: int, channel: int = 0) -> Link | None:
-        """Return a new :class:`Link`, or None if the table has no such link.
+        """Return a :class:`Link`, or None if the table has no such link.
 
         Args:
             source: Rank of the sender.
@@ -149,13 +220,21 @@ class Transport:
         place = int(self._keys.searchsorted(key)) + channel
         if place >= len(self._keys) or self._keys[place] != key:
             return None
-        return Link(self.table, int(self._rows[place]), self._cluster, self._seed)
+        row = int(self._rows[place])
+        if row in self._limited:
+            return self._limited[row]
+        link = Link(self.table, row, self._cluster, self._seed, bool(self.sharing.can_contend[row]))
+        if link.is_limited:
+            self._limited[row] = link
+        return link
 
-    def reserve(self, nic: int, arrival_ns: int, transmission_ns: int) -> int:
-        """Queue a message at a NIC, first come first served, and return the time at which its transmission begins."""
-        if nic == NO_NIC:
-            return arrival_ns
-        free_ns = self._nic_free_ns[nic]
-        begin_ns = free_ns if free_ns > arrival_ns else arrival_ns
-        self._nic_free_ns[nic] = begin_ns + transmission_ns
-        return begin_ns
+    def message_counts(self, now_ns: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return how many messages each limited link has been given, and how many are unfinished, shapes ``(links,)``."""
+        sent, queued = np.zeros((2, len(self.table)))
+        rows, links = list(self._limited), self._limited.values()
+        sent[rows] = [link.transmissions for link in links]
+        queued[rows] = [
+            self.sharing.queue_length(link.row) if link.can_contend else link.queue_length(now_ns)
+            for link in links
+        ]
+        return sent, queued
