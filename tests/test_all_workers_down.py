@@ -101,7 +101,9 @@ def test_a_single_worker(name):
     protocol, meeting = ALONE[name]
 
     def gradient_times_s(faults, stop):
-        network = protocol.network(named("complete", n=1), Demand(meetings=(meeting,)), Cluster(faults=faults))
+        network = protocol.network(
+            named("complete", n=1), Demand(meetings=(meeting,)), Cluster(faults=faults)
+        )
         trace = protocol.timeline(network, stop, 0)
         return trace.time_s.repeat(trace.gradients_of_events).tolist()
 

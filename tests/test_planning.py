@@ -45,7 +45,9 @@ def test_a_gradient_takes_what_a_projection_of_one_worker_says():
     assert projected("jean_zay_a100", "1b", 64).compute.mean_s <= cluster.compute.mean_s
 
 
-@pytest.mark.parametrize(("compressor", "bytes_each", "passes"), [(None, 2, 2 * 7 / 8), ("int8", 1, 2 * 7 / 8)])
+@pytest.mark.parametrize(
+    ("compressor", "bytes_each", "passes"), [(None, 2, 2 * 7 / 8), ("int8", 1, 2 * 7 / 8)]
+)
 def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, bytes_each, passes):
     cluster = projected("a40_25gbe", "1b", 64, step_sigma=0.0)
     algorithm, size = d.DiLoCo(ADAM, local_steps=5, compressor=compressor), bytes_each * cluster.parameters

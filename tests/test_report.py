@@ -88,7 +88,7 @@ class Reader(HTMLParser):
 
     def handle_starttag(self, tag, attributes):
         self.attributes += [(tag, *pair) for pair in attributes]
-        if tag not in ("link", "meta"):
+        if tag not in ("img", "link", "meta"):
             self.open.append(tag)
         if tag in ("td", "th"):
             self.cells.append("")

@@ -74,7 +74,7 @@ def _draw(axes: Axes, topology: Topology) -> None:
     graph = dataclasses.replace(topology, labels=()).to_networkx()
     unused = [(i, j) for i, j, rate in graph.edges(data="rate") if rate == 0]
     graph.remove_edges_from(unused)
-    places = _places(graph, topology.n)
+    places = layout(graph, topology.n)
     units = [node for node in graph if not isinstance(node, int)]
     rates = {(i, j): rate for i, j, rate in graph.edges(data="rate") if rate is not None}
     links = [edge for edge in graph.edges if edge not in rates]  # from units, which exchange nothing
@@ -102,8 +102,11 @@ def _draw(axes: Axes, topology: Topology) -> None:
     axes.margins(0.12)
 
 
-def _places(graph: nx.Graph, n: int) -> dict:
-    """Node -> (x, y), the same every time."""
+def layout(graph: nx.Graph, n: int) -> dict:
+    """Return a deterministic position (x, y) for each node.
+
+    If the nodes 0 to n - 1 are all there is and form a cycle, they lie on a circle.
+    """
     import networkx as nx
 
     plain = nx.Graph()  # rates are no lengths

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import base64
+import io
 import json
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -15,7 +17,7 @@ from decentral import files
 from decentral.analysis.meta_loss import WINDOW, moving_mean, task_labels
 from decentral.analysis.page import Content, Markup, element, facts, folded, page, table_markup
 from decentral.analysis.page.curves import Curve, curves_of
-from decentral.analysis.plots import AXES
+from decentral.analysis.plots import AXES, STYLE
 from decentral.analysis.statistics import mean_interval
 from decentral.analysis.tables import comparison_table
 from decentral.errors import InvalidInput
@@ -23,6 +25,9 @@ from decentral.experiment import folder as folders
 from decentral.experiment.comparison import Comparison, how_it_ran, load
 from decentral.experiment.result import Result, RunFolder
 from decentral.experiment.sweep_folder import Sweep, is_sweep
+
+if TYPE_CHECKING:
+    from decentral.analysis.link_load import LinkLoad
 
 MOST_RECORDS = 500
 """Of a line; of more, so many are drawn, evenly chosen."""
@@ -167,6 +172,7 @@ def _run(run: RunFolder) -> _Report:
             "Results": tables,
             "Plots": _plots(curves),
             "Timeline": element("div", None if timelines else none, id="timeline-plot"),
+            "Load per link": _link_loads(run),
         },
         details,
         {"curves": curves, "timelines": timelines},
@@ -209,6 +215,67 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
     return [
         timeline_view(trace, slices=SLICES // len(traces), cells=CELLS // len(traces)) | {"name": name}
         for name, trace in traces
+    ]
+
+
+def _link_loads(run: RunFolder) -> Content:
+    """Return a figure of the load per link for each group of algorithms that have the same load."""
+    from decentral.analysis.link_load import LinkLoad
+
+    file = run.path / "links.npz"
+    if not file.is_file():
+        return element("p", "The load per link is not available. It is stored only with record.trace = true.")
+    arrays, groups = folders.read_arrays(file, "links"), {}
+    for name in dict.fromkeys(key.rpartition("/")[0] for key in arrays):
+        *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
+        same = *(column.tobytes() for column in columns), int(omitted)
+        groups.setdefault(same, (LinkLoad._make([*columns, int(omitted)]), []))[1].append(name)
+    workers = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
+    caption = (
+        "Means over the run of the first seed. Each half of an edge shows the traffic that leaves the node at that end, and "
+        "the color of a node shows the utilization of its NIC. Unused links are dotted, and unlimited capacities are gray."
+    )
+    figures = [_link_load(", ".join(names), load, workers) for load, names in groups.values()]
+    drawn = any(load.bytes_per_s.any() for load, _ in groups.values())
+    return [figures, element("p", caption, class_="small") if drawn else None]
+
+
+def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
+    """Return the figure of one load, with a sentence about its peaks and about the messages that it omits."""
+    import matplotlib
+    from matplotlib.ticker import EngFormatter
+
+    from decentral.analysis.link_load import link_load_figure, node_names
+
+    omitted = (
+        f"The load of {load.omitted_messages:,} messages is not available per link, because the trace does not record the "
+        "routes of collectives or the sizes of exchanges between pipelines and of imported messages."
+    ) * bool(load.omitted_messages)
+    if not load.bytes_per_s.any():
+        return [element("h3", title), element("p", omitted or "No message was transmitted.")]
+    names = node_names(load, workers)
+    link = int(load.bytes_per_s.argmax())
+    text = (
+        f"The busiest link, from {names[load.source[link]]} to {names[load.target[link]]}, carried "
+        f"{EngFormatter('B/s', places=1)(load.bytes_per_s[link])}."
+    )
+    if np.isfinite(load.utilization).any():
+        link = int(np.nanargmax(load.utilization))
+        ends = f"from {names[load.source[link]]} to {names[load.target[link]]}"
+        text += f" The highest utilization of a link is {100 * load.utilization[link]:.3g}%, {ends}."
+    if np.isfinite(load.nic_utilization).any():
+        node = int(np.nanargmax(load.nic_utilization))
+        text += (
+            f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, at {names[node]}."
+        )
+    image = io.BytesIO()
+    with matplotlib.rc_context(STYLE):
+        link_load_figure(load, workers).savefig(image, format="png", dpi=130, metadata={"Software": None})
+    source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
+    return [
+        element("h3", title),
+        element("p", f"{text} {omitted}".strip()),
+        element("img", src=source, alt=f"Load per link of {title}", class_="load"),
     ]
 
 

@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 from decentral.analysis.gantt import gantt_figure
+from decentral.analysis.link_load import link_load
 from decentral.analysis.plots import plot_metric, save_figure
 from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.analysis.timeline import summary_of
@@ -423,7 +424,7 @@ def write_summary(path: Path, prepared: Prepared, results: dict[str, Result]) ->
 
 
 def write_inputs(path: Path, manifest: dict[str, Any], prepared: Prepared) -> None:
-    """Manifest, and what a first start has not written already: spec and traces."""
+    """Manifest, and what a first start has not written already: spec, traces and the load per link."""
     folders.write_json(path / "manifest.json", manifest)
     if not (path / "spec.toml").exists():
         folders.write_bytes(path / "spec.toml", prepared.resolved_toml())
@@ -431,6 +432,24 @@ def write_inputs(path: Path, manifest: dict[str, Any], prepared: Prepared) -> No
         assert isinstance(trace, Trace)
         if not (path / f"trace_{name}.npz").exists():
             trace.save(path / f"trace_{name}.npz")
+    if prepared.record.trace and not (path / "links.npz").exists():
+        folders.write_arrays(path / "links.npz", _link_loads(prepared))
+
+
+def _link_loads(prepared: Prepared) -> dict[str, np.ndarray]:
+    """Return the arrays of ``links.npz``: ``"ALGORITHM/FIELD"`` for the fields of each first seed's ``LinkLoad``.
+
+    The load is stored because a report cannot rebuild the capacities without running the spec's code.
+    """
+    arrays, loads = {}, {}
+    for name, networks in prepared.networks.items():
+        trace, demand = prepared.traces[prepared.trace_of[name]], networks[0].demand
+        assert isinstance(trace, Trace)
+        same = prepared.trace_of[name], demand.message_bytes, demand.reply_bytes, demand.model_bytes
+        if same not in loads:
+            loads[same] = link_load(trace.replica(0), prepared.conditions[name].protocol, networks[0])
+        arrays |= {f"{name}/{field}": np.asarray(value) for field, value in loads[same]._asdict().items()}
+    return arrays
 
 
 class Checkpoints:

@@ -1,0 +1,303 @@
+"""The load on each directed link and NIC of a run, and its drawing on the communication graph."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from decentral.analysis.events import members, slots_of, where
+from decentral.analysis.graphs import MOST_NAMES, layout
+from decentral.analysis.plots import STYLE
+from decentral.analysis.timeline import Outcome, activity
+from decentral.engine.ops import EXCHANGE, MIX, RELAY, SERVER, UNKNOWN
+from decentral.engine.trace import Trace
+from decentral.protocol import Network, NodeProtocol
+from decentral.timing.sharing import NO_RESOURCE
+from decentral.timing.transport import LinkTable
+from decentral.topology import neighbours
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.cm import ScalarMappable
+
+    from decentral.analysis.shown import ShownFigure
+
+MOST_NODES, MOST_LINKS = 128, 600
+"""A larger graph is unreadable as a drawing, and is shown as a matrix of senders and receivers."""
+_MATRIX_CELLS = 200
+_GRAY = "#c4c8cc"
+
+
+class LinkLoad(NamedTuple):
+    """The mean load on the directed links of one seed's run. Nodes are the workers, followed by the servers.
+
+    Attributes:
+        source: Rank of the sender, shape ``(links,)``.
+        target: Rank of the receiver, shape ``(links,)``.
+        bytes_per_s: Bytes that the link carried, divided by the length of the run, shape ``(links,)``.
+        utilization: That rate as a share of the link's capacity, or NaN if the capacity is unlimited, shape ``(links,)``.
+        nic_utilization: The same for the busier direction of each node's NIC, shape ``(nodes,)``.
+        omitted_messages: Number of messages that are not included because the trace does not give their route or size.
+            These are the messages of collectives, and the exchanges between pipelines.
+    """
+
+    source: np.ndarray
+    target: np.ndarray
+    bytes_per_s: np.ndarray
+    utilization: np.ndarray
+    nic_utilization: np.ndarray
+    omitted_messages: int
+
+
+def link_load(trace: Trace, protocol: Any, network: Network) -> LinkLoad:
+    """Return the load per link of a run.
+
+    A message counts once it has arrived or been lost, so those still queued on a saturated link do not count. Messages that are
+    lost in synchronous mixing rounds leave no entry in the trace and do not count either.
+
+    Args:
+        trace: The events of one seed, for example ``result.trace.replica(0)``.
+        protocol: The protocol that generated them.
+        network: The network of that seed, with its cluster and its message sizes.
+
+    Raises:
+        InvalidInput: The trace has several replicas.
+    """
+    n, seed = trace.n_workers, trace.replicas[0].seed or 0
+    is_mix = where(trace, lambda op: op.meeting == MIX.meeting)
+    omitted = int(trace.messages_of_events[where(trace, lambda op: op.is_group) & ~is_mix].sum())
+    sent = activity(trace).messages
+    sent = sent.where((sent.outcome != Outcome.UNDER_WAY) & (sent.receiver != UNKNOWN) & ~is_mix[sent.event])
+    mixed_keys, mixed_counts = _mixing_messages(trace, np.flatnonzero(is_mix))
+    pairwise = any(op.meeting == EXCHANGE.meeting for op in trace.ops) and not trace.has_stages
+    sender, receiver = sent.sender, sent.receiver
+    if isinstance(protocol, NodeProtocol) and not pairwise:
+        table = protocol.links(network, seed)
+        sender, receiver = _with_server_ranks(trace, table, sender, receiver, sent.event)
+    else:
+        # Pairs and mixing matrices need not follow the topology. Messages of a recorded server or pipeline have unknown sizes.
+        known = (sender != SERVER) & (receiver != SERVER) & (not trace.has_stages)
+        table = _table_of(np.append((sender << 32 | receiver)[known], mixed_keys), network, seed)
+    keys = np.append(sender << 32 | receiver, mixed_keys)
+    counts = np.append(np.ones(len(sender)), mixed_counts)
+
+    # Of several channels between two nodes, the trace has only the messages of the one with the largest payload.
+    order = np.argsort(-table.message_bytes, kind="stable")
+    order = order[(table.source != table.target)[order]]
+    link_keys, first = np.unique((table.source << 32 | table.target)[order], return_index=True)
+    rows, on_link = order[first], np.isin(keys, link_keys)
+    messages = np.bincount(np.searchsorted(link_keys, keys[on_link]), counts[on_link], len(rows))
+    bytes_per_s = messages * table.message_bytes[rows] / (trace.horizon_s or math.inf)
+
+    resources, capacity = table.resources[rows], table.capacity_bytes_per_s
+    limited = resources != NO_RESOURCE
+    carried = np.bincount(resources[limited], np.repeat(bytes_per_s, limited.sum(1)), len(capacity))
+    utilization = np.full(resources.shape, np.nan)
+    utilization[limited] = (carried / capacity)[resources[limited]]
+    source, target = table.source[rows], table.target[rows]
+    nics = np.full(max(n, source.max(initial=0) + 1, target.max(initial=0) + 1), np.nan)
+    np.fmax.at(nics, source, utilization[:, 1])
+    np.fmax.at(nics, target, utilization[:, 2])
+    return LinkLoad(
+        source, target, bytes_per_s, utilization[:, 0], nics, omitted + int(counts[~on_link].sum())
+    )
+
+
+def _mixing_messages(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return ``sender << 32 | receiver`` and the number of messages for the entries of the matrices of mixing steps."""
+    if not len(events):
+        return np.zeros(0, np.int64), np.zeros(0)
+    _, first, uses = np.unique(trace.operands[events, 1], return_index=True, return_counts=True)
+    _, entry = members(trace, events[first])
+    sender, receiver = (ends[entry].astype(np.int64) for ends in (trace.groups.sender, trace.groups.receiver))
+    counts = np.repeat(uses, trace.groups.sizes[trace.operands[events[first], 1]])
+    away = (receiver >= 0) & (receiver != sender)
+    return (sender << 32 | receiver)[away], counts[away]
+
+
+def _table_of(keys: np.ndarray, network: Network, seed: int) -> LinkTable:
+    """Return the links with the given keys. If the graph is small enough to draw, its unused edges are added."""
+    graph = network.topology
+    if len(keys) and graph.n <= MOST_NODES:
+        start, target = neighbours(graph)
+        keys = np.append(keys, np.repeat(np.arange(graph.n), np.diff(start)) << 32 | target)
+    source, target = np.divmod(np.unique(keys), 2**32)
+    return LinkTable.between(
+        network.cluster_or_default.links, source, target, network.demand.message_bytes, seed
+    )
+
+
+def _with_server_ranks(
+    trace: Trace, table: LinkTable, sender: np.ndarray, receiver: np.ndarray, event: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the ends of messages with :data:`SERVER` replaced by the rank of the server in question."""
+    n, up, down = trace.n_workers, receiver == SERVER, sender == SERVER
+    server_of = np.full(n, n)
+    uplinks = (table.source < n) & (table.target >= n)
+    server_of[table.source[uplinks]] = table.target[uplinks]
+    worker = np.where(down, receiver, sender)
+    client, server = worker, server_of[worker]
+    if trace.lasting["server"] > 1:
+        # The trace attributes messages between a regional server and the global one (number 0) to a worker of the region.
+        at_server = where(trace, lambda op: len(op.operands) > 1 and op.operands[1].bank == "server")
+        opens_upper = where(trace, lambda op: op.name == RELAY.name) | (
+            at_server & (trace.operands[:, 1] == 0)
+        )
+        slots = slots_of(trace, "message", "reply")
+        slots = slots.where(opens_upper[slots.opened])
+        upper = np.isin(event, np.append(slots.put, slots.used))
+        client, server = np.where(upper, server, worker), np.where(upper, n, server)
+    return np.select([up, down], [client, server], sender), np.select([up, down], [server, client], receiver)
+
+
+def node_names(load: LinkLoad, workers: Sequence[str]) -> list[str]:
+    """Return the names of all nodes: those of the workers, then "server" and "region 1", "region 2", ... for the servers."""
+    servers = len(load.nic_utilization) - len(workers)
+    return [*workers, *(f"region {k}" if k else "server" for k in range(servers))]
+
+
+def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
+    """Draw the bytes per second of each link and, if some capacity is finite, the utilization of links and NICs.
+
+    Each half of an edge shows the traffic that leaves the node at that end. Unused links are dotted, and unlimited capacities
+    are gray. A graph with more than 128 nodes or 600 directed links is drawn as a matrix of senders and receivers.
+
+    Args:
+        load: The load of a run with at least one link.
+        workers: The names of the workers, such as ``trace.names``.
+
+    Returns:
+        A figure with one or two panels, each with a color bar.
+    """
+    import matplotlib
+    import networkx as nx
+    from matplotlib.cm import ScalarMappable
+    from matplotlib.colors import LogNorm, Normalize
+    from matplotlib.ticker import EngFormatter, NullFormatter, PercentFormatter
+
+    from decentral.analysis.shown import ShownFigure
+
+    names, rates = node_names(load, workers), load.bytes_per_s
+    highest = rates.max() or 1.0
+    lowest = rates[rates > 0].min(initial=highest)
+    by_rate = LogNorm(lowest, highest) if highest > 100 * lowest else Normalize(0, highest)
+    panels = [
+        (
+            "Traffic per link",
+            rates,
+            np.full(len(names), np.nan),
+            ScalarMappable(by_rate, "viridis"),
+            EngFormatter("B/s"),
+        )
+    ]
+    shares = np.append(load.utilization, load.nic_utilization)
+    if np.isfinite(shares).any():
+        scale = ScalarMappable(Normalize(0, 1), "plasma")
+        panels.append(
+            (
+                "Utilization of links and NICs",
+                load.utilization,
+                load.nic_utilization,
+                scale,
+                PercentFormatter(1),
+            )
+        )
+    places = None
+    if len(names) <= MOST_NODES and len(rates) <= MOST_LINKS:
+        graph = nx.empty_graph(len(names))
+        graph.add_edges_from(zip(load.source.tolist(), load.target.tolist(), strict=True))
+        if len(names) == len(workers) + 1:
+            found = nx.circular_layout(range(len(workers))) | {len(workers): np.zeros(2)}
+        else:
+            found = layout(graph, len(names)) if nx.is_connected(graph) else nx.circular_layout(graph)
+        places = np.array([found[node] for node in graph])
+    with matplotlib.rc_context(STYLE):
+        figure = ShownFigure(figsize=(5.4 * len(panels), 4.4), layout="constrained")
+        for axes, (title, of_links, of_nodes, colors, formatter) in zip(
+            figure.subplots(1, len(panels), squeeze=False)[0], panels, strict=True
+        ):
+            if places is not None:
+                _draw_graph(axes, load, places, of_links, of_nodes, colors, names, len(workers))
+            else:
+                _draw_matrix(axes, load, of_links, of_nodes, colors, len(workers))
+            axes.set_title(title, loc="center")
+            bar = figure.colorbar(colors, ax=axes, format=formatter, shrink=0.85)
+            bar.ax.yaxis.set_minor_formatter(NullFormatter())
+    return figure
+
+
+def _draw_graph(
+    axes: Axes, load: LinkLoad, places: np.ndarray, of_links: np.ndarray, of_nodes: np.ndarray, colors: ScalarMappable,
+    names: Sequence[str], n_workers: int,
+) -> None:  # fmt: skip
+    from matplotlib.collections import LineCollection
+
+    start, used = places[load.source], load.bytes_per_s > 0
+    halves = np.stack([start, (start + places[load.target]) / 2], axis=1)
+    width = float(np.clip(28 / math.sqrt(len(halves)), 1.0, 4.5))
+    axes.add_collection(
+        LineCollection(list(halves[~used]), colors=_GRAY, linewidths=1.0, linestyles="dotted")
+    )
+    order = np.flatnonzero(used)[
+        np.argsort(np.nan_to_num(of_links[used]), kind="stable")
+    ]  # The busiest is on top.
+    shades = colors.get_cmap().with_extremes(bad=_GRAY)
+    axes.add_collection(
+        LineCollection(
+            list(halves[order]), array=of_links[order], cmap=shades, norm=colors.norm, linewidths=width
+        )
+    )
+    size = float(np.clip(2400 / len(names), 20, 130))
+    for nodes, marker, area in ((slice(n_workers), "o", size), (slice(n_workers, None), "s", 160.0)):
+        face = shades(colors.norm(np.ma.masked_invalid(of_nodes[nodes])))
+        axes.scatter(
+            *places[nodes].T,
+            s=area,
+            marker=marker,
+            facecolors=face,
+            edgecolors="#444444",
+            linewidths=0.6,
+            zorder=3,
+        )
+    for node in range(0 if n_workers <= MOST_NAMES else n_workers, len(names)):
+        axes.annotate(
+            names[node], places[node], (0, -9), textcoords="offset points", ha="center", va="top", fontsize=7, zorder=5,
+            parse_math=False, bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.6},
+        )  # fmt: skip
+    axes.set_aspect("equal", adjustable="datalim")
+    axes.margins(0.08)
+    axes.set_axis_off()
+
+
+def _draw_matrix(
+    axes: Axes,
+    load: LinkLoad,
+    of_links: np.ndarray,
+    of_nodes: np.ndarray,
+    colors: ScalarMappable,
+    n_workers: int,
+) -> None:
+    """Draw each pair of nodes as a cell, with NICs on the diagonal. A cell that covers several links shows the busiest."""
+    nodes = np.arange(len(of_nodes))
+    # A server would be a line of one pixel, so the matrix is coarser if there is one.
+    cells = _MATRIX_CELLS if len(nodes) == n_workers else _MATRIX_CELLS // 5
+    block = math.ceil(n_workers / cells)
+    first_server = math.ceil(n_workers / block)
+    cell = np.where(nodes < n_workers, nodes // block, nodes - n_workers + first_server)
+    image, used = np.full((cell[-1] + 1,) * 2, np.nan), load.bytes_per_s > 0
+    np.fmax.at(image, (cell[load.source[used]], cell[load.target[used]]), of_links[used])
+    np.fmax.at(image, (cell, cell), of_nodes)
+    edge = len(image) * block - 0.5
+    axes.imshow(
+        image, colors.get_cmap(), colors.norm, interpolation="nearest", extent=(-0.5, edge, edge, -0.5)
+    )
+    notes = [f"each cell shows the busiest link between blocks of {block} workers"] * (block > 1)
+    notes += ["servers come last"] * (len(nodes) > n_workers) + ["NICs are on the diagonal"] * bool(
+        np.isfinite(of_nodes).any()
+    )
+    axes.set_xlabel("\n".join(["receiver", *(f"({note})" for note in notes)]))
+    axes.set_ylabel("sender")
+    axes.grid(visible=False)
