@@ -1,5 +1,6 @@
 """ACCO, stability: how large a learning rate each way to overlap can stand, exactly and by simulation."""
 
+import warnings
 from collections.abc import Callable
 from functools import cache
 from typing import Any, NamedTuple
@@ -7,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, simulate
+from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, RunWarning, simulate
 from decentral.analysis.claims import Claims, near
 from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE
 from decentral.experiment.figures import canvas
@@ -55,7 +56,8 @@ def states(algorithm, curvatures: np.ndarray, updates: np.ndarray) -> list:
     noise = np.zeros((2, int(times_s[-1]) + 2, len(curvatures)))
     noise[:, :4] = np.random.default_rng(0).standard_normal((4, len(curvatures)))
     ones = np.ones((2, len(curvatures)))
-    with jax.enable_x64(True):
+    # The curvatures beyond the stability limit diverge on purpose.
+    with jax.enable_x64(True), warnings.catch_warnings(action="ignore", category=RunWarning):
         return simulate(
             Quadratic.of(curvatures * ones, 0 * ones, noise_table=noise, initial=ones[0]),
             named("complete", n=2),

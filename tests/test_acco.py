@@ -157,7 +157,8 @@ def growth(algorithm, curvatures, updates):
 def test_stability_limits(algorithm, limit):
     """learning rate x curvature up to which gradient descent converges, within 1 %: a fine grid around it at once."""
     curvatures = limit * np.linspace(0.98, 1.02, 41)
-    grows = growth(algorithm, curvatures, 1600) > 1
+    with pytest.warns(UserWarning, match="the run diverged"):
+        grows = growth(algorithm, curvatures, 1600) > 1
     found = curvatures[grows.argmax()]
     assert grows[-1]
     # one limit: below it converges, above it does not

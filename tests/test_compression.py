@@ -301,7 +301,8 @@ def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
 
     assert left(refresh="none") == pytest.approx(0.5, abs=0.15)
     assert left(refresh="signs") < 1e-3
-    assert left(refresh="none", matched=False) > 1e3
+    with pytest.warns(UserWarning, match="the run diverged"):
+        assert left(refresh="none", matched=False) > 1e3
 
 
 def test_a_compressor_is_its_table():

@@ -98,6 +98,7 @@ def three(tmp_path_factory) -> Path:
 def test_metrics_and_manifest(three):
     assert set(contents(three)) == {
         "spec.toml", "manifest.json", "metrics.npz", "summary.json", "trace_plain.npz", "trace_dadao.npz", "overview.png",
+        "links.npz",
     }  # fmt: skip
     with np.load(three / "metrics.npz", allow_pickle=False) as file:
         metrics = dict(file)
@@ -175,7 +176,10 @@ def test_targets(tmp_path):
         assert target["time_s"]["reached"] == 2
     # The step is beyond 2 / L: the loss only rises, and everybody would have reached its best at 0 s.
     wild = {"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 10.0}}
-    done = run(tables(algorithm=[wild], seeds=1, stop={"kind": "time", "time_s": 5.0}), out=tmp_path / "run")
+    with pytest.warns(decentral.RunWarning, match="the run diverged"):
+        done = run(
+            tables(algorithm=[wild], seeds=1, stop={"kind": "time", "time_s": 5.0}), out=tmp_path / "run"
+        )
     assert done["gossip"].metrics["loss"][0].argmin() == 0
     assert "to_target" not in done["gossip"].constants
     # Adam may not scale gradients by the workers' shares; with a mean of all gradients it need not, whatever the target.
@@ -444,7 +448,7 @@ def test_a_run_that_diverges(tmp_path):
         run(tables(algorithm=wild, stop=stop, record=record), out=folder)
     error, words = caught.value, str(caught.value)
     whose = f"gossip: the state of worker {error.worker} (seed {error.seed}) became NaN or infinite"
-    assert words.startswith(f"{whose} between 0.2 and 60 s. Try a smaller step size")
+    assert words.startswith(f"{whose} between 0.2 and 60 s. The steps are probably too large. Try a smaller")
     assert f"What was recorded before is in {folder / 'metrics.npz'}." in words
     with np.load(folder / "metrics.npz") as metrics:
         assert {key.split("/")[0] for key in metrics.files} == {"gossip"}

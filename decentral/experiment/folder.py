@@ -34,6 +34,7 @@ WRITTEN = (
     "overview.png",
     "tuning.json",
     "tuning.png",
+    "links.npz",
     "history.npz",
     "meta_parameters.npz",
     "meta_loss.png",
