@@ -299,7 +299,8 @@ def test_a_run_that_cannot_begin_spares_its_group():
         "cluster": {"faults": {"down": [[1, 1.5, math.inf]]}},
         "stop": {"kind": "time", "time_s": 50.0},
     }
-    found = decentral.sweep(tables, {"protocol.wait": [False, True]})
+    with pytest.warns(UserWarning, match="The likely cause is workers that are down"):
+        found = decentral.sweep(tables, {"protocol.wait": [False, True]})
     assert [run.status for run in found.runs] == ["finished", "failed"]
     assert len(groups_of(found.folder)) == 1
     assert found.runs[1].failure["message"].startswith("rendezvous: from 2 s on nothing happens any more")

@@ -20,7 +20,7 @@ from scipy.special import xlogy
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
-from decentral.protocol import Network, Recorded
+from decentral.protocol import Network, Poisson, Recorded, Rounds
 from decentral.timing.transport import LinkTable
 from decentral.topology import Topology, spectra
 
@@ -157,8 +157,7 @@ def _listed(items: Sequence[str]) -> str:
 
 def _causes(network: Network, protocol: Any, seed: int) -> str:
     """Return sentences that name the settings that can starve edges, each with its remedy."""
-    cluster, graph = network.cluster_or_default, network.undirected
-    faults, causes = cluster.faults, []
+    faults, causes = network.cluster_or_default.faults, []
     if faults.partitions:
         causes.append(
             "a network partition (shorten cluster.faults.partitions, or run for longer after it ends)"
@@ -171,6 +170,17 @@ def _causes(network: Network, protocol: Any, seed: int) -> str:
         causes.append(
             f"the loss of {faults.mean_loss:.0%} of all messages (reduce the losses in cluster.faults)"
         )
+    # Edge clocks never wait, and rounds wait for everyone, so neither loses exchanges to slow links or workers.
+    if not isinstance(protocol, Poisson | Rounds):
+        causes += _slow_parts(network, protocol, seed)
+    if not causes:
+        return "Check that the protocol uses every edge at the rate that its network method declares."
+    return f"The likely cause is {', or '.join(causes)}."
+
+
+def _slow_parts(network: Network, protocol: Any, seed: int) -> list[str]:
+    """Return the slow links and workers that can keep workers from exchanging, each with its remedy."""
+    cluster, graph, causes = network.cluster_or_default, network.undirected, []
     edges = graph.edges_in_use[:: 1 + len(graph.edges_in_use) // _MOST_EDGES]
     links = LinkTable.between(
         cluster.links, edges.ravel(), edges[:, ::-1].ravel(), network.demand.message_bytes, seed
@@ -192,6 +202,4 @@ def _causes(network: Network, protocol: Any, seed: int) -> str:
             f"workers that are up to {gradient_s.max() / gradient_s.min():.0f} times slower than others (use Poisson(), "
             "whose edge clocks do not wait for gradients)"
         )
-    if not causes:
-        return "Check that the protocol uses every edge at the rate that its network method declares."
-    return f"The likely cause is {', or '.join(causes)}."
+    return causes
