@@ -3,6 +3,7 @@
 import base64
 import re
 
+import matplotlib
 import numpy as np
 import pytest
 
@@ -89,6 +90,17 @@ def test_a_spanning_tree_loads_only_its_own_edges():
     assert load.bytes_per_s.sum() == pytest.approx(trace.counts["hop"] * MODEL_BYTES / 100)
 
 
+def test_the_links_of_a_pipeline_carry_activations_of_their_own_size():
+    task = problem.mlp(n=3, data="clusters", hidden=(8,), blocks=1, reversible=True, pipeline=True)
+    protocol = decentral.Pipeline()
+    run = prepare(task, topology.named("path", n=3), decentral.PETRA(optimizer=SGD), protocol, stop=200.0)
+    found, sizes = rates(link_load(run.trace, protocol, run.networks[0])), run.networks[0].demand.token_bytes
+    batches_per_s = run.trace.gradients_of_workers.sum() / 200
+    for stage, (forward_bytes, backward_bytes) in enumerate(sizes):
+        assert found[stage, stage + 1] == pytest.approx(forward_bytes * batches_per_s, rel=0.05)
+        assert found[stage + 1, stage] == pytest.approx(backward_bytes * batches_per_s, rel=0.05)
+
+
 def test_the_messages_of_collectives_are_reported_as_omitted():
     load, _ = load_of(topology.named("ring", n=4), decentral.SGD(SGD), decentral.AllReduce())
     assert len(load.source) == 0
@@ -106,8 +118,10 @@ def test_large_and_dense_graphs_are_drawn_as_matrices(kind, n, cells):
         assert sorted(panel.collections[1].get_array()) == sorted(load.bytes_per_s[load.bytes_per_s > 0])
     else:
         image = panel.images[0].get_array()
-        assert image.shape == (cells, cells)
-        assert image.max() == load.bytes_per_s.max()
+        assert image.shape == (cells, cells, 4)
+        busiest, block = load.bytes_per_s.argmax(), n // cells
+        color = image[load.source[busiest] // block, load.target[busiest] // block]
+        assert tuple(color) == matplotlib.colormaps["viridis"](1.0)
 
 
 def test_the_report_draws_links_and_says_what_is_not_available(tmp_path):

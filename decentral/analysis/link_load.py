@@ -184,7 +184,7 @@ def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
     highest = rates.max() or 1.0
     lowest = rates[rates > 0].min(initial=highest)
     by_rate = LogNorm(lowest, highest) if highest > 100 * lowest else Normalize(0, highest)
-    panels = [
+    panels: list[tuple] = [
         (
             "Traffic per link",
             rates,
@@ -210,7 +210,7 @@ def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
         graph = nx.empty_graph(len(names))
         graph.add_edges_from(zip(load.source.tolist(), load.target.tolist(), strict=True))
         if len(names) == len(workers) + 1:
-            found = nx.circular_layout(range(len(workers))) | {len(workers): np.zeros(2)}
+            found = nx.circular_layout(nx.empty_graph(len(workers))) | {len(workers): np.zeros(2)}
         else:
             found = layout(graph, len(names)) if nx.is_connected(graph) else nx.circular_layout(graph)
         places = np.array([found[node] for node in graph])
@@ -292,7 +292,7 @@ def _draw_matrix(
     np.fmax.at(image, (cell, cell), of_nodes)
     edge = len(image) * block - 0.5
     axes.imshow(
-        image, colors.get_cmap(), colors.norm, interpolation="nearest", extent=(-0.5, edge, edge, -0.5)
+        colors.to_rgba(np.ma.masked_invalid(image)), interpolation="nearest", extent=(-0.5, edge, edge, -0.5)
     )
     notes = [f"each cell shows the busiest link between blocks of {block} workers"] * (block > 1)
     notes += ["servers come last"] * (len(nodes) > n_workers) + ["NICs are on the diagonal"] * bool(
