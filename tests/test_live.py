@@ -41,6 +41,7 @@ ADAM = {"kind": "adam", "learning_rate": 0.02}
 CLUSTER = d.Cluster(Gamma(0.01, 4.0), d.Links(latency_s=0.002, bandwidth_bytes_per_s=1e5), speeds=(1.0, 0.6))
 STOP = d.Gradients(90)
 WAYS = {
+    "poisson": (d.A2CiD2, d.Poisson()),
     "rendezvous": (d.A2CiD2, d.Rendezvous()),
     "mailbox": (d.ADPSGD, d.Mailbox()),
     "server": (d.SGD, d.Server()),
@@ -134,6 +135,14 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
     event, worker = trace.applied
     assert trace.time_s[event[worker == 2]].min() > 0.1
     assert trace.time_s[event[worker == 0]].max() > 0.45
+
+
+@slow
+def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
+    cluster = d.Cluster(Constant(0.02), d.Links(latency_s=0.03, latency_sigma=0.5), speeds=(1.0, 0.5))
+    result = checked(pool, d.DADAO(), d.Poisson(), cluster, stop=d.Gradients(200))
+    assert result.algorithm.time_unit > 1.5
+    assert result.networks[0].delayed.weights.max() < 0.7
 
 
 @slow
@@ -351,7 +360,8 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"protocol.kind": "poisson"}, "protocol.kind=rendezvous"),
+        ({"protocol.kind": "poisson"}, "cluster.compute"),
+        ({"protocol.kind": "spanning_tree", "algorithm.kind": "sgd", "algorithm.lr": 0.1}, "in a live run"),
         ({"protocol.messages": "atomic"}, "'paired' or 'stale'"),
         ({"protocol": {"kind": "rounds", "round_s": 1.0}}, "protocol.round_s"),
         ({"algorithm.constants": "realised"}, "when a live run is over"),

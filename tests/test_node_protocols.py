@@ -261,7 +261,9 @@ def test_the_memory_of_a_stream_does_not_grow_with_its_length():
         return peak
 
     peak_bytes(1.0)  # This run loads what is compiled.
-    assert peak_bytes(8000.0) < 1.5 * peak_bytes(2000.0)
+    # The longer run has over 100,000 more events, so keeping 8 bytes of each would fail. The bound is absolute because the
+    # interpreter itself occasionally allocates 100 kB, which is half of the whole peak.
+    assert peak_bytes(32_000.0) < peak_bytes(2000.0) + 500_000
 
 
 # -- mistakes ------------------------------------------------------------------------------------------------------------
