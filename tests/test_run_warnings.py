@@ -18,10 +18,11 @@ from decentral.cli import main
 from decentral.engine import stream
 from decentral.experiment import report
 from decentral.experiment.entry import prepare
+from decentral.experiment.figures import Experiment
 from decentral.experiment.league import league
 from decentral.timing.compute import LogNormal
 
-RELEASED_PAIRING = Rendezvous()
+RELEASED_PAIRING = Rendezvous(pairing="released")
 """The pairing of the A2CiD2 authors' code, which starves fast edges."""
 RING = topology.named("ring", n=8)
 NOISY_COMPUTE = LogNormal(mean_s=1.0, sigma=0.1)
@@ -99,6 +100,21 @@ def test_a_known_optimum_and_a_streamed_run(monkeypatch):
     assert messages[0] == messages[1]
 
 
+def test_step_sizes_that_ignore_delays_are_named():
+    def run(step_sizes):
+        cluster = Cluster(compute=NOISY_COMPUTE, links=decentral.Links(latency_s=1.0))
+        return simulate(
+            problem.quadratic(n=8, d=3),
+            RING,
+            decentral.DADAO(step_sizes=step_sizes),
+            cluster=cluster,
+            stop=100.0,
+        )
+
+    assert 'The likely cause is step_sizes="paper"' in warning_of(lambda: run("paper"))[1]
+    assert run("cluster").warnings == ()
+
+
 def test_a_resumed_run_remembers_its_unrecorded_start():
     def start():
         method, record = decentral.SGD(sgd(3.0)), Record(times_s=(10.0, 20.0))
@@ -161,7 +177,8 @@ def test_starved_edges_are_named(monkeypatch):
     assert all(i % 2 == 0 and j == i + 1 for i, j in named)
     assert "and 4 more" in message
     assert "slow links, on which a message takes up to 2 s" in message
-    assert ('pairing="released"' in message) == hasattr(RELEASED_PAIRING, "pairing")
+    assert 'pairing="released"' in message
+    events(arguments[0], Rendezvous(), *arguments[2:])  # The remedy works.
 
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 1000)
     streamed, again = warning_of(lambda: events(*arguments, record=Record(trace=False), stream=True))
@@ -234,6 +251,17 @@ def test_a_protocol_warns_once_with_the_name_of_the_algorithm(keep, monkeypatch)
     assert result.warnings == (message,)
 
 
+def test_saturation_reaches_the_result():
+    cluster = Cluster(links=decentral.Links(bandwidth_bytes_per_s=1.0))
+    result, message = warning_of(
+        lambda: simulate(
+            bowl(), RING, Gossip(sgd(0.1)), decentral.Mailbox(), cluster=cluster, stop=200.0, seeds=2
+        )
+    )
+    assert re.match("gossip: .* is saturated", message)
+    assert result.warnings == (message,)
+
+
 def spec(**tables):
     return {
         "name": "small", "seeds": 2, "topology": {"kind": "ring", "n": 8}, "problem": {"kind": "quadratic", "d": 3},
@@ -285,6 +313,13 @@ def test_a_sweep_warns_once_and_never_chooses_a_diverged_run(tmp_path):
     assert [best.run for best in found.best()] == [found.runs[3]]
     page = report(found.folder).read_text()
     assert page.count("gossip: the run diverged") == 3
+
+
+def test_a_figure_may_diverge_on_purpose_without_a_warning(tmp_path):
+    (tmp_path / "wild.toml").write_text(tomli_w.dumps(spec()))
+    experiment = Experiment(str(tmp_path / "wild.toml"), folder="wild")
+    experiment.make(tmp_path)
+    assert experiment.open(tmp_path).results["gossip"].diverged_seeds == (0, 1)
 
 
 def test_the_league_counts_a_diverged_run_as_failed(tmp_path):

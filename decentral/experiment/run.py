@@ -344,6 +344,10 @@ def keeping_warnings(told: list[str], *, aloud: bool = True) -> Iterator[None]:
     # It makes Python forget what it has shown: of two runs in one process both are to hear of the same.
     with warnings.catch_warnings():
         warnings.showwarning = show
+        if (
+            not aloud
+        ):  # The caller decides what becomes of them, so the filters must not hide or raise them here.
+            warnings.simplefilter("always", RunWarning)
         yield
 
 
