@@ -142,6 +142,10 @@ class _Nic:
         return inf if spare >= -_TOLERANCE * self.capacity else 0.0
 
 
+_LAST_ENTRY = NEVER, -1, _Nic(inf)
+"""A heap entry that is valid but never due, so that the heaps are never empty."""
+
+
 def _drop_outdated(heap: list) -> None:
     heap[:] = [entry for entry in heap if entry[1] == entry[2].stamp]
     heapify(heap)
@@ -171,7 +175,9 @@ class FairSharing:
         self._flows: dict[int, _Flow] = {}
         self._nics: dict[int, _Nic] = {}
         self._outdated: list[_Nic] = []
-        self._ends: list[tuple[int, int, Any]] = []
+        # Heaps of (time, stamp, owner). The few but volatile entries of NICs are kept apart from the many of single flows.
+        self._flow_ends: list[tuple[int, int, Any]] = [_LAST_ENTRY]
+        self._nic_ends: list[tuple[int, int, Any]] = [_LAST_ENTRY]
         self._stamp, self._now_ns = 0, 0
 
     @cached_property
@@ -200,13 +206,15 @@ class FairSharing:
             nic.n_flows += 1
             if nic.lone is not None:
                 other, nic.lone = nic.lone, None
-                self._attach(other, self._detach(other))
+                remaining = self._remaining_bytes(other)
+                self._detach(other)
+                self._attach(other, remaining)
         self._attach(flow, size_bytes)
         return True
 
     def next_finish_ns(self) -> int:
         """Update the rates, and return when the next transmission ends, or ``NEVER`` if none is in progress."""
-        outdated, ends = self._outdated, self._ends
+        outdated, flow_ends, nic_ends = self._outdated, self._flow_ends, self._nic_ends
         if outdated:
             is_coupled = False
             for nic in outdated:  # The list grows as changes propagate.
@@ -216,14 +224,18 @@ class FairSharing:
             if is_coupled:
                 self._update_coupled_flows()
             outdated.clear()
-            if len(ends) > 4 * self.unfinished + 64:
-                _drop_outdated(ends)
-        while ends:
-            time_ns, stamp, owner = ends[0]
-            if stamp == owner.stamp:
-                return time_ns
-            heappop(ends)
-        return NEVER
+            if len(flow_ends) + len(nic_ends) > 4 * self.unfinished + 64:
+                _drop_outdated(flow_ends)
+                _drop_outdated(nic_ends)
+        flow_ns, stamp, flow = flow_ends[0]
+        while stamp != flow.stamp:
+            heappop(flow_ends)
+            flow_ns, stamp, flow = flow_ends[0]
+        nic_ns, stamp, nic = nic_ends[0]
+        while stamp != nic.stamp:
+            heappop(nic_ends)
+            nic_ns, stamp, nic = nic_ends[0]
+        return flow_ns if flow_ns < nic_ns else nic_ns
 
     def finish(self, now_ns: int) -> list[tuple[Any, Any]]:
         """End the transmissions that are due, and begin the next one on each of their links.
@@ -232,17 +244,18 @@ class FairSharing:
             For each transmission that ended, its item and the item of its successor on the link, or None.
         """
         self._now_ns = now_ns
-        ends, finished = self._ends, []
-        while ends and ends[0][0] <= now_ns:
-            _, stamp, owner = heappop(ends)
-            if stamp != owner.stamp:
+        flow_ends, nic_ends, finished = self._flow_ends, self._nic_ends, []
+        while flow_ends[0][0] <= now_ns:
+            _, stamp, flow = heappop(flow_ends)
+            if stamp == flow.stamp:
+                finished.append(self._complete(flow))
+        while nic_ends[0][0] <= now_ns:
+            _, stamp, nic = heappop(nic_ends)
+            if stamp != nic.stamp:
                 continue
-            if type(owner) is _Flow:
-                finished.append(self._complete(owner))
-                continue
-            if not owner.is_outdated:
-                self._touch(owner)
-            members, reached = owner.ends, owner.served + owner.level / 2
+            if not nic.is_outdated:
+                self._touch(nic)
+            members, reached = nic.ends, nic.served + nic.level * 0.5
             # The first member is due by construction. Taking it unconditionally guards against rounding errors.
             while True:
                 _, stamp, flow = heappop(members)
@@ -295,9 +308,9 @@ class FairSharing:
     def _run_at(self, flow: _Flow, rate: float, remaining: float) -> None:
         flow.rate, flow.remaining, flow.since_ns = rate, remaining, self._now_ns
         flow.stamp = self._stamp = self._stamp + 1
-        duration_ns = remaining / rate if remaining > 0 else 0
+        duration_ns = remaining / rate if remaining > 0.0 else 0.0
         end_ns = self._now_ns + (int(duration_ns + 0.5) if duration_ns < _LONGEST_NS else LONGEST_NS)
-        heappush(self._ends, (end_ns, flow.stamp, flow))
+        heappush(self._flow_ends, (end_ns, flow.stamp, flow))
 
     def _follow_level(self, flow: _Flow, nic: _Nic, remaining: float) -> None:
         flow.rate, flow.remaining = None, nic.served + remaining
@@ -333,23 +346,31 @@ class FairSharing:
         else:
             self._run_at(flow, flow.limit, remaining)
 
-    def _detach(self, flow: _Flow) -> float:
-        """Remove a flow from the accounts of its NICs, and return the bytes that it has left to send."""
-        nics, rate, flow.stamp = flow.competes_at, flow.rate, -1
-        for nic in nics:
+    def _remaining_bytes(self, flow: _Flow) -> float:
+        if flow.rate is not None:
+            return flow.remaining - flow.rate * (self._now_ns - flow.since_ns)
+        nic = flow.competes_at[0]
+        return flow.remaining - nic.served - nic.level * (self._now_ns - nic.since_ns)
+
+    def _detach(self, flow: _Flow) -> None:
+        """Remove a flow from the accounts of its NICs."""
+        nics, flow.stamp = flow.competes_at, -1
+        if len(nics) == 1:
+            nic = nics[0]
             if not nic.is_outdated:
                 self._touch(nic)
-            if len(nics) == 2:
-                del nic.coupled[flow]
-                continue
             place = bisect_left(nic.ranks, flow.rank)
             del nic.ranks[place], nic.members[place]
-            if rate is None:
+            if flow.rate is None:
                 nic.followers -= 1
-                return flow.remaining - nic.served
-            nic.split -= 1
-            nic.limited_rate = nic.limited_rate - rate if nic.split else 0.0
-        return flow.remaining - (rate or 0.0) * (self._now_ns - flow.since_ns)
+            else:
+                nic.split -= 1
+                nic.limited_rate = nic.limited_rate - flow.limit if nic.split else 0.0
+            return
+        for nic in nics:
+            del nic.coupled[flow]
+            if not nic.is_outdated:
+                self._touch(nic)
 
     def _balance(self, nic: _Nic) -> None:
         """Recompute the level of a NIC from the levels of its neighbors, and schedule the end of its next member."""
@@ -367,7 +388,7 @@ class FairSharing:
             flow = members[nic.split]
             nic.limited_rate = nic.limited_rate - flow.limit if nic.split else 0.0
             self._follow_level(flow, nic, flow.remaining - flow.limit * (self._now_ns - flow.since_ns))
-            level = nic.fair_level(limits)
+            level = nic.fair_level(limits) if coupled else (nic.capacity - nic.limited_rate) / nic.followers
         while nic.followers and members[nic.split].limit < level:
             flow = members[nic.split]
             nic.split, nic.followers = nic.split + 1, nic.followers - 1
@@ -393,9 +414,9 @@ class FairSharing:
         while ends[0][1] != ends[0][2].stamp:
             heappop(ends)
         remaining = ends[0][0] - nic.served
-        duration_ns = remaining / nic.level if remaining > 0 else 0
+        duration_ns = remaining / nic.level if remaining > 0.0 else 0.0
         end_ns = self._now_ns + (int(duration_ns + 0.5) if duration_ns < _LONGEST_NS else LONGEST_NS)
-        heappush(self._ends, (end_ns, nic.stamp, nic))
+        heappush(self._nic_ends, (end_ns, nic.stamp, nic))
 
     def _update_coupled_flows(self) -> None:
         now_ns = self._now_ns
