@@ -238,7 +238,7 @@ def protocols() -> dict[str, tuple]:
 def on_cluster(name: str, n: int):
     """``(timeline, network, algorithm)`` of a protocol on a ring; ``timeline(time_s)`` is its trace at seed 0.
 
-    Gradients take a second (log-normal), messages of DIMENSION floats 50 ms and next to nothing for the network cards. Poisson
+    Gradients take a second (log-normal), messages of DIMENSION floats 50 ms and next to nothing on their links. Poisson
     clocks know neither.
     """
     from decentral import Cluster, Links, Network, Time, topology
@@ -560,7 +560,10 @@ def contention(table: Table, quick: bool) -> None:
     from decentral.timing.compute import LogNormal
 
     table.section("Contention: messages of 1,000 bytes, log-normal compute times, latency 10 ms")
-    sgd, client_rates = {"kind": "sgd", "learning_rate": 0.1}, np.random.default_rng(0).uniform(100, 1000, 999)
+    sgd, client_rates = (
+        {"kind": "sgd", "learning_rate": 0.1},
+        np.random.default_rng(0).uniform(100, 1000, 999),
+    )
     scenarios = {
         "server, 1,000 clients": (
             decentral.Server(), decentral.SGD(sgd), topology.named("ring", n=1000), 1 / 4,
@@ -582,7 +585,9 @@ def contention(table: Table, quick: bool) -> None:
             network = protocol.network(graph, demand, Cluster(LogNormal(1.0, 0.3), links))
             timeline = partial(protocol.timeline, network, Time(time_s / 4 if quick else time_s), 0)
             sides[case], events[case] = clock(timeline), len(timeline())
-        rates = {case: events[case] / seconds for case, seconds in take_turns(sides, 1 if quick else 3).items()}
+        rates = {
+            case: events[case] / seconds for case, seconds in take_turns(sides, 1 if quick else 3).items()
+        }
         table.add(f"{name}, unlimited bandwidth", rates["unlimited"], "events/s")
         for case in cases:
             table.add(f"{name}, {case} / unlimited", rates[case] / rates["unlimited"], "x", at_least=at_least)

@@ -39,7 +39,7 @@ N = 3
 RING = topology.named("ring", n=N)
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.02, "momentum": 0.5}
 ADAM = {"kind": "adam", "learning_rate": 0.02}
-CLUSTER = d.Cluster(Gamma(0.01, 4.0), d.Links(latency_s=0.002, bandwidth_bytes_per_s=1e5), speeds=(1.0, 0.6))
+CLUSTER = d.Cluster(Gamma(0.01, 4.0), d.Links(latency_s=0.002, nic_bytes_per_s=1e5), speeds=(1.0, 0.6))
 STOP = d.Gradients(90)
 WAYS = {
     "rendezvous": (d.A2CiD2, d.Rendezvous()),

@@ -1,10 +1,10 @@
-"""Mailbox: messages that queue at network cards, against hand-made schedules and the theory of queues."""
+"""Mailbox: messages that share links and NICs, against hand-made schedules and the theory of queues."""
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_rendezvous import check, clusters, disjoint, graphs, rows, same_as_start, timeline
+from test_rendezvous import check, clusters, graphs, rows, same_as_start, timeline
 
 from decentral.analysis.timeline import bytes_per_link
 from decentral.errors import InvalidInput
@@ -50,28 +50,29 @@ def test_two_workers_of_unequal_speed():
 @pytest.mark.parametrize(
     ("duplex", "arrivals"),
     [
-        # 1 and 2 reach the hub at once and enter one after the other; the hub's own message leaves beside them.
-        ("full", [(1.375, 0), (1.375, 1), (1.625, 0)]),
-        # The hub's own message leaves first (1 - 1.25), then 1's (asked 1.125) and 2's enter: 1.5, 1.75. 1's card is free
-        # again at 1.25, when the hub's first byte has been there since 1.125.
-        ("half", [(1.5, 0), (1.5, 1), (1.75, 0)]),
+        # The messages of 1 and 2 share the hub's incoming NIC, while its own message leaves at full rate.
+        ("full", [(1.375, 1), (1.625, 0), (1.625, 0)]),
+        # All three messages share the hub's NIC.
+        ("half", [(1.875, 0), (1.875, 0), (1.875, 1)]),
     ],
 )
-def test_three_workers_and_the_hubs_card(duplex, arrivals):
-    links = Links(latency_s=0.125, bandwidth_bytes_per_s=400.0, duplex=duplex)
+def test_three_workers_and_the_hubs_nic(duplex, arrivals):
+    links = Links(latency_s=0.125, nic_bytes_per_s=400.0, duplex=duplex)
     trace = timeline(Mailbox(peer="cyclic"), named("star", n=3), Cluster(links=links), 1.9, message_bytes=100)
     assert sorted(row[0::2] for row in rows(trace, "receive")) == arrivals
 
 
-def test_what_one_worker_sends_leaves_one_after_the_other():
+@pytest.mark.parametrize(("nic_bytes_per_s", "arrival_s"), [(np.inf, 1.375), (600.0, 1.625)])
+def test_the_messages_of_one_worker_share_only_its_nic(nic_bytes_per_s, arrival_s):
+    links = Links(0.125, 400.0, nic_bytes_per_s)
     protocol = Mailbox(messages_per_gradient=3.0, peer="cyclic")
     log = Recorded(values=((1.0, 9.0, 9.0, 9.0),))
     trace = timeline(
-        protocol, named("complete", n=4), Cluster(compute=log, links=SLOW), 1.99, message_bytes=100
+        protocol, named("complete", n=4), Cluster(compute=log, links=links), 1.99, message_bytes=100
     )
     assert meetings(trace) == [
         *((1.0, "send", 0, k) for k in range(3)),
-        *((1.375 + 0.25 * k, "receive", k + 1, k) for k in range(3)),
+        *((arrival_s, "receive", k + 1, k) for k in range(3)),
     ]
 
 
@@ -177,28 +178,24 @@ def test_nothing_is_faster_than_a_card():
         cluster = Cluster(compute=Exponential(1.0), links=links)
         if kind == "star":
             # 8 messages of 0.25 s each second for the hub
-            with pytest.warns(UserWarning, match="NIC of worker 0 is offered 2 s of transmission per second"):
+            with pytest.warns(UserWarning, match="incoming NIC of worker 0 is saturated"):
                 trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)
         else:
             trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)
         received[kind] = np.bincount([row[2] for row in rows(trace, "receive")], minlength=n)
-    assert horizon / 0.25 - 12 < received["star"][0] <= horizon / 0.25  # busy from the first message on
+    assert horizon / 0.25 - 16 < received["star"][0] <= horizon / 0.25  # busy from the first message on
     for kind in ("ring", "complete"):
         # As many as were sent: Poisson(1,800), 4.5 standard deviations
         assert received[kind].sum() == pytest.approx(n * horizon, abs=4.5 * np.sqrt(n * horizon) + 3)
 
 
-def test_half_duplex_doubles_the_load():
-    links = Links(bandwidth_bytes_per_s=400.0, duplex="half")
-    with pytest.warns(UserWarning, match=r"offered 1.33 s"):
-        timeline(
-            Mailbox(), named("ring", n=4), Cluster(compute=Constant(0.375), links=links), 1, message_bytes=100
-        )
-    with pytest.warns(UserWarning, match=r"offered 1.33 s"):
-        timeline(
-            Mailbox(reply=True), named("ring", n=4),
-            Cluster(compute=Constant(0.375), links=Links(bandwidth_bytes_per_s=400.0)), 1, message_bytes=100,
-        )  # fmt: skip
+@pytest.mark.parametrize(("duplex", "reply"), [("half", False), ("full", True)])
+def test_half_duplex_and_replies_double_the_load(duplex, reply):
+    cluster = Cluster(Constant(0.375), Links(nic_bytes_per_s=400.0))
+    timeline(Mailbox(peer="cyclic"), named("ring", n=4), cluster, 200, message_bytes=100)
+    cluster = Cluster(Constant(0.375), Links(nic_bytes_per_s=400.0, duplex=duplex))
+    with pytest.warns(UserWarning, match="NIC of worker . is saturated"):
+        timeline(Mailbox(peer="cyclic", reply=reply), named("ring", n=4), cluster, 200, message_bytes=100)
 
 
 # -- what goes wrong ---------------------------------------------------------------------------------------------------
@@ -265,7 +262,7 @@ def test_the_networks_rates():
 # -- properties --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.filterwarnings("ignore:mailbox")
+@pytest.mark.filterwarnings("ignore:.*is saturated")
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())
 def test_whatever_the_cluster(data):
@@ -300,13 +297,6 @@ def test_whatever_the_cluster(data):
             assert longer.duration_s[event] == pytest.approx(longer.time_s[event] - since, abs=1e-9)
     under_way = len(sent) - len(closed)
     assert longer.counts["send"] == longer.counts["receive"] + longer.counts["drop"] + under_way
-    links = cluster.links
-    if type(links) is Links and links.jitter == "none" and np.isfinite(links.bandwidth_bytes_per_s):
-        # No card lets two messages in at once.
-        through = 100 / links.bandwidth_bytes_per_s
-        for worker in range(topology.n):
-            ends = [row[0] for row in rows(longer, "receive", "drop") if row[2] == worker]
-            assert disjoint([(end - through + 2e-9, end) for end in ends])
 
 
 def test_a_stop_by_gradients():

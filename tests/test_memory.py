@@ -10,7 +10,7 @@ from decentral.engine import stream
 from decentral.experiment import memory
 from decentral.protocol import Mailbox
 
-pytestmark = pytest.mark.filterwarnings("ignore:mailbox")
+pytestmark = pytest.mark.filterwarnings("ignore:.*is saturated")
 
 N, D = 4, 5000
 MODEL_BYTES = 8 * D

@@ -229,6 +229,7 @@ def occupied(trace, stages, worker):
     return forward, backward
 
 
+@pytest.mark.filterwarnings("ignore:.*is saturated")
 @settings(deadline=None, max_examples=60)
 @given(PROTOCOL, LINKS, st.integers(2, 6), st.integers(1, 3), st.integers(0, 99))
 def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
@@ -343,9 +344,9 @@ def test_who_met_is_read_off_the_trace():
 
 
 def test_a_slow_link_sets_the_rate():
-    """A token takes 4 s between stages 1 and 2, longer than any pass; what goes down leaves and enters by the same cards."""
-    cluster = Cluster(links=Links(bandwidth_bytes_per_s=10.0))
-    for down, each_s in ((0, 4.0), (1, 4.1)):
+    """A token takes 4 s between stages 1 and 2, longer than any pass; a message back delays it by 0.1 s at each of its NICs."""
+    cluster = Cluster(links=Links(nic_bytes_per_s=10.0))
+    for down, each_s in ((0, 4.0), (1, 4.2)):
         tokens = ((10, down), (40, down), (10, down))
         trace = run(Pipeline(window=20), 4, Gradients(100), cluster=cluster, token_bytes=tokens)
         assert steady_rate(trace) == pytest.approx(1 / each_s, rel=1e-6)

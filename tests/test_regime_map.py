@@ -7,6 +7,7 @@ import pytest
 
 from decentral.experiment.figures import load_script
 from decentral.experiment.shapes import shapes_of, size_of
+from decentral.timing.transport import LinkTable
 
 MAP = load_script(Path(__file__).parents[1] / "paper_figures" / "regime_map.py")
 
@@ -46,8 +47,8 @@ def test_every_cell_has_the_ratio_and_the_spread_it_says():
         speeds = cluster.speed_of(spec.topology.n, seed=3)
         assert speeds.max() / speeds.min() == pytest.approx(spread, rel=1e-6)
         assert cluster.gradient_rate(spec.topology.n) == pytest.approx(1 / MAP.GRADIENT_S, rel=1e-6)
-        _, ns_per_byte = cluster.links.arc_arrays(np.array([0]), np.array([1]), seed=3)
-        assert ns_per_byte[0] * MAP.MESSAGE_BYTES / 1e9 == pytest.approx(ratio * MAP.GRADIENT_S)
+        message_ns = LinkTable.between(cluster.links, [0], [1], MAP.MESSAGE_BYTES, 3).transmission_ns[0]
+        assert message_ns / 1e9 == pytest.approx(ratio * MAP.GRADIENT_S)
 
 
 def test_the_problem_sends_what_the_ratio_assumes_and_leaves_no_worker_without_data():

@@ -68,6 +68,7 @@ def clusters(draw, n):
         st.sampled_from(
             [
                 Links(latency_s=latency, bandwidth_bytes_per_s=rate, **common),
+                Links(latency_s=latency, nic_bytes_per_s=rate, **common),
                 NodeLinks(node_size=2, inter_latency_s=latency, nic_bytes_per_s=rate, **common),
             ]
         )
@@ -225,17 +226,17 @@ def test_fractions_accumulate():
     assert [row[0] for row in rows(trace, "exchange_start")] == [0, 4, 7, 10, 14, 17, 20]
 
 
-@pytest.mark.parametrize(("duplex", "ends"), [("full", [1.25, 1.25]), ("half", [2.0, 2.0])])
-def test_half_duplex_cards_send_then_receive(duplex, ends):
+@pytest.mark.parametrize(("duplex", "ends"), [("full", [1.25, 1.25]), ("half", [2.25, 2.25])])
+def test_both_messages_of_an_exchange_share_half_duplex_nics(duplex, ends):
     links = Links(latency_s=0.25, nic_bytes_per_s=100.0, duplex=duplex)
     trace = timeline(
-        Rendezvous(count="fixed"), named("path", n=2), Cluster(links=links), 2, message_bytes=100
+        Rendezvous(count="fixed"), named("path", n=2), Cluster(links=links), 2.3, message_bytes=100
     )
     assert [row[0] for row in rows(trace, "exchange_commit")] == ends
 
 
-def test_workers_of_a_node_share_its_card():
-    # Nodes {0, 1} and {2, 3}; 0-2 and 1-3 both cross, each message 1 s: the second follows the first.
+def test_workers_of_a_node_share_its_nic():
+    # Nodes {0, 1} and {2, 3}; 0-2 and 1-3 both cross, and each message would take 1 s alone.
     links = NodeLinks(node_size=2, inter_latency_s=0.25, nic_bytes_per_s=100.0)
     graph = nx.compose(nx.empty_graph(4), nx.Graph([(0, 2), (1, 3), (0, 3)]))
     trace = timeline(
@@ -246,8 +247,8 @@ def test_workers_of_a_node_share_its_card():
         message_bytes=100,
     )
     assert [(row[0], row[2]) for row in rows(trace, "exchange_commit")] == [
-        (1.25, 0),
-        (1.25, 2),
+        (2.25, 0),
+        (2.25, 2),
         (2.25, 1),
         (2.25, 3),
     ]

@@ -114,17 +114,13 @@ def test_ringmaster_refuses_late_gradients():
     assert (delays(run(Server(max_delay=1), cluster, 8, 50.0)) == 0).all()
 
 
-def test_queues_at_the_servers_nic():
-    """Gradients of 0.01 s and messages of 1 s: each NIC direction carries one a second, whoever has to wait."""
-    cluster = Cluster(Constant(0.01), Links(nic_bytes_per_s=1000.0))
-    trace = run(Server(), cluster, 8, 200.0)
-    names, worker, _ = columns(trace)
-    for name in ("pull", "push"):
-        np.testing.assert_allclose(np.diff(trace.time_s[names == name]), 1.0)
-    assert worker[names == "push"][:16].tolist() == [*range(8)] * 2  # first come, first served
-    assert trace.duration_s[names == "push"].min() == pytest.approx(1.0)
-    half = run(Server(), Cluster(Constant(0.01), Links(nic_bytes_per_s=1000.0, duplex="half")), 8, 200.0)
-    assert half.counts["push"] == pytest.approx(trace.counts["push"] / 2, rel=0.05)
+@pytest.mark.parametrize("duplex", ["full", "half"])
+def test_equal_workers_share_the_servers_nic_in_lockstep(duplex):
+    """Eight messages of 1 s each take 8 s together. The workers download, compute for 0.01 s and upload simultaneously."""
+    trace = run(Server(), Cluster(Constant(0.01), Links(nic_bytes_per_s=1000.0, duplex=duplex)), 8, 200.0)
+    pushes = columns(trace)[0] == "push"
+    np.testing.assert_allclose(trace.time_s[pushes], 16.01 * np.arange(1, 13).repeat(8))
+    np.testing.assert_allclose(trace.duration_s[pushes], 8.0)
 
 
 def test_a_message_takes_latency_and_transmission():

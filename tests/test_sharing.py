@@ -1,4 +1,4 @@
-"""Max-min fair sharing of links and NICs, against an independent reference and against SimGrid."""
+"""Max-min fair sharing of links and NICs, against an independent reference."""
 
 import math
 
@@ -21,15 +21,17 @@ def progressive_filling(uses, capacity):
     return rates
 
 
-def reference_finish_s(table, links, start_s, sizes):
-    """Return the finish times from a fluid simulation that recomputes all rates at every event."""
-    uses = (table.resources[links][:, :, None] == np.arange(len(table.capacity_bytes_per_s))).any(axis=1)
+def reference_finish_s(uses, capacity, links, start_s, sizes):
+    """Return the finish times from a fluid simulation that recomputes all rates at every event.
+
+    ``uses`` is a mask of shape (messages, resources). Messages with the same entry in ``links`` are sent in order.
+    """
     left, finish_s, now_s = np.array(sizes, float), np.full(len(links), np.inf), 0.0
     order = np.argsort(start_s, kind="stable")
     while np.isinf(finish_s).any():
         queued = order[np.isinf(finish_s[order]) & (start_s[order] <= now_s)]
         heads = queued[np.unique(links[queued], return_index=True)[1]]
-        rates = progressive_filling(uses[heads], table.capacity_bytes_per_s)
+        rates = progressive_filling(uses[heads], capacity)
         ends_s = now_s + left[heads] / rates
         next_s = min(ends_s.min(initial=np.inf), start_s[start_s > now_s].min(initial=np.inf))
         left[heads] -= rates * (next_s - now_s)
@@ -70,9 +72,11 @@ def test_finish_times_equal_those_of_progressive_filling(shape):
             start_ns, sizes = rng.integers(0, 20 * 10**9, messages), rng.uniform(10, 500, messages)
         else:
             start_ns, sizes = rng.integers(0, 5, messages) * 10**9, np.full(messages, 200.0)
+        capacity = table.capacity_bytes_per_s
+        uses = (table.resources[links][:, :, None] == np.arange(len(capacity))).any(axis=1)
         np.testing.assert_allclose(
             finish_times_ns(table, links, start_ns, sizes) / 1e9,
-            reference_finish_s(table, links, start_ns / 1e9, sizes),
+            reference_finish_s(uses, capacity, links, start_ns / 1e9, sizes),
             atol=1e-6, rtol=0, err_msg=f"seed {seed}",
         )  # fmt: skip
 

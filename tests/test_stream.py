@@ -189,11 +189,11 @@ def test_what_is_said_of_a_stream_is_said_once(windows):
     """As often as of a timeline, however often the stream is gone through."""
     waits = Rendezvous(count="fixed", wait=True)
     path, away = topology.named("path", n=4), Cluster(faults=Faults(down=((1, 1.5, np.inf),)))
-    links = Links(bandwidth_bytes_per_s=50.0)
+    links = Links(nic_bytes_per_s=50.0)
     cases = [
         (waits, clocks(waits, away, path), Time(100.0), "1 of 4 workers .* worker 0 waits for 1"),
-        (Mailbox(), clocks(Mailbox(), Cluster(links=links)), Time(100.0), "offered 2 s of transmission"),
-        (Mailbox(), clocks(Mailbox(), Cluster(links=links)), Gradients(500), "offered 2 s of transmission"),
+        (Mailbox(), clocks(Mailbox(), Cluster(links=links)), Time(100.0), "NIC of worker . is saturated"),
+        (Mailbox(), clocks(Mailbox(), Cluster(links=links)), Gradients(500), "NIC of worker . is saturated"),
     ]
     for protocol, network, stop, words in cases:
         with pytest.warns(UserWarning, match=words) as kept:

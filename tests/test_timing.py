@@ -257,27 +257,32 @@ def arcs(n):
     return pairs[:, 0], pairs[:, 1]
 
 
+def link_times(links, sources, targets, seed):
+    """Return each link's latency and its time per byte without contention, in nanoseconds."""
+    table = LinkTable.between(links, sources, targets, 1, seed)
+    return table.latency_ns, table.transmission_ns
+
+
 def test_a_message_takes_the_smallest_bandwidth_on_its_way():
     links = Links(latency_s=1e-3, bandwidth_bytes_per_s=1e9, nic_bytes_per_s=(2e9, 1e8, 5e8))
-    latency, per_byte = links.arc_arrays([0, 0, 2, 3], [3, 1, 0, 2], 0)
+    latency, per_byte = link_times(links, [0, 0, 2, 3], [3, 1, 0, 2], 0)
     assert latency.tolist() == [10**6] * 4
     np.testing.assert_allclose(per_byte, [1.0, 10.0, 2.0, 2.0])
-    assert Links().arc_arrays([0], [1], 0)[1].tolist() == [0.0], "infinitely fast"
-    assert [column.tolist() for column in links.ports([0, 3], [3, 1])] == [[0, 3], [3, 1]]
+    assert link_times(Links(), [0], [1], 0)[1].tolist() == [0.0], "infinitely fast"
 
 
 def test_latency_is_drawn_once_per_directed_link():
     """Mean and spread of the logarithm over 9,900 links, 5 standard errors."""
     links = Links(latency_s=0.02, latency_sigma=0.5)
     sources, targets = arcs(100)
-    latency, _ = links.arc_arrays(sources, targets, 4)
-    np.testing.assert_array_equal(links.arc_arrays(sources[50:60], targets[50:60], 4)[0], latency[50:60])
-    back, _ = links.arc_arrays(targets, sources, 4)
+    latency, _ = link_times(links, sources, targets, 4)
+    np.testing.assert_array_equal(link_times(links, sources[50:60], targets[50:60], 4)[0], latency[50:60])
+    back, _ = link_times(links, targets, sources, 4)
     assert (back != latency).all(), "each way its own"
     logs = np.log(latency / 0.02e9)
     assert abs(logs.mean() + 0.125) < 5 * 0.5 / np.sqrt(logs.size)
     assert abs(logs.std() - 0.5) < 5 * 0.5 / np.sqrt(2 * logs.size)
-    assert not np.array_equal(links.arc_arrays(sources, targets, 5)[0], latency)
+    assert not np.array_equal(link_times(links, sources, targets, 5)[0], latency)
 
 
 @pytest.mark.parametrize(("jitter", "law"), [("exponential", stats.expon()), ("log_normal", None)])
@@ -311,10 +316,9 @@ def test_nodes():
         inter_bytes_per_s=1e11,
         nic_bytes_per_s=5e10,
     )
-    latency, per_byte = links.arc_arrays([0, 0, 7], [3, 4, 4], 0)
+    latency, per_byte = link_times(links, [0, 0, 7], [3, 4, 4], 0)
     assert latency.tolist() == [1000, 10_000, 1000]
     np.testing.assert_allclose(per_byte, [1 / 300, 1 / 50, 1 / 300])
-    assert [column.tolist() for column in links.ports([0, 0, 7], [3, 4, 0])] == [[-1, 0, 1], [-1, 1, 0]]
 
 
 def test_sites():
@@ -326,7 +330,7 @@ def test_sites():
         nic_bytes_per_s=(1e12, 1e12, 5e7),
         placement=(0, 1, 0, 1),
     )
-    latency, per_byte = links.arc_arrays([0, 1, 0, 1], [1, 0, 2, 3], 0)
+    latency, per_byte = link_times(links, [0, 1, 0, 1], [1, 0, 2, 3], 0)
     assert latency.tolist() == [10_000_000, 30_000_000, 100_000, 100_000]
     np.testing.assert_allclose(per_byte, [10.0, 5.0, 20.0, 1.0])
 
@@ -338,7 +342,7 @@ def test_the_diagonal_of_a_table_is_not_used(sites):
     latency = np.where(np.eye(sites, dtype=bool), -1.0, 0.5)
     links = TableLinks(*(tuple(map(tuple, table.tolist())) for table in (latency, bandwidth)))
     links = links.placed([*range(sites), 0])
-    latency_ns, per_byte = links.arc_arrays([0, 0], [sites, sites - 1], 0)
+    latency_ns, per_byte = link_times(links, [0, 0], [sites, sites - 1], 0)
     assert latency_ns.tolist() == [0, 0 if sites == 1 else 500_000_000]
     assert not per_byte.any()
 

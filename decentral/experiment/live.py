@@ -261,9 +261,13 @@ def _check(name: str, run: Conditions, problem: Problem, algorithm: Algorithm, n
             run.record.schedule(
                 Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
             )
-    if isinstance(cluster.links, NodeLinks) and 1 < len(set(cluster.links.site_of(np.arange(n)))) < n:
+    links = cluster.links
+    has_nics = isinstance(links, NodeLinks) and links.nic_bytes_per_s < np.inf
+    if has_nics and 1 < len(set(links.site_of(np.arange(n)))) < n:
         warnings.warn(
-            "live: workers of a node do not queue for its network card; each has one.", stacklevel=4
+            "live: the workers of a node do not share its NIC, so each gets the full cluster.links.nic_bytes_per_s. "
+            "Use simulate to include their contention.",
+            stacklevel=4,
         )
 
 

@@ -125,7 +125,11 @@ class Simulator(Environment):
     @property
     def stalled(self) -> bool:
         """Whether no event will ever happen again, although a worker is up and the horizon has not been reached."""
-        return self.now_ns < self.horizon_ns and min(self.heap[0][0], self._sharing.next_finish_ns()) >= LONGEST_NS and self.has_worker_up
+        return (
+            self.now_ns < self.horizon_ns
+            and min(self.heap[0][0], self._sharing.next_finish_ns()) >= LONGEST_NS
+            and self.has_worker_up
+        )
 
     @property
     def is_idle(self) -> bool:

@@ -88,7 +88,18 @@ class _Flow:
         stamp: Identifies the flow's valid heap entry. Entries with other stamps are outdated.
     """
 
-    __slots__ = ("competes_at", "item", "limit", "nics", "rank", "rate", "remaining", "since_ns", "stamp", "waiting")
+    __slots__ = (
+        "competes_at",
+        "item",
+        "limit",
+        "nics",
+        "rank",
+        "rate",
+        "remaining",
+        "since_ns",
+        "stamp",
+        "waiting",
+    )
 
     def __init__(self, limit: float, rank: int, nics: tuple[_Nic, ...]) -> None:
         self.limit, self.rank, self.nics = limit, rank, nics
@@ -377,7 +388,9 @@ class FairSharing:
         nic.is_outdated = False
         members, coupled = nic.members, nic.coupled
         if coupled:
-            limits = [other.level if other.level < flow.limit else flow.limit for flow, other in coupled.items()]
+            limits = [
+                other.level if other.level < flow.limit else flow.limit for flow, other in coupled.items()
+            ]
             limits.sort()
             level = nic.fair_level(limits)
         else:
