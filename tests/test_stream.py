@@ -51,7 +51,7 @@ CLUSTERS = {
     "instant": Cluster(Exponential(1.0)),
     "late": Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.4), speeds=(1.0, 0.3)),
     "heavy": Cluster(Pareto(1.0, 1.3), Links(latency_s=0.1, bandwidth_bytes_per_s=1e3, jitter="exponential")),
-    "half duplex": Cluster(Markov(0.5, 4.0, 0.1, 0.2), Links(bandwidth_bytes_per_s=900.0, duplex="half")),
+    "half duplex": Cluster(Markov(0.5, 4.0, 0.1, 0.2), Links(nic_bytes_per_s=900.0, duplex="half")),
     "shared": Cluster(Recorded(values=(1.0, 0.5, 2.0)), NodeLinks(node_size=2, inter_latency_s=0.2, nic_bytes_per_s=900.0)),
     "keep": Cluster(Exponential(1.0), Links(latency_s=0.4), DOWN),
     "reset": Cluster(Exponential(1.0), Links(latency_s=0.4), dataclasses.replace(DOWN, on_return="reset")),
