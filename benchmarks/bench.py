@@ -238,7 +238,7 @@ def protocols() -> dict[str, tuple]:
 def on_cluster(name: str, n: int):
     """``(timeline, network, algorithm)`` of a protocol on a ring; ``timeline(time_s)`` is its trace at seed 0.
 
-    Gradients take a second (log-normal), messages of DIMENSION floats 50 ms and next to nothing for the network cards. Poisson
+    Gradients take a second (log-normal), messages of DIMENSION floats 50 ms and next to nothing on their links. Poisson
     clocks know neither.
     """
     from decentral import Cluster, Links, Network, Time, topology
