@@ -21,7 +21,7 @@ def everyone(from_s, until_s, n=golden.N, stagger_s=0.0):
 
 def supports_outages(name):
     try:
-        golden.asked(name, Cluster(faults=Faults(down=((0, 1.0, 2.0),))))
+        golden.asked(name, Cluster(links=LINKS, faults=Faults(down=((0, 1.0, 2.0),))))
     except InvalidInput:
         return False
     return name != "recorded"

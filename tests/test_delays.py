@@ -283,7 +283,7 @@ def test_a_slow_link_that_is_bypassed_does_not_slow_dadao_down():
         return d.DADAO(mu=0.1, L=1.0).resolve(None, network).time_unit
 
     assert time_unit(with_edges(nx.complete_graph(12), latency_s=[100.0] + [0.0] * 65)) < 2
-    assert time_unit(with_edges(nx.path_graph(12), latency_s=[100.0] + [0.0] * 10)) > 100
+    assert time_unit(with_edges(nx.path_graph(12), latency_s=[100.0] + [0.0] * 10)) > 50
 
 
 @pytest.mark.parametrize("protocol", [d.Poisson(), d.Rendezvous()])

@@ -289,7 +289,7 @@ def test_the_algorithm_may_ask_for_its_rate():
 @pytest.mark.parametrize(("kind", "at_once"), [("star", 1), ("ring", 5), ("complete", 5)])
 def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
     """An exchange takes T = 0.1 s of two streams: 1/T in a star, n/2/T where all can meet at once."""
-    protocol = Rendezvous(100.0, "fixed", "atomic")
+    protocol = Rendezvous(100.0, "fixed", "atomic", pairing="released")
     cluster = Cluster(links=Links(latency_s=0.06, nic_bytes_per_s=1e4))
     trace = timeline(protocol, named(kind, n=10), cluster, 20, message_bytes=400)
     # The one owed at the start; after 1 s there is always more to do than time for it.
@@ -524,7 +524,7 @@ def test_first_come_first_served(kind, n, owes):
     log = tuple(tuple(float((3 * k * k + 5 * w) % 7 + 1) / 4 for w in range(n)) for k in range(11))
     cluster = Cluster(compute=Recorded(values=log), links=QUARTER)
     topology = named(kind, n=n)
-    trace = timeline(Rendezvous(float(owes), "fixed"), topology, cluster, 30)
+    trace = timeline(Rendezvous(float(owes), "fixed", pairing="released"), topology, cluster, 30)
     starts = [(4 * row[0], *row[2:4]) for row in rows(trace, "exchange_start")]
     expected = in_quarters(topology, lambda w, k: round(4 * log[k % 11][w]), 1, owes, 120)
     assert starts == expected
