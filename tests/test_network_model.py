@@ -36,6 +36,7 @@ PIPELINES = named("pipelines", n=N, stages=3, broadcast=True)
 PROTOCOLS = {
     "mailbox": (Mailbox(messages_per_gradient=2.0, reply=True), COMPLETE, {}),
     "rendezvous": (Rendezvous(), RING, {}),
+    "poisson": (Poisson(max_utilization=0.7), COMPLETE, {}),
     "server": (Server(), COMPLETE, {"meetings": ("gradient",)}),
     "federated": (Federated(local_steps=1), COMPLETE, {"meetings": ("sync",)}),
     "regions": (Federated(local_steps=1, regions=3), COMPLETE, {"meetings": ("sync",)}),
