@@ -19,6 +19,7 @@ from decentral import Cluster, Faults, InvalidInput, Links, Node, NodeProtocol
 from decentral.protocol.federated import Federated
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.pipeline import Pipeline
+from decentral.protocol.poisson import Poisson
 from decentral.protocol.rendezvous import Rendezvous
 from decentral.protocol.server import Server
 from decentral.protocol.spanning_tree import SpanningTree
