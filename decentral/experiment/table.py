@@ -22,7 +22,7 @@ COLUMNS = {
     "distance_to_optimum": "distance²",
     "consensus_distance": "consensus²",
     "test_accuracy": "test acc.",
-    "test_accuracy_worst": "worst worker",
+    "test_accuracy_worst": "worst worker acc.",
     "gradients": "gradients",
     "exchanges": "exchanges",
     "messages": "messages",
