@@ -236,7 +236,8 @@ def test_figures_from_nothing_and_again(root, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
-    ["a2cid2_figure_gossip", "acco_figure_parity", "dadao_figure_rate", "optical_figure_sketch", "petra_figure_accuracy"],
+    ["a2cid2_figure_gossip", "acco_figure_parity", "dadao_figure_rate", "optical_figure_sketch", "petra_figure_accuracy",
+     "slow_links"],
 )  # fmt: skip
 def test_a_figure_of_each_paper_in_its_small_version(script, tmp_path):
     """It is drawn from small runs, judges nothing, and leaves the table alone. ``decentral figures --smoke`` does all of them."""
