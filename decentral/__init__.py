@@ -5,7 +5,7 @@ Time first, numbers second::
     spec --> timeline --> trace --> plan --> run --> record
              (when)       (IR)      (rows)   (JAX)
 
-A first run in Python (``decentral run quickstart`` is the same from a shell)::
+A first run in Python (from a shell, try ``decentral run quickstart``)::
 
     import decentral
     from decentral import problem, topology

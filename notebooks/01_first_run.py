@@ -132,7 +132,8 @@ late.groupby("algorithm")[["test_accuracy", "test_accuracy_worst", "consensus_di
 print(decentral.cite(both))
 
 # %% [markdown]
-# The same comparison from a terminal, with a folder that holds everything (spec, versions, metrics, events, plot):
+# The command below runs this comparison on a cluster with unequal speeds and link latencies. It writes a folder with the
+# spec, versions, metrics, events and plot.
 #
 # ```
 # decentral run quickstart
