@@ -68,6 +68,7 @@ def clusters(draw, n):
         st.sampled_from(
             [
                 Links(latency_s=latency, bandwidth_bytes_per_s=rate, **common),
+                Links(latency_s=latency, nic_bytes_per_s=rate, **common),
                 NodeLinks(node_size=2, inter_latency_s=latency, nic_bytes_per_s=rate, **common),
             ]
         )
@@ -225,17 +226,17 @@ def test_fractions_accumulate():
     assert [row[0] for row in rows(trace, "exchange_start")] == [0, 4, 7, 10, 14, 17, 20]
 
 
-@pytest.mark.parametrize(("duplex", "ends"), [("full", [1.25, 1.25]), ("half", [2.0, 2.0])])
-def test_half_duplex_cards_send_then_receive(duplex, ends):
+@pytest.mark.parametrize(("duplex", "ends"), [("full", [1.25, 1.25]), ("half", [2.25, 2.25])])
+def test_both_messages_of_an_exchange_share_half_duplex_nics(duplex, ends):
     links = Links(latency_s=0.25, nic_bytes_per_s=100.0, duplex=duplex)
     trace = timeline(
-        Rendezvous(count="fixed"), named("path", n=2), Cluster(links=links), 2, message_bytes=100
+        Rendezvous(count="fixed"), named("path", n=2), Cluster(links=links), 2.3, message_bytes=100
     )
     assert [row[0] for row in rows(trace, "exchange_commit")] == ends
 
 
-def test_workers_of_a_node_share_its_card():
-    # Nodes {0, 1} and {2, 3}; 0-2 and 1-3 both cross, each message 1 s: the second follows the first.
+def test_workers_of_a_node_share_its_nic():
+    # Nodes {0, 1} and {2, 3}; 0-2 and 1-3 both cross, and each message would take 1 s alone.
     links = NodeLinks(node_size=2, inter_latency_s=0.25, nic_bytes_per_s=100.0)
     graph = nx.compose(nx.empty_graph(4), nx.Graph([(0, 2), (1, 3), (0, 3)]))
     trace = timeline(
@@ -246,8 +247,8 @@ def test_workers_of_a_node_share_its_card():
         message_bytes=100,
     )
     assert [(row[0], row[2]) for row in rows(trace, "exchange_commit")] == [
-        (1.25, 0),
-        (1.25, 2),
+        (2.25, 0),
+        (2.25, 2),
         (2.25, 1),
         (2.25, 3),
     ]
@@ -288,7 +289,7 @@ def test_the_algorithm_may_ask_for_its_rate():
 @pytest.mark.parametrize(("kind", "at_once"), [("star", 1), ("ring", 5), ("complete", 5)])
 def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
     """An exchange takes T = 0.1 s of two streams: 1/T in a star, n/2/T where all can meet at once."""
-    protocol = Rendezvous(100.0, "fixed", "atomic")
+    protocol = Rendezvous(100.0, "fixed", "atomic", pairing="released")
     cluster = Cluster(links=Links(latency_s=0.06, nic_bytes_per_s=1e4))
     trace = timeline(protocol, named(kind, n=10), cluster, 20, message_bytes=400)
     # The one owed at the start; after 1 s there is always more to do than time for it.
@@ -523,7 +524,7 @@ def test_first_come_first_served(kind, n, owes):
     log = tuple(tuple(float((3 * k * k + 5 * w) % 7 + 1) / 4 for w in range(n)) for k in range(11))
     cluster = Cluster(compute=Recorded(values=log), links=QUARTER)
     topology = named(kind, n=n)
-    trace = timeline(Rendezvous(float(owes), "fixed"), topology, cluster, 30)
+    trace = timeline(Rendezvous(float(owes), "fixed", pairing="released"), topology, cluster, 30)
     starts = [(4 * row[0], *row[2:4]) for row in rows(trace, "exchange_start")]
     expected = in_quarters(topology, lambda w, k: round(4 * log[k % 11][w]), 1, owes, 120)
     assert starts == expected

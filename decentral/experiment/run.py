@@ -18,13 +18,14 @@ import jax
 import numpy as np
 
 from decentral.analysis.gantt import gantt_figure
+from decentral.analysis.link_load import link_load
 from decentral.analysis.plots import plot_metric, save_figure
 from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.analysis.timeline import summary_of
 from decentral.engine.metrics import DECIDING, require_direction
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, RunFailed, described
+from decentral.errors import InvalidInput, RunFailed, RunWarning, described
 from decentral.experiment import folder as folders
 from decentral.experiment.comparison import Comparison, load
 from decentral.experiment.divergence import Diverged
@@ -294,7 +295,9 @@ def _tuning(
     Raises:
         InvalidInput: what does not fit together.
     """
-    tune, trials = spec.tune_object(), prepare_run(trials_of(spec))
+    # Every trial would repeat what the run with the chosen values reports once.
+    with warnings.catch_warnings(action="ignore", category=RunWarning):
+        tune, trials = spec.tune_object(), prepare_run(trials_of(spec))
     assert tune is not None
     record: dict[str, Any] = {"spec": spec.as_dict(), "seeds": trials.spec.seed_list, "target": tune.target}
     record["algorithms"] = dict(done)
@@ -341,6 +344,10 @@ def keeping_warnings(told: list[str], *, aloud: bool = True) -> Iterator[None]:
     # It makes Python forget what it has shown: of two runs in one process both are to hear of the same.
     with warnings.catch_warnings():
         warnings.showwarning = show
+        if (
+            not aloud
+        ):  # The caller decides what becomes of them, so the filters must not hide or raise them here.
+            warnings.simplefilter("always", RunWarning)
         yield
 
 
@@ -421,7 +428,7 @@ def write_summary(path: Path, prepared: Prepared, results: dict[str, Result]) ->
 
 
 def write_inputs(path: Path, manifest: dict[str, Any], prepared: Prepared) -> None:
-    """Manifest, and what a first start has not written already: spec and traces."""
+    """Manifest, and what a first start has not written already: spec, traces and the load per link."""
     folders.write_json(path / "manifest.json", manifest)
     if not (path / "spec.toml").exists():
         folders.write_bytes(path / "spec.toml", prepared.resolved_toml())
@@ -429,6 +436,24 @@ def write_inputs(path: Path, manifest: dict[str, Any], prepared: Prepared) -> No
         assert isinstance(trace, Trace)
         if not (path / f"trace_{name}.npz").exists():
             trace.save(path / f"trace_{name}.npz")
+    if prepared.record.trace and not (path / "links.npz").exists():
+        folders.write_arrays(path / "links.npz", _link_loads(prepared))
+
+
+def _link_loads(prepared: Prepared) -> dict[str, np.ndarray]:
+    """Return the arrays of ``links.npz``: ``"ALGORITHM/FIELD"`` for the fields of each first seed's ``LinkLoad``.
+
+    The load is stored because a report cannot rebuild the capacities without running the spec's code.
+    """
+    arrays, loads = {}, {}
+    for name, networks in prepared.networks.items():
+        trace, demand = prepared.traces[prepared.trace_of[name]], networks[0].demand
+        assert isinstance(trace, Trace)
+        same = prepared.trace_of[name], demand.message_bytes, demand.reply_bytes, demand.model_bytes
+        if same not in loads:
+            loads[same] = link_load(trace.replica(0), prepared.conditions[name].protocol, networks[0])
+        arrays |= {f"{name}/{field}": np.asarray(value) for field, value in loads[same]._asdict().items()}
+    return arrays
 
 
 class Checkpoints:
