@@ -75,10 +75,10 @@ def draw(runs):
     note = (
         "Logistic regression on non-IID data, on a ring of 16 workers whose gradients take 100 ms at speed 1. Bandwidth is "
         "unlimited. The error is the workers' mean squared distance to the optimum, and the dashed line is the target, 1 % of "
-        f"the initial error. Lines are geometric means of {seeds(cells[8, 20])} seeds, and bands are their ranges. In each panel, "
-        "all methods but DADAO use the best of six constant learning rates for the time at which they first reach the target, "
-        "chosen on separate seeds. For all-reduce, this rate overshoots in the first step. DADAO uses its default step sizes and "
-        "sends five times as many messages as gossip. An all-reduce takes 30 latencies on the ring and 8 on the tree."
+        f"the initial error. Lines are geometric means of {seeds(cells[8, 20])} seeds, and bands are their ranges. In each "
+        "panel, all methods but DADAO use the best of six constant learning rates for the time at which they first reach the "
+        "target, chosen on separate seeds. For all-reduce, this rate overshoots in the first step. DADAO uses its default step "
+        "sizes and sends five times as many messages as gossip. An all-reduce takes 30 latencies on the ring and 8 on the tree."
     )
     with canvas("", rows=len(SPEEDS), columns=len(HORIZON_S) + 1, panel=(2.7, 2.5), note=note) as (
         figure,
