@@ -337,7 +337,7 @@ def test_dadao_warns_of_rates_too_low():
     topology = named("ring", n=10)
     clocks = Poisson(exchanges_per_s=0.5).network(topology, DADAO().demand(Network(topology)))
     with pytest.warns(
-        UserWarning, match=r"chi_1 chi_2 <= 1/2; these rates give .* raise protocol.exchanges_per_s"
+        UserWarning, match=r"chi_1 chi_2 <= 1/2; these rates give .* Raise protocol.exchanges_per_s"
     ):
         DADAO().resolve(quadratic(10, d=2), clocks)
 

@@ -512,12 +512,12 @@ def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
     topology = Topology.from_graph(graph)
     trace = dpsgd(topology, Rounds(), 5).trace
     np.testing.assert_allclose(ticks(trace, "mix")[0], [1.6, 3.2, 4.8])
-    with pytest.warns(UserWarning, match=r"cluster\.links counts"):
+    with pytest.warns(UserWarning, match=r"cluster\.links is set"):
         simulate(
             targets(3), topology, DPSGD(optimizer=STEP), Rounds(), cluster=Cluster(links=Links(1.0)), stop=1.0
         )
-    with pytest.warns(UserWarning, match=r"use Rendezvous\(\)"):
-        simulate(targets(3), topology, Gossip(optimizer=STEP), stop=1.0)
+    network = simulate(targets(3), topology, Gossip(optimizer=STEP), stop=3.0).networks[0]
+    np.testing.assert_array_less([0.2, 0.6], network.delayed.delays)
 
 
 def test_errors_say_what_the_user_calls_a_worker():
