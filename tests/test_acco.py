@@ -176,6 +176,7 @@ def test_stability_limits(algorithm, limit):
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, tuple) else "",
 )
+@pytest.mark.filterwarnings("ignore:.*the run diverged")  # WP is unstable at the larger curvature.
 def test_spectral_radii(algorithm, expected):
     """The factor per update at learning rate x curvature 0.5 and 0.9, against the roots of the recursions too."""
     a = np.array([0.5, 0.9])

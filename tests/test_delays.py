@@ -276,6 +276,36 @@ def test_the_weighted_exchanges_in_flight_are_bounded_for_any_spread_of_delays()
     assert 1.5 < np.linalg.eigvalsh(in_flight.laplacian.toarray())[-1] < 2 + 1e-9
 
 
+def test_faults_do_not_raise_the_weights():
+    """Between outages and bursts of losses, the edges run at their full rates."""
+    ring, faults = alternating_ring(8, 2.0), d.Faults(loss=0.3, crash_every_s=300.0, down_s=150.0)
+    healthy, failing = (network_of(ring, d.Cluster(faults=each)).delayed for each in (d.Faults(), faults))
+    np.testing.assert_array_equal(failing.weights, healthy.weights)
+    assert failing.chi_1 == pytest.approx(healthy.chi_1 / (0.7 * 2 / 3) ** 2)
+
+
+@pytest.mark.parametrize("graph", [nx.random_regular_graph(4, 200, seed=0), nx.circular_ladder_graph(100)])
+def test_the_effective_delay_of_large_graphs_is_that_of_the_dense_calculation(graph, monkeypatch):
+    graph = with_edges(graph, latency_s=[100.0] + [0.05] * 500)
+    dense = network_of(graph).delayed.effective_delay
+    monkeypatch.setattr(topology.spectra, "DENSE_EIGENVALUES_MAX_N", 10)
+    assert network_of(graph).delayed.effective_delay == pytest.approx(dense, rel=0.02)
+    assert dense < 20
+
+
+@pytest.mark.parametrize("links", [d.Links(latency_s=1e6), d.Links(nic_bytes_per_s=1e-3)])
+def test_exchanges_that_take_longer_than_the_run_are_reported(links):
+    network = network_of(topology.named("ring", n=4), d.Cluster(links=links), message_bytes=24)
+    with pytest.warns(UserWarning, match="On 4 of 4 edges, an exchange takes longer than the whole run"):
+        d.Poisson().timeline(network, d.Time(100.0), 0)
+
+
+def test_dadao_warns_if_it_was_resolved_for_a_faster_cluster():
+    fast, slower = (network_of(alternating_ring(8, latency_s)) for latency_s in (2.0, 20.0))
+    with pytest.warns(UserWarning, match="do not reuse"):
+        d.DADAO(mu=0.1, L=1.0).resolve(None, fast).resolve(None, slower)
+
+
 def test_a_slow_link_that_is_bypassed_does_not_slow_dadao_down():
     def time_unit(graph):
         demand = d.DADAO().demand(d.Network(graph))
@@ -314,13 +344,16 @@ def test_the_constants_of_the_papers_are_an_option_on_any_cluster(method):
         method(step_sizes="papers")
 
 
-def test_a_replay_needs_the_network_for_the_weights():
+def test_a_replay_needs_the_network_for_the_weights(tmp_path):
     quadratic, ring = problem.quadratic(n=4, d=2), alternating_ring(4, 2.0)
     result = d.simulate(quadratic, ring, d.Gossip(SGD), stop=30.0)
     again = d.replay(result.trace, quadratic, d.Gossip(SGD), network=result.networks, executor="eager")
     np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
     with pytest.warns(UserWarning, match="network=result.networks"):
         d.replay(result.trace, quadratic, d.Gossip(SGD), executor="eager")
+    result.trace.save(tmp_path / "trace.npz")
+    with pytest.warns(UserWarning, match="network=result.networks"):
+        d.simulate(quadratic, ring, d.Gossip(SGD), d.Recorded(str(tmp_path / "trace.npz")), stop=30.0)
 
 
 def test_a_wrapper_passes_the_weights_on():
@@ -445,3 +478,10 @@ def test_fair_pairing_does_not_make_everyone_wait_for_one(latencies_s, cluster):
         rendezvous_counts(ring, "fair", cluster).sum()
         > 0.85 * rendezvous_counts(ring, "released", cluster).sum()
     )
+
+
+def test_fair_pairing_lets_two_slow_neighbors_meet():
+    path, cluster = topology.named("path", n=4), d.Cluster(STEADY, speeds=(1.0, 0.25, 0.25, 1.0))
+    fair, released = (rendezvous_counts(path, pairing, cluster) for pairing in ("fair", "released"))
+    assert released[1] < 5
+    assert fair.min() > fair.mean() / 4

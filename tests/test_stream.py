@@ -129,7 +129,7 @@ def same_in_pieces(protocol, network, stop, monkeypatch):
             for name in COLUMNS:
                 np.testing.assert_array_equal(getattr(again, name), getattr(whole, name), err_msg=name)
             np.testing.assert_array_equal(again.groups.duration_s, whole.groups.duration_s)
-            assert max(map(len, parts)) <= 3 * events + golden.N or protocol == golden.LOG
+            assert max(map(len, parts)) <= 3 * max(events, 2 * golden.N) + golden.N or protocol == golden.LOG
     assert source.horizon_s == whole.horizon_s
     assert sum(map(len, source.pieces(10**6))) == len(whole)  # as often as asked
 

@@ -22,7 +22,7 @@ from decentral.experiment.entry import network_of
 from decentral.experiment.simulation import Simulation
 from decentral.hardware import optical_unit
 from decentral.optical.feedback import Feedback
-from decentral.protocol import Demand, Gradients, Mailbox, Poisson, Rendezvous, Time
+from decentral.protocol import Demand, Gradients, Mailbox, Poisson, Rendezvous, Rounds, Time
 from decentral.protocol.service import Service, gradient_rate, turn_of
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import Constant, Exponential
@@ -305,8 +305,9 @@ def test_feedback_says_what_a_gradient_asks(layered):
     assert turn.frames == 16 * 2 * 2
     assert math.isclose(asked.gradients_per_s, 1 / (2.0 + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
-    with pytest.raises(InvalidInput, match="rendezvous or mailbox"):
-        network(units, Optical(), Poisson(), None)
+    assert network(units, Optical(), Poisson(), None).demand.service == asked.demand.service
+    with pytest.raises(InvalidInput, match="poisson or rendezvous or mailbox"):
+        network(units, Optical(), Rounds(), None)
     some = named("ring", n=4, units={"device": GEN_2, "serves": [0, 2]})
     with pytest.raises(InvalidInput, match="worker 1 the first"):
         network(some, Optical())

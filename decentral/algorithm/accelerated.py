@@ -471,17 +471,17 @@ class DADAO(Accelerated):
         return self.step_sizes == "cluster" and network is not None and bool(network.exchanges_overlap)
 
     def update_weights(self, network: Network) -> np.ndarray | None:
-        """Return each worker's gradient time divided by the time unit, or None if these are all 1."""
+        """Return each worker's mean gradient time, or None if all of them and the time unit are 1."""
         if not self._adapts_to(network):
             return None
-        weights = network.delayed.gradient_times / self.time_unit
-        return None if (weights == 1).all() else weights
+        times = network.delayed.gradient_times
+        return None if self.time_unit == 1 and (times == 1).all() else times
 
     def with_update_weight(self, weight) -> DADAO:
-        """Return a copy whose four gradient step sizes are multiplied by ``weight``."""
+        """Return a copy whose four gradient step sizes are multiplied by ``weight / time_unit``."""
         weighted = copy.copy(self)  # The constructor would check values that are traced here.
         for name in ("gamma", "gamma_tilde", "delta", "delta_tilde"):
-            object.__setattr__(weighted, name, weight * getattr(self, name))
+            object.__setattr__(weighted, name, weight / self.time_unit * getattr(self, name))
         return weighted
 
     def demand(self, network: Network) -> Demand:
@@ -505,9 +505,15 @@ class DADAO(Accelerated):
                 "1.0 for DADAO: its time unit is one gradient",
             )
         unit = 1.0
-        if self.time_unit is None and network is not None and self._adapts_to(network):
+        if network is not None and self._adapts_to(network):
             delayed = network.delayed
             unit = max(float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2))
+            if self.time_unit is not None and self.time_unit < 0.8 * unit:
+                warnings.warn(
+                    f"DADAO's time_unit is {self.time_unit:.3g}, but this cluster's delays and speeds need {unit:.3g}, so it "
+                    "may diverge. Leave time_unit unset, and do not reuse the resolved algorithm of another run.",
+                    stacklevel=2,
+                )
         # Rounding must not change the paper's constants where they apply.
         return fill(self, time_unit=1.0 if math.isclose(unit, 1.0) else unit)._filled(problem, network)
 
@@ -519,10 +525,10 @@ class DADAO(Accelerated):
         graph, unit = network.delayed if self._adapts_to(network) else network, self.time_unit or 1.0
         chi_1 = known("chi_1", graph.chi_1 if self.chi_1 is None and graph else self.chi_1, "the topology")
         product = chi_1 * graph.chi_2 / unit**2 if graph is not None and self.chi_1 is None else 0.0
-        if product > 0.5 * (1 + 1e-8):
+        if product > 0.5 * (1 + 1e-9) and not self._adapts_to(network):
             warnings.warn(
                 f"DADAO needs chi_1 chi_2 <= 1/2; these rates give {product:.3g}. It may diverge. Raise "
-                f"{'algorithm.time_unit' if self._adapts_to(network) else 'protocol.exchanges_per_s'} or leave it unset.",
+                "protocol.exchanges_per_s or leave it unset.",
                 stacklevel=4,
             )
         nu = mu / 2 if self.nu is None else self.nu

@@ -89,7 +89,7 @@ class Algorithm:
         return None
 
     def with_update_weight(self, weight) -> Algorithm:
-        """Return a copy whose :meth:`update` moves the state ``weight`` times as far. The scalar ``weight`` is traced."""
+        """Return the algorithm of a worker that has this entry of :meth:`update_weights`. The scalar ``weight`` is traced."""
         raise self._lacks("with_update_weight(weight)")
 
     def demand(self, network: Network) -> Demand:

@@ -12,6 +12,7 @@ import numpy as np
 from decentral.errors import RunFailed
 from decentral.experiment.devices import fetched
 from decentral.experiment.result import Result
+from decentral.timing import Faults
 from decentral.topology.nodes import worker_name
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 GROWTH = 1e3
 """The factor by which an error must grow for its run to count as diverged."""
-HUGE = 1e12
+HUGE = 1e7
 """A value that counts as diverged if neither the start nor the early part of a run shows which values are normal."""
 _NEAR_ZERO = 1e-2
 """An initial error below this may come from a start near the optimum, far below the noise floor."""
@@ -95,7 +96,10 @@ def remedy(algorithm: Algorithm, network: Network | None, holder: str) -> str:
             'The likely cause is step_sizes="paper", which assumes that gradients and messages take no time. Use '
             f'step_sizes="cluster", which accounts for delays. {advice.replace("Try", "Otherwise try")}'
         )
-    return f"The steps are probably too large for this problem, or for the delays of this cluster. {advice}"
+    if hasattr(algorithm, "time_unit"):
+        advice = f"Try a larger algorithm.time_unit{more.get(holder, '')}."
+    causes = "delays" if network.cluster.faults == Faults() else "delays and faults"
+    return f"The steps are probably too large for this problem, or for the {causes} of this cluster. {advice}"
 
 
 class Growth(NamedTuple):

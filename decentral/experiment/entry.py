@@ -266,6 +266,8 @@ def decide(
         found.algorithms[name] = [
             algorithm.resolve(problem, network) for problem, network in zip(problems, known, strict=True)
         ]
+        if isinstance(run.protocol, Recorded):
+            _warn_of_missing_weights(run.protocol.trace, found.algorithms[name][0])
         if run.constants == "assumed":
             _warn_of_unknown_rates(name, algorithm, run.protocol, problems[0], networks[0])
     return found
@@ -387,12 +389,8 @@ def replay(
             f"here of {1 / rate:.3g} s. To say which: network=decentral.Network(topology).with_unit(seconds).",
             stacklevel=2,
         )
-    if not any(each and each.cluster for each in simulation.networks) and _overlaps(trace):
-        warnings.warn(
-            "In this trace, workers have several exchanges in flight at once, but without the run's network every exchange "
-            "has the weight 1, which can diverge. Pass network=result.networks to use the weights of the original run.",
-            stacklevel=2,
-        )
+    if not any(each and each.cluster for each in simulation.networks):
+        _warn_of_missing_weights(trace, simulation.algorithms[0])
     under_way = sum(
         trace.counts[op.name] * (each.opens - each.closes)
         for op in trace.ops for each in op.operands if each.bank == "gradient"
@@ -400,6 +398,18 @@ def replay(
     if under_way or not len(trace):  # there is nothing wrong with a trace of meetings alone
         require_gradients(trace, [None] * len(trace.replicas))
     return simulation.run(progress=progress)
+
+
+def _warn_of_missing_weights(trace: Trace, algorithm: Algorithm) -> None:
+    """Warn if events from a cluster need step weights, which only the network of the original run can supply."""
+    has_own_unit = trace.duration_s is not None and getattr(algorithm, "time_unit", 1.0) != 1.0
+    if algorithm.step_sizes == "cluster" and (has_own_unit or _overlaps(trace)):
+        warnings.warn(
+            "These events have overlapping exchanges or unequal speeds, but a trace does not store the weights that the step "
+            "sizes need for them. All weights are 1, so the results differ and may diverge. Use decentral.replay with "
+            "network=result.networks, or simulate on the original cluster.",
+            stacklevel=3,
+        )
 
 
 def _overlaps(trace: Trace) -> bool:
@@ -486,7 +496,8 @@ def constants_of(kind: str, trace: Trace | Stream, networks: Sequence[Network]) 
                 "'assumed'",
                 "In this trace pairs of workers meet too rarely, or not in pairs.",
             )
-        found.append(dataclasses.replace(network, topology=realised, rates_are_realized=True))
+        nominal = None if network.exchanges_overlap is None else network.undirected
+        found.append(dataclasses.replace(network, topology=realised, nominal_topology=nominal))
     return found
 
 
@@ -541,6 +552,8 @@ def require_gradients(trace: Trace | Stream, networks: Sequence[Network | None])
             allowed = "workers that stay up, and messages that arrive, long before that"
             advice = f"Workers that never wait would take about {expected:.3g} each."
             advice += " If you wrote the protocol, check that its workers call ctx.compute()."
+            if network is not None and network.cluster_or_default.faults.outage:
+                advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
             raise InvalidInput("cluster", got, allowed, advice)
         warnings.warn(f"{got}: nothing is learned. A later stop may have some.", stacklevel=3)
         return

@@ -564,7 +564,9 @@ def constants_of_exchanges(
     ):
         for constant in ("chi_1", "chi_2"):
             assumed, happened = found[constant][0], found[f"realised_{constant}"][0]
-            if abs(happened / assumed - 1) > RATES_WARNING:
+            # Step sizes on a cluster already account for the expected losses and waits.
+            expected = getattr(network.delayed.expected_topology, constant)
+            if min(abs(happened / assumed - 1), abs(happened / expected - 1)) > RATES_WARNING:
                 warnings.warn(
                     f"{name}: {constant} of the exchanges as they happened is {happened:.3g}; {assumed:.3g} was assumed "
                     '(in units of time). Step sizes from the former: constants = "realised" in the algorithm\'s table.',

@@ -197,7 +197,8 @@ class Network:
             ``topology``, its mean.
         schedule: the mixing matrices, where workers meet by ``mix``.
         rates_are_known: Whether the protocol has set the topology's edge rates to those at which it communicates.
-        rates_are_realized: Whether the topology's edge rates were counted in a trace, so that they include all faults and waits.
+        nominal_topology: If the edge rates of ``topology`` were counted in a trace of asynchronous exchanges, the topology with
+            the rates that the protocol was given. Otherwise None.
         exchanges_overlap: Whether a worker can have several pairwise exchanges in flight (True) or only one (False). It is
             None unless workers exchange asynchronously on a cluster.
         seed: The seed that draws the speeds and latencies from which :attr:`delayed` is computed.
@@ -212,7 +213,7 @@ class Network:
     worst: tuple[float, float] | None = None
     schedule: Schedule | None = None
     rates_are_known: bool = True
-    rates_are_realized: bool = False
+    nominal_topology: Topology | None = None
     exchanges_overlap: bool | None = None
     seed: int = 0
     has_server: bool = False

@@ -215,10 +215,12 @@ class Poisson(NodeProtocol):
         """Simulate one run on a cluster. If nothing can queue or fail, the events are generated in bulk."""
         delays_ns = fixed_delays_ns(network, seed)
         if delays_ns is None:
-            return (yield from super().run(network, seed, horizon_s, events))
-        clocks = self.edge_clocks(network, seed)
-        yield from independent_pieces(network, seed, clocks, delays_ns, self.ops(network), horizon_s, events)
-        return None
+            if warning := (yield from super().run(network, seed, horizon_s, events)):
+                return warning
+        else:
+            clocks, ops = self.edge_clocks(network, seed), self.ops(network)
+            yield from independent_pieces(network, seed, clocks, delays_ns, ops, horizon_s, events)
+        return _warning_of_long_delays(network.for_seed(seed), horizon_s)
 
     def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers and the node that holds the edge clocks."""
@@ -269,6 +271,22 @@ class Poisson(NodeProtocol):
             )
             ticks_ns[mine] = np.rint(np.clip(ends_s[piece] - late_s, starts_s[piece], ends_s[piece]) * 1e9)
         return ticks_ns, edge
+
+
+def _warning_of_long_delays(network: Network, horizon_s: float) -> str | None:
+    """Return a warning if the exchanges of some edge take longer than the whole run, or None."""
+    delays, topology = network.delayed.delays, network.undirected
+    if delays is None:
+        return None
+    delays_s = np.where(topology.edge_rates > 0, delays, 0.0) * network.time_unit_s
+    if delays_s.max() <= horizon_s:
+        return None
+    i, j = topology.edges[delays_s.argmax()]
+    return (
+        f"On {np.count_nonzero(delays_s > horizon_s)} of {len(delays_s)} edges, an exchange takes longer than the whole run of "
+        f"{horizon_s:.3g} s, so they carry almost nothing. Between workers {i} and {j} it takes {delays_s.max():.3g} s. Check "
+        "the units of the latencies (seconds) and bandwidths (bytes per second), or stop later."
+    )
 
 
 @dataclass(frozen=True)

@@ -122,6 +122,12 @@ class Matchmaker(ExchangeCoordinator):
         self._is_fair = protocol.pairing == "fair" and (
             ctx.is_live or ctx.environment.cluster.links != Links()
         )
+        # Blocking gossip cannot hold an exchange back, because the worker would stop computing.
+        self._reserves = (
+            protocol.pairing == "fair"
+            and not protocol.wait
+            and (ctx.is_live or ctx.environment.cluster.unequal)
+        )
         self._yielding: defaultdict[int, dict[int, None]] = defaultdict(dict)
         # Each worker's latest exchange as (partner, start_ns), and the duration of the last finished one on each edge.
         self._latest = [(-1, 0)] * n
@@ -136,6 +142,8 @@ class Matchmaker(ExchangeCoordinator):
     def request(self, worker: int, exchanges: int) -> None:
         """Add to the pending exchanges of a worker."""
         self.pending[worker] += exchanges
+        if self._reserves and worker in self.waiting:
+            self._enqueue(worker)
         self._make_available(worker)
 
     def set_up(self, worker: int, is_up: bool) -> None:
@@ -201,6 +209,9 @@ class Matchmaker(ExchangeCoordinator):
                         self._is_fair
                         and (self._yields(worker, other, recent) or self._yields(other, worker, recent))
                     )
+                    and not (
+                        self._reserves and (self._saves(worker, recent[-1]) or self._saves(other, recent[-1]))
+                    )
                 ):
                     best = priority
         if best is None:
@@ -241,6 +252,21 @@ class Matchmaker(ExchangeCoordinator):
                 return True
         return False
 
+    def _saves(self, worker: int, since: int) -> bool:
+        """Return whether a worker saves its last pending exchange for a neighbor that it has not met since that exchange.
+
+        Otherwise fast workers would take each request of a slow worker at once, and two slow neighbors would never meet.
+        """
+        history = self._history[worker]
+        return (
+            since >= 0
+            and self.pending[worker] == 1
+            and any(
+                history.get(other, _NEVER)[0] < since and self.is_up[other]
+                for other in self._neighbors(worker)
+            )
+        )
+
     def _are_separated(self, worker: int, other: int) -> bool:
         return self.ctx.healed_ns(worker, other) > self.ctx.now_ns
 
@@ -268,7 +294,9 @@ class Rendezvous(NodeProtocol):
     If exchanges take time, that rule alone can lock workers into pairs: two partners become available together, find their
     other neighbors busy, and are matched again. With ``pairing="fair"``, a worker that has used an edge three times since
     it last met another neighbor therefore waits for that neighbor, provided that the neighbor has a pending exchange and that
-    its current one is at most twice as long. This rule is ours. The topology's edge rates do not influence the pairing.
+    its current one is at most twice as long. If speeds are unequal, the worker also saves its last pending exchange for
+    that neighbor, so that two slow neighbors meet. These rules are ours.
+    The topology's edge rates do not influence the pairing.
 
     Each worker takes part in ``exchanges_per_gradient`` exchanges per gradient only if its neighbors request as many and
     the links keep up. The hub of a star, for example, makes the leaves wait. ``trace.realised_rates()`` reports the

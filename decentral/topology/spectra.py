@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
+import scipy.linalg
 import scipy.sparse as sp
 import scipy.sparse.linalg as sla
 from scipy.linalg.lapack import dpotrf, dpotri
@@ -93,6 +94,29 @@ def largest_eigenvalue(laplacian: sp.csr_matrix) -> float:
     return float(
         sla.eigsh(laplacian, 1, which="LA", v0=start, ncv=40, tol=1e-6, return_eigenvectors=False)[0]
     )
+
+
+def largest_ratio(numerator: sp.csr_matrix, laplacian: sp.csr_matrix) -> float:
+    """Return the maximum of ``x^T numerator x / x^T laplacian x`` for two Laplacians, of which the second is connected.
+
+    Above ``DENSE_EIGENVALUES_MAX_N`` the result is accurate to about 1 %.
+    """
+    n = laplacian.shape[0]
+    if n <= DENSE_EIGENVALUES_MAX_N:
+        # Removing one node removes the constant vector, which is in the kernel of both matrices.
+        return float(scipy.linalg.eigvalsh(numerator.toarray()[1:, 1:], laplacian.toarray()[1:, 1:])[-1])
+    eliminated = None if _expands(laplacian) else eliminate(laplacian)
+
+    def apply(x: np.ndarray) -> np.ndarray:
+        right = numerator @ x.reshape(n, 1)
+        found = conjugate_gradients(laplacian, right, 1e-6) if eliminated is None else eliminated(right)
+        return (eliminate(laplacian)(right) if found is None else found)[:, 0]
+
+    start, operator = (
+        np.random.default_rng(_SEED).standard_normal(n),
+        sla.LinearOperator((n, n), apply, dtype=float),
+    )
+    return float(sla.eigs(operator, 1, which="LR", v0=start, tol=1e-2, return_eigenvectors=False)[0].real)
 
 
 def eliminate(laplacian: sp.csr_matrix) -> Callable[[np.ndarray], np.ndarray]:
