@@ -33,7 +33,7 @@ def cell(ratio: float, spread: int, partition: str, *, rescale: bool) -> Experim
     """One cell: its place on the map, and what a user who knows it would set.
 
     Speeds are evenly spaced on a log scale, of mean 1, so that all cells have the same gradients per second; neighbours on
-    the graph are not neighbours in speed. AD-PSGD sends as many messages as the network cards carry, one per gradient at
+    the graph are not neighbours in speed. AD-PSGD sends as many messages as the NICs carry, one per gradient at
     most. Local SGD computes for 8 mean gradients, or for as many as its all-reduce takes time (1.9 messages); faster workers
     take more steps in it. With ``rescale`` methods that count gradients of fast workers more often weigh them down for it.
     Cells that claims compare on fast links have 60 seeds.
@@ -83,7 +83,7 @@ def ranking(run, names) -> list[str]:
 def message_over_gradient(name: str) -> float:
     """Message time over gradient time of a real cluster, for a dense transformer; latencies are left out, as on the map.
 
-    Mean over who gossips with whom, both ways; workers of a node share its network card, all sending at once.
+    Mean over who gossips with whom, both ways; workers of a node share its NIC, all sending at once.
     """
     cluster = on_network(name, flops_per_gradient=FLOPS_PER_TOKEN * TOKENS * PARAMETERS)
     edges = load_network(name).topology().edges
@@ -132,7 +132,7 @@ def draw(runs):
         "over the winner's. Star: a best learning rate on the edge of its grid. Circles: real clusters, their ratio in "
         f"brackets (those above 30 lie beyond the axis), for a dense transformer of any size, {TOKENS:,} tokens per gradient and "
         f"device (assumed), {FLOPS_PER_TOKEN} FLOPs per parameter and token (recalled), {BYTES} bytes per parameter, workers "
-        f"that share a network card sending at once; their files name one device each, so spread 1. {clusters}."
+        f"that share a NIC sending at once; their files name one device each, so spread 1. {clusters}."
     )  # fmt: skip
     with canvas("", columns=2, panel=(5.2, 4.6), note=note) as (figure, (row,)):
         for axes, (partition, title) in zip(row, PARTITIONS.items(), strict=True):

@@ -169,7 +169,9 @@ QUORUM = Federated(steps="speed", overlap=True, quorum=2, grace_s=0.7)
         (AsyncLocalSGD, {"buffer": 2, "activation": 0.1, "discount": 0.5}, Federated(), CLUSTER,
          [PlainServer(0.7, 0.9, 2, 0.1, 0.5)], None),
         (AsyncLocalSGD, {"outer_momentum": 0.3}, QUORUM, CLUSTER, [PlainServer(beta=0.3)], None),
-        (AsyncLocalSGD, {"buffer": 1}, Federated(), Cluster(LogNormal(1.0, 0.5)), [PlainServer(buffer=1)], None),
+        # Without a buffer, the default momentum of 0.9 diverges on stale updates.
+        (AsyncLocalSGD, {"buffer": 1, "outer_momentum": 0.3}, Federated(), Cluster(LogNormal(1.0, 0.5)),
+         [PlainServer(beta=0.3, buffer=1)], None),
         (AsyncLocalSGD, {"outer_momentum": 0.5, "buffer": 2}, REGIONS, CLUSTER, [PlainServer(0.7, 0.5, 2)] * 3, None),
         (FedBuff, {"buffer": 3}, Federated(overlap=True), CLUSTER, [PlainFedBuff(buffer=3)], None),
         (MomentumLookAhead, {}, Federated(), CLUSTER, [PlainLookAhead()], None),

@@ -8,6 +8,7 @@ from collections import defaultdict
 from functools import partial
 from pathlib import Path
 
+import networkx as nx
 import numpy as np
 import pytest
 from test_pipeline import shapes
@@ -24,8 +25,9 @@ from decentral.protocol.rendezvous import Rendezvous
 from decentral.protocol.server import Server
 from decentral.protocol.spanning_tree import SpanningTree
 from decentral.timing import NodeLinks, TableLinks
-from decentral.timing.cluster import links_of_network
+from decentral.timing.cluster import linked, links_of_network
 from decentral.timing.compute import Constant, Exponential, LogNormal
+from decentral.timing.sharing import finish_times_ns
 from decentral.timing.transport import LinkTable
 from decentral.topology import load_network, named
 from decentral.topology.networks import network_tables
@@ -105,7 +107,14 @@ def random_cluster(rng):
         Links(latency_s, rates(), nics, **common),
         Links(latency_s, rates(), up_bytes_per_s=nics, down_bytes_per_s=tuple(rates(2))),
         NodeLinks(2, 0.0, rates(), latency_s, rates(), float(rng.uniform(100, 400)), **common),
-        TableLinks(((latency_s,) * 3,) * 3, tuple(map(tuple, rates(3, 3))), 0.0, rates(), nics, **common),
+        TableLinks(
+            tuple(map(tuple, latency_s * (1 - np.eye(3)))),
+            tuple(map(tuple, rates(3, 3))),
+            0.0,
+            rates(),
+            nics,
+            **common,
+        ),
     )
     faults = Faults(loss=0.2, crash_every_s=10.0, down_s=1.0) if rng.random() < 0.3 else Faults()
     compute = Constant(0.5) if rng.random() < 0.3 else LogNormal(0.5, 0.5)
@@ -329,6 +338,7 @@ def test_a_network_file_sets_nics_and_wide_area_costs():
     }
     links = links_of_network(load_network(tables))
     assert links.nic_rates(np.arange(5))[0].tolist() == [1, 2, 3, 4, 5]
+    assert links.for_workers(10).nic_rates(np.arange(10))[0].tolist() == [1, 1, 2, 2, 3, 3, 4, 4, 5, 5]
     assert (links.tcp_window_bytes, links.tcp_streams) == (1e6, 4)
 
 
@@ -361,6 +371,32 @@ def test_settings_without_effect_are_reported(links, message):
         decentral.simulate(problem, RING, algorithm, Mailbox(), cluster=Cluster(links=links), stop=3.0)
 
 
+def test_a_gpu_of_a_packaged_node_sends_at_the_rate_of_its_port():
+    table = LinkTable.between(links_of_network(load_network("nvlink_node")), [0] * 7, range(1, 8), 360e9, 0)
+    np.testing.assert_allclose(finish_times_ns(table, np.arange(7)) / 1e9, 7.0)
+
+
+def test_messages_between_workers_without_an_edge_warn_if_edges_have_a_bandwidth():
+    def run(protocol, graph, attribute, **demand):
+        nx.set_edge_attributes(graph, 1000.0, attribute)
+        topology = decentral.Topology.from_graph(graph)
+        timeline(protocol, topology, linked(None, topology), 5.0, **SIZES, **demand)
+
+    with pytest.warns(UserWarning, match="workers that have no edge") as caught:
+        run(Server(), nx.path_graph(9), "bandwidth_bytes_per_s", meetings=("gradient",))
+    assert len(caught) == 1
+    with warnings.catch_warnings(action="error"):
+        run(Server(), nx.path_graph(9), "latency_s", meetings=("gradient",))
+        run(Server(), nx.star_graph(8), "bandwidth_bytes_per_s", meetings=("gradient",))
+        run(Mailbox(), nx.path_graph(9), "bandwidth_bytes_per_s")
+
+
+@pytest.mark.parametrize("links", [Links(nic_bytes_per_s=1e-9), Links(0.0, 1e-9), Links(1e12)])
+def test_a_server_names_a_network_that_is_too_slow(links):
+    with pytest.raises(decentral.RunFailed, match="the network is so slow"):
+        timeline(Server(), RING, Cluster(links=links), 10.0, meetings=("gradient",), **SIZES)
+
+
 # -- saturation --------------------------------------------------------------------------------------------------------
 
 
@@ -378,6 +414,21 @@ def test_settings_without_effect_are_reported(links, message):
 def test_the_warning_names_the_saturated_resource(graph, links, message):
     with pytest.warns(UserWarning, match=message):
         timeline(Mailbox(peer="cyclic"), named(graph, n=N), Cluster(links=links), 1000.0, message_bytes=100)
+
+
+@pytest.mark.parametrize(("n", "nic_bytes_per_s", "stop_s"), [(64, 100.0, 60.0), (200, 500.0, 20.0)])
+def test_an_overload_is_found_although_no_link_holds_two_messages(n, nic_bytes_per_s, stop_s):
+    cluster = Cluster(links=Links(nic_bytes_per_s=nic_bytes_per_s))
+    with pytest.warns(UserWarning, match="NIC of worker .* is saturated"):
+        timeline(Mailbox(peer="cyclic"), named("complete", n=n), cluster, stop_s, message_bytes=1000)
+
+
+@pytest.mark.parametrize("nic_bytes_per_s", [10.0, 500.0])
+def test_an_overload_is_found_although_it_ends_early(nic_bytes_per_s):
+    faults = Faults(down=tuple((worker, 45.0, math.inf) for worker in range(N)))
+    cluster = Cluster(links=Links(nic_bytes_per_s=nic_bytes_per_s), faults=faults)
+    with pytest.warns(UserWarning, match="NIC of worker .* is saturated"):
+        timeline(Mailbox(), RING, cluster, 100.0, message_bytes=1000)
 
 
 def test_a_protocol_of_the_user_is_warned_too():

@@ -67,7 +67,7 @@ def test_sites(links, n, sites):
 )
 def test_nodes_and_a_table_of_the_same_cluster_agree(protocol, op):
     nodes = NodeLinks(2, intra_latency_s=0.01, inter_latency_s=0.3)
-    table = TableLinks(((0.3,) * 3,) * 3, same_latency_s=0.01)
+    table = TableLinks(((0, 0.3, 0.3), (0.3, 0, 0.3), (0.3, 0.3, 0)), same_latency_s=0.01)
     first, second = (events(protocol, Cluster(links=links), 6, op)[0] for links in (nodes, table))
     assert len(first)
     assert first.tolist() == second.tolist()
@@ -113,6 +113,11 @@ class TestServers:
         cluster = Cluster(links=Links(nic_bytes_per_s=1000.0), server_nic_bytes_per_s=rate)
         np.testing.assert_allclose(upload_s(protocol, cluster, 4), expected_s)
 
+    @pytest.mark.parametrize("n", [3, 4])
+    def test_nic_at_a_site_without_workers(self, protocol, n):
+        links = TableLinks(TABLE, site_nic_bytes_per_s=(1e9, 1e9, 1000.0), placement=(0,) * n)
+        np.testing.assert_allclose(upload_s(protocol, Cluster(links=links, server_site=2), n), 0.4 + n * 0.1)
+
     def test_nodes(self, protocol):
         """A server in a node of its own receives all four messages through that node's NIC, unless it has a faster one."""
         links = NodeLinks(2, nic_bytes_per_s=1000.0)
@@ -136,10 +141,18 @@ class TestServers:
         (lambda: NodeLinks(2, placement=(0, 0)), "either node_size or placement"),
         (lambda: TableLinks(TABLE, placement=(0, 3)), "placement.*from 0 to 2"),
         (lambda: TableLinks(TABLE, placement=1), "the site of each worker"),
+        (lambda: TableLinks(((0.3, 0.1), (0.1, 0.3))), "zeros on the diagonal.*same_latency_s"),
+        (lambda: TableLinks(TABLE, site_nic_bytes_per_s=(1.0, 2.0)), r"site_nic_bytes_per_s.*\(3,\)"),
+        (
+            lambda: upload_s(
+                Server(), Cluster(links=TableLinks(TABLE, nic_bytes_per_s=(1e3, 1e4)), server_site=2), 2
+            ),
+            "server_nic_bytes_per_s.*site 2 has no worker",
+        ),
         (lambda: Cluster(server_nic_bytes_per_s=0.0), "server_nic_bytes_per_s"),
         (
             lambda: network_of(Server(), Cluster(links=NodeLinks(placement=(0, 1))), 3),
-            "each of the 3 workers",
+            "length 2.*each of the 3 workers",
         ),
         (lambda: network_of(Server(), Cluster(server_site=1), 3), "server_site.*from 0 to 0"),
         (lambda: network_of(Federated(), Cluster(links=TableLinks(TABLE), server_site=3), 3), "from 0 to 2"),

@@ -97,3 +97,24 @@ def test_the_bandwidth_of_links_does_not_limit_their_sum():
 def test_both_directions_share_a_half_duplex_nic(duplex, seconds):
     table = LinkTable.between(Links(nic_bytes_per_s=100.0, duplex=duplex), [0, 1], [1, 0], 100.0, 0)
     assert (finish_times_ns(table, [0, 1]) / 1e9).tolist() == [seconds] * 2
+
+
+def test_a_nic_that_is_exactly_full():
+    """From 5 s on, the flows of worker 1 add up to its capacity: two at their limit of 1, and 0.8 + 0.8 + 0.4."""
+    pairs = [[1, 2], [0, 4], [1, 0], [4, 0], [0, 2], [0, 1], [4, 2], [1, 3], [2, 0], [4, 3], [4, 1]]
+    model = Links(0.0, 1.0, (4.0, 4.0, 10.0, 1000.0, 2.0), duplex="half")
+    table = LinkTable.between(model, *np.array(pairs).T, 1, 0)
+    links, start_s = np.array([*range(11), 4]), np.array([3.0, 3, 3, 2, 0, 5, 0, 2, 0, 5, 2, 3])
+    sizes = np.array([6.0, 11, 10, 8, 5, 5, 9, 7, 12, 4, 9, 2])
+    capacity = table.capacity_bytes_per_s
+    uses = (table.resources[links, :, None] == np.arange(len(capacity))).any(axis=1)
+    expected_s = reference_finish_s(uses, capacity, links, start_s, sizes)
+    np.testing.assert_allclose(
+        finish_times_ns(table, links, start_s * 10**9, sizes) / 1e9, expected_s, atol=1e-6
+    )
+
+
+def test_messages_within_a_node_share_the_ports_of_their_workers():
+    links = NodeLinks(4, intra_bytes_per_s=100.0, nic_bytes_per_s=50.0, port_bytes_per_s=100.0)
+    table = LinkTable.between(links, [0, 0, 0, 1, 5, 6, 0], [1, 2, 3, 0, 4, 4, 4], 100, 0)
+    np.testing.assert_allclose(finish_times_ns(table, np.arange(7)) / 1e9, [3, 3, 3, 1, 2, 2, 2])

@@ -336,10 +336,10 @@ def test_sites():
 
 
 @pytest.mark.parametrize("sites", [1, 2, 120])
-def test_the_diagonal_of_a_table_is_not_used(sites):
+def test_the_diagonal_of_the_bandwidths_is_not_used(sites):
     bandwidth = np.full((sites, sites), math.inf)
     np.fill_diagonal(bandwidth, 0.0)
-    latency = np.where(np.eye(sites, dtype=bool), -1.0, 0.5)
+    latency = np.where(np.eye(sites, dtype=bool), 0.0, 0.5)
     links = TableLinks(*(tuple(map(tuple, table.tolist())) for table in (latency, bandwidth)))
     links = links.placed([*range(sites), 0])
     latency_ns, per_byte = link_times(links, [0, 0], [sites, sites - 1], 0)

@@ -82,7 +82,7 @@ def _links(trace: Trace, done: Activity) -> tuple[str, str]:
         mean_s = np.where(counts, np.bincount(link, age_s, n * n) / np.maximum(counts, 1), age_s.mean())
         mean_s = mean_s + _wait_for_the_later_s(trace, mean_s.reshape(n, n))
         table = f'[cluster.links]\nkind = "table"\nsame_latency_s = {mean_s[0]:.6g}\n'
-        table += f"latency_s = {_table(mean_s.reshape(n, n))}\n\n"
+        table += f"latency_s = {_table(mean_s.reshape(n, n) * (1 - np.eye(n)))}\n\n"
         words = f"{len(link):,} messages: {mean_s.min():.3g} to {mean_s.max():.3g} s on {np.count_nonzero(counts)} links"
         return table, f"{words}; links that were not used get the mean\n{caveat}"
     rows = where(trace, lambda op: op.is_group and op.meeting != MIX.meeting)

@@ -20,6 +20,7 @@ Positive = Annotated[float, Field(gt=0)]
 NotNegative = Annotated[float, Field(ge=0)]
 AtLeastOne = Annotated[float, Field(ge=1)]
 Share = Annotated[float, Field(ge=0, le=1)]
+MaybeInfinite = Annotated[float, Field(allow_inf_nan=True)]
 
 WORDS = {
     "a valid integer": "an integer",

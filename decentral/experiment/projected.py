@@ -197,9 +197,9 @@ def _between(network: RealNetwork, workers: int) -> LinkModel:
         return Links(
             links.inter_latency_s, nic_bytes_per_s=links.nic_bytes_per_s * network.n_sites / workers, **common
         )
-    inside_bytes_per_s = links.intra_bytes_per_s * network.n / workers
+    inside = links.intra_bytes_per_s * network.n / workers
     return dataclasses.replace(
-        links, node_size=workers // network.n_sites, intra_bytes_per_s=inside_bytes_per_s
+        links, node_size=workers // network.n_sites, intra_bytes_per_s=inside, port_bytes_per_s=inside
     )
 
 

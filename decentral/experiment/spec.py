@@ -68,6 +68,7 @@ MORE: dict[str, dict[str, Any]] = {
 """Keys of a table beside the arguments of what it names."""
 TYPES: dict[str, dict[str, Any]] = {
     "algorithm": dict.fromkeys(OPTIMIZERS, dict),
+    "cluster": {"server_nic_bytes_per_s": grammar.MaybeInfinite},
     "problem": {"n": None, "seed": int},  # the workers are the topology's
     "topology": {"seed": int},
     "record": {"states": None},  # a run folder keeps none

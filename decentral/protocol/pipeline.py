@@ -79,9 +79,8 @@ class Pipeline(NodeProtocol):
       stages begin the next flush at different times. Without, updates are late, and no stage has more than ``window``
       batches.
 
-    A forward pass counts its message at its start. A message takes latency + bytes x ns_per_byte x jitter, and waits for
-    its link and for network cards, first come first served, where bandwidth is finite: the ``token_bytes`` of the demand,
-    or ``message_bytes`` each where it has none.
+    A forward pass counts its message at its start. Each link transmits its messages in order, and concurrent messages
+    share links and NICs max-min fairly. Their sizes are the demand's ``token_bytes``, or ``message_bytes`` if it has none.
 
     Gossip: a stage meets the same stage of other pipelines, where the topology joins the two workers. Exchanges are
     *atomic*, at the end of a pass, and take no time; the sum of what the algorithm conserves is conserved.

@@ -16,6 +16,8 @@ from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.simulator import Simulator
+from decentral.timing.compute import LONGEST_NS
+from decentral.timing.links import TableLinks
 from decentral.timing.transport import LinkTable
 
 
@@ -222,14 +224,25 @@ def star_links(
         places: For each server, a worker at its site. The first entry is the :func:`server_place` of the global server.
         sizes: Bytes of a message to a server, and of a reply.
         seed: Seed of the random latencies.
+
+    Raises:
+        InvalidInput: The server's site has no worker, and the settings do not determine the capacity of its NIC.
     """
     n, cluster = network.topology.n, network.cluster_or_default
     source, target = np.concatenate([clients, servers]), np.concatenate([servers, clients])
     links, place = cluster.links, np.concatenate([np.arange(n), places])
     sites = links.site_of(np.arange(n)).tolist()
-    if cluster.server_site not in sites:  # The server takes the place of an additional worker at its site.
-        links, place[n] = links.placed([*sites, cluster.server_site]), n
     rate = cluster.server_nic_bytes_per_s
+    if cluster.server_site not in sites:  # The server takes the place of an additional worker at its site.
+        if rate is None and isinstance(links, TableLinks) and len(np.unique(links.nic_bytes_per_s)) > 1:
+            advice = (
+                f"The server's site {cluster.server_site} has no worker, and cluster.links.nic_bytes_per_s lists the NICs of "
+                "workers. To give the rates by site, use cluster.links.site_nic_bytes_per_s instead."
+            )
+            raise InvalidInput(
+                "cluster.server_nic_bytes_per_s", None, "the capacity of the server's NIC", advice
+            )
+        links, place[n] = links.placed([*sites, cluster.server_site]), n
     nics = None if rate is None else dict.fromkeys(range(n, len(place)), rate)
     sizes_bytes = np.repeat(sizes, len(clients))
     return LinkTable.between(links, source, target, sizes_bytes, seed, places=place, dedicated_nics=nics)
@@ -317,6 +330,14 @@ class Server(NodeProtocol):
         """Raise :class:`~decentral.RunFailed` if no worker will ever compute again."""
         if run.stalled:
             n, nodes = run.n_workers, run.nodes
+            _, unfinished = run.transport.message_counts(run.now_ns)
+            if unfinished.any() or run.transport.table.latency_ns.max() >= LONGEST_NS:
+                raise RunFailed(
+                    f"server: no worker computes again after {run.now_ns / 1e9:g} s, because the network is so slow that the "
+                    f"messages in flight do not arrive within {LONGEST_NS / 1e9:.2g} s, the longest time that can be simulated. "
+                    "Check the rates (bytes/s) and latencies (s) of cluster.links and cluster.server_nic_bytes_per_s.",
+                    run.now_ns / 1e9,
+                )
             since_ns = np.maximum(
                 [nodes[worker].idle_since_ns for worker in range(n)], nodes[n].held_since_ns
             )

@@ -100,7 +100,9 @@ class Simulator(Environment):
         self._sharing = self.transport.sharing
         # Time may advance up to here without a look at the transmissions. It is -1 while their rates are outdated.
         self._pause_ns: float = -1
-        self.saturation = SaturationMonitor(self.transport, self.n_workers, self.horizon_ns)
+        self.saturation = SaturationMonitor(
+            self.transport, self.n_workers, self.horizon_ns, protocol.meets == "push"
+        )
 
         service = network.demand.service
         self.ops = (*protocol.ops(network), *((REQUEST, SERVE) if service else ()))

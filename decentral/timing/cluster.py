@@ -23,9 +23,9 @@ from decentral.timing.compute import (
     log_normal,
 )
 from decentral.timing.faults import Faults
-from decentral.timing.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
+from decentral.timing.links import LINKS, GraphLinks, LinkModel, Links, NodeLinks, TableLinks
 from decentral.timing.tapes import Purpose, uniform_runs
-from decentral.topology import DirectedTopology, RealNetwork, Topology, load_network
+from decentral.topology import DirectedTopology, RealNetwork, Topology, load_network, neighbours
 
 NANOSECOND_S = 1e-9
 
@@ -46,7 +46,8 @@ class Cluster:
             see :meth:`LinkModel.site_of <decentral.timing.LinkModel.site_of>`. It may be a site without workers.
         server_nic_bytes_per_s: Capacity of a dedicated NIC for each server, which all its messages pass through. It may be
             infinite. With None, a server is connected like the first worker at its site: it shares the node's NIC in
-            :class:`~decentral.timing.NodeLinks`, and otherwise has its own NIC of that worker's capacity.
+            :class:`~decentral.timing.NodeLinks`, and otherwise has its own NIC of that worker's capacity. At a site without
+            workers it has the NIC that a worker there would have, which must not depend on the worker's rank.
     """
 
     needs: ClassVar[Needs] = {
@@ -239,9 +240,19 @@ def links_of_network(network: RealNetwork | Topology | DirectedTopology) -> Link
         for key, value in network.links.items()
     }
     kind = table.pop("kind")
-    if kind == "nodes":  # a node's cards are shared by its workers
-        return NodeLinks(**table, nic_bytes_per_s=table["inter_bytes_per_s"])
-    return TableLinks(**table) if kind == "sites" else Links(**table)
+    if kind == "nodes":  # The two rates of a file are those of a node's NICs and of a worker's port.
+        return NodeLinks(
+            **table, nic_bytes_per_s=table["inter_bytes_per_s"], port_bytes_per_s=table["intra_bytes_per_s"]
+        )
+    if kind != "sites":
+        return Links(**table)
+    if isinstance(network, RealNetwork):
+        if isinstance(table.get("nic_bytes_per_s"), tuple):
+            table["site_nic_bytes_per_s"] = table.pop("nic_bytes_per_s")
+        return TableLinks(**table)
+    start, target = neighbours(network)
+    source = np.repeat(np.arange(network.n), np.diff(start))
+    return GraphLinks(**table, arcs=frozenset(zip(source.tolist(), target.tolist(), strict=True)))
 
 
 def from_file(path: str, faults: Faults | None = None) -> Cluster:

@@ -7,8 +7,9 @@ capacities is defined in :mod:`decentral.timing.sharing`.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterable
-from dataclasses import KW_ONLY, dataclass, fields, replace
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -40,7 +41,7 @@ def _takes(endings: str | tuple[str, ...], usual: float) -> Callable[[LinkModel,
 
 
 _MOST_SITES = 2**31
-_NIC_RATES = ("nic_bytes_per_s", "up_bytes_per_s", "down_bytes_per_s")
+_NIC_RATES = ("nic_bytes_per_s", "up_bytes_per_s", "down_bytes_per_s", "port_bytes_per_s")
 
 
 @dataclass(frozen=True)
@@ -101,11 +102,11 @@ class LinkModel:
         check_integer("cluster.links.tcp_streams", self.tcp_streams, 1)
         for name in ("host_s_per_message", "host_s_per_byte"):
             check_number(f"cluster.links.{name}", getattr(self, name), 0)
-        for field in fields(self):
-            if field.name.endswith(("latency_s", "bytes_per_s")):
-                value = getattr(self, field.name)
-                several = isinstance(value, tuple) and "tuple" in str(field.type)
-                link_numbers(f"cluster.links.{field.name}", value, *([] if several else [()]))
+        for setting in fields(self):
+            if setting.name.endswith(("latency_s", "bytes_per_s")):
+                value = getattr(self, setting.name)
+                several = isinstance(value, tuple) and "tuple" in str(setting.type)
+                link_numbers(f"cluster.links.{setting.name}", value, *([] if several else [()]))
 
     def jitter_factor(self, uniforms):
         """Return the factor, of mean 1, on the transmission time of a message.
@@ -163,6 +164,13 @@ class LinkModel:
             places: The worker at whose location each of them is, shape ``(ranks,)``.
         """
         return ranks
+
+    def port_rate(self) -> float:
+        """Return the capacity in bytes per second of the port that a rank uses for messages to other users of its NIC."""
+        return math.inf
+
+    def check_routes(self, sources: np.ndarray, targets: np.ndarray) -> None:
+        """Warn if the model is inaccurate for messages with a payload between these workers, shapes ``(links,)``."""
 
     def latency_and_capacity(
         self, sources: np.ndarray, targets: np.ndarray, seed: int
@@ -253,7 +261,7 @@ class _SitedLinks(LinkModel):
         """See :meth:`LinkModel.for_workers`."""
         if self.placement is not None and len(self.placement) != n:
             allowed = f"one site for each of the {n} workers"
-            raise InvalidInput("cluster.links.placement", f"{len(self.placement)} sites", allowed)
+            raise InvalidInput("cluster.links.placement", f"a list of length {len(self.placement)}", allowed)
         return self
 
 
@@ -268,6 +276,8 @@ class NodeLinks(_SitedLinks):
         inter_latency_s: Mean latency between nodes.
         inter_bytes_per_s: Capacity of each directed link between two workers of different nodes.
         nic_bytes_per_s: Total capacity of a node's NICs, which its workers share. Messages within a node do not use it.
+        port_bytes_per_s: Capacity of each worker's port to the interconnect of its node, such as NVLink or PCIe. All its
+            messages within the node share the port, as they would a NIC. Messages between nodes do not use it.
         placement: The node of each worker, instead of ``node_size``.
 
     Raises:
@@ -280,6 +290,7 @@ class NodeLinks(_SitedLinks):
     inter_latency_s: float = 0.0
     inter_bytes_per_s: float = math.inf
     nic_bytes_per_s: float = math.inf
+    port_bytes_per_s: float = math.inf
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -324,6 +335,10 @@ class NodeLinks(_SitedLinks):
         """See :meth:`LinkModel.nic_of`. The workers and servers of a node share one NIC."""
         return self.site_of(places)
 
+    def port_rate(self) -> float:
+        """See :meth:`LinkModel.port_rate`."""
+        return self.port_bytes_per_s
+
 
 @dataclass(frozen=True)
 class TableLinks(_SitedLinks):
@@ -333,13 +348,19 @@ class TableLinks(_SitedLinks):
     are more sites than workers, worker w is at site w.
 
     Args:
-        latency_s: (sites, sites) mean seconds from row to column; the diagonal is not used.
+        latency_s: Mean latency in seconds from the site of each row to the site of each column, shape (sites, sites). The
+            diagonal must be zero or equal to ``same_latency_s``.
         bandwidth_bytes_per_s: Capacity of each directed link between workers of different sites. It is one number or a
             table of shape (sites, sites), whose diagonal is not used.
-        same_latency_s: between workers of one site.
-        same_bytes_per_s: between workers of one site.
+        same_latency_s: Mean latency in seconds between two workers of the same site.
+        same_bytes_per_s: Capacity of each directed link between two workers of the same site.
         nic_bytes_per_s: Capacity of each worker's NIC, either one number or a tuple that is cycled over the workers.
+        site_nic_bytes_per_s: A further limit on each worker's NIC that depends on its site, either one number or one for each
+            site. The workers of a site do not share it.
         placement: The site of each worker, instead of the default.
+
+    Raises:
+        InvalidInput: A setting is out of range or has the wrong shape, or ``latency_s`` has another diagonal.
     """
 
     latency_s: tuple[tuple[float, ...], ...]
@@ -347,10 +368,11 @@ class TableLinks(_SitedLinks):
     same_latency_s: float = 0.0
     same_bytes_per_s: float = math.inf
     nic_bytes_per_s: float | tuple[float, ...] = math.inf
+    site_nic_bytes_per_s: float | tuple[float, ...] = math.inf
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        _ = self._tables
+        link_numbers("cluster.links.site_nic_bytes_per_s", self.site_nic_bytes_per_s, (), (self.n_sites,))
 
     @property
     def n_sites(self) -> int:
@@ -386,6 +408,10 @@ class TableLinks(_SitedLinks):
             raise InvalidInput("cluster.links.latency_s", self.latency_s, allowed)
         if bandwidth.shape not in ((), latency.shape):
             raise InvalidInput("cluster.links.bandwidth_bytes_per_s", self.bandwidth_bytes_per_s, allowed)
+        if not np.isin(latency.diagonal(), (0.0, self.same_latency_s)).all():
+            advice = "Set the latency between the workers of one site with same_latency_s."
+            got = f"the diagonal {latency.diagonal().tolist()}"
+            raise InvalidInput("cluster.links.latency_s", got, "zeros on the diagonal", advice)
         bandwidth = np.broadcast_to(bandwidth, latency.shape).copy()
         np.fill_diagonal(latency, self.same_latency_s)
         np.fill_diagonal(bandwidth, self.same_bytes_per_s)
@@ -399,8 +425,33 @@ class TableLinks(_SitedLinks):
 
     def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """See :meth:`LinkModel.nic_rates`."""
-        rates = _each(self.nic_bytes_per_s, workers)
+        of_site = _each(self.site_nic_bytes_per_s, self.site_of(workers))
+        rates = np.minimum(_each(self.nic_bytes_per_s, workers), of_site)
         return rates, rates
+
+
+@dataclass(frozen=True)
+class GraphLinks(TableLinks):
+    """The links that the edge attributes of a graph specify. Each worker is a site.
+
+    Args:
+        arcs: The pairs ``(source, target)`` that have an edge. The table describes the shortest paths between all others.
+    """
+
+    arcs: frozenset[tuple[int, int]] = field(default=frozenset(), repr=False)
+
+    def check_routes(self, sources: np.ndarray, targets: np.ndarray) -> None:
+        """See :meth:`LinkModel.check_routes`."""
+        limited = np.isfinite(self.base(sources, targets)[1])
+        if not self.arcs.issuperset(zip(sources[limited].tolist(), targets[limited].tolist(), strict=True)):
+            # The text and the location are constant, so that Python shows the warning only once.
+            warnings.warn(
+                "This protocol sends messages between workers that have no edge in the graph. Each such pair gets a private "
+                "link with the bandwidth of the slowest edge on its path, so an edge can carry more than its "
+                "bandwidth_bytes_per_s and the run can be too fast. Use a protocol that sends only along edges, such as "
+                "SpanningTree or gossip, add the missing edges, or describe the network with cluster.links and its NICs.",
+                stacklevel=1,
+            )
 
 
 LINKS: dict[str, Callable[..., LinkModel]] = {"uniform": Links, "nodes": NodeLinks, "table": TableLinks}

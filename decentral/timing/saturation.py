@@ -8,6 +8,7 @@ from decentral.timing.sharing import NO_RESOURCE
 from decentral.timing.transport import Transport
 
 _SAMPLES = 16
+_NEW_HIGHS = 5
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
 
 
@@ -22,17 +23,25 @@ class SaturationMonitor:
       square root of the number of messages, which is the typical backlog of a queue at exactly full load.
     * One of its links has more than one message. This excludes senders that wait for a reply before they send again.
 
+    In a protocol that pushes messages, a resource is also saturated if all of the following hold at any one sample. This finds
+    overloads that end early, and those that are spread over so many links that none holds two messages.
+
+    * Since the start it was offered more bytes per second than its capacity.
+    * Its backlog has reached a new maximum for at least the fifth time, above three times the square root of the number of messages.
+    * One of its senders has more than one unfinished message.
+
     Args:
         transport: The links of the run.
         n_workers: Number of workers. Higher ranks are called servers in the warning.
         horizon_ns: The end of the run.
+        pushes: Whether the protocol pushes messages. The others can have long but bounded bursts, as pipelines do.
 
     Attributes:
         next_sample_ns: The time after whose events :meth:`sample` must be called next. The last such time is the horizon.
     """
 
-    def __init__(self, transport: Transport, n_workers: int, horizon_ns: int) -> None:
-        self._transport, self._n_workers = transport, n_workers
+    def __init__(self, transport: Transport, n_workers: int, horizon_ns: int, pushes: bool) -> None:
+        self._transport, self._n_workers, self._pushes = transport, n_workers, pushes
         resources = len(transport.table.capacity_bytes_per_s)
         # Uneven intervals keep a periodic backlog from looking like a trend.
         fractions = [(k - k * _GOLDEN_RATIO % 1 / 2) / _SAMPLES for k in range(1, _SAMPLES) if resources]
@@ -41,6 +50,9 @@ class SaturationMonitor:
         self._backlog, self._early_maximum = np.zeros(resources), np.zeros(resources)
         self._late_minimum, self._always_grew = np.full(resources, np.inf), np.ones(resources, bool)
         self._sent_at_half = self._sent = self._queued = np.zeros(0)
+        self._maximum, self._new_highs = np.zeros(resources), np.zeros(resources, int)
+        # The offered bytes per second and the backlog at the last sample at which the rule for pushed messages held.
+        self._peak_offered, self._peak_backlog = np.zeros(resources), np.zeros(resources)
 
     def sample(self) -> bool:
         """Record the backlogs at ``next_sample_ns``, and return whether that was the last sample."""
@@ -50,6 +62,8 @@ class SaturationMonitor:
             backlog = self._by_resource(self._queued)
             self._always_grew &= backlog > self._backlog
             self._backlog = backlog
+            if self._pushes:
+                self._note_peaks()
             if self._taken <= _SAMPLES // 2:
                 self._early_maximum, self._sent_at_half = np.maximum(self._early_maximum, backlog), self._sent
             elif self._taken > 3 * _SAMPLES // 4:
@@ -59,9 +73,32 @@ class SaturationMonitor:
         self.next_sample_ns = self._times_ns[self._taken]
         return False
 
+    def _note_peaks(self) -> None:
+        """Apply the rule for pushed messages to the current sample."""
+        table, is_new_high = self._transport.table, self._backlog > self._maximum
+        self._maximum, self._new_highs = (
+            np.maximum(self._maximum, self._backlog),
+            self._new_highs + is_new_high,
+        )
+        grows = is_new_high & (self._new_highs >= _NEW_HIGHS)
+        if not grows.any():
+            return
+        offered = self._by_resource(self._sent * table.message_bytes) / (max(self.next_sample_ns, 1) / 1e9)
+        sends_ahead = np.bincount(table.source, self._queued)[table.source] > 1
+        saturated = (
+            grows
+            & (offered > table.capacity_bytes_per_s)
+            & (self._backlog > 3 * np.sqrt(self._by_resource(self._sent)))
+            & (self._by_resource(self._queued * sends_ahead) > 0)
+        )
+        self._peak_offered[saturated], self._peak_backlog[saturated] = (
+            offered[saturated],
+            self._backlog[saturated],
+        )
+
     def warning(self) -> str | None:
         """Return a description of the most overloaded of the saturated resources, or None. The run must have ended."""
-        if not self._backlog.any():
+        if not (self._backlog.any() or self._peak_backlog.any()):
             return None
         table = self._transport.table
         seconds = max(self._times_ns[-1] - self._times_ns[_SAMPLES // 2 - 1], 1) / 1e9
@@ -73,6 +110,10 @@ class SaturationMonitor:
             & (self._always_grew | (self._backlog > 3 * np.sqrt(self._by_resource(self._sent))))
             & (self._by_resource(self._queued > 1) > 0)
         )
+        backlog = self._backlog
+        if not saturated.any():
+            offered, backlog, saturated = self._peak_offered, self._peak_backlog, self._peak_backlog > 0
+            load = offered / table.capacity_bytes_per_s
         if not saturated.any():
             return None
         worst = int(np.where(saturated, load, 0).argmax())
@@ -81,7 +122,7 @@ class SaturationMonitor:
         return (
             f"{name} is saturated. It is offered {offered[worst]:.3g} bytes/s, which is {load[worst]:.3g} times its "
             f"capacity of {table.capacity_bytes_per_s[worst]:.3g} bytes/s. Its queue has grown to "
-            f"{self._backlog[worst]:.0f} messages, so messages arrive later and later. "
+            f"{backlog[worst]:.0f} messages, so messages arrive later and later. "
             + (f"Other saturated links and NICs: {others}. " if others else "")
             + f"Send fewer messages, compress them, or raise {remedy}."
         )

@@ -407,7 +407,8 @@ class FairSharing:
             nic.split, nic.followers = nic.split + 1, nic.followers - 1
             nic.limited_rate += flow.limit
             self._run_at(flow, flow.limit, flow.remaining - nic.served)
-            level = nic.fair_level(limits)
+            # If the NIC is exactly full, rounding errors can give a level below the rate that was just granted.
+            level = max(nic.fair_level(limits), flow.limit)
 
         if not coupled:
             nic.level = level

@@ -19,14 +19,17 @@ from decentral.timing.tapes import Purpose, four_uniforms
 from decentral.topology import DirectedTopology, Topology, neighbours
 
 _LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
+_FIRST_PORT = 2**32
+"""Ports are numbered like NICs, from a number that no NIC has."""
 
 
 @dataclass(frozen=True, eq=False)
 class LinkTable:
     """A set of directed links and the resources that their messages use.
 
-    A resource is a link or one direction of a NIC with a finite capacity. A half-duplex NIC is a single resource. Every row
-    is a connection of its own, even if another row has the same ends.
+    A resource is a link or one direction of a NIC with a finite capacity. A half-duplex NIC is a single resource. Within a
+    node, the workers' ports take the place of the NICs. Every row is a connection of its own, even if another row has the
+    same ends.
 
     Attributes:
         source: Rank of the sender, shape ``(links,)``. Together with ``target`` it keys the link's random streams.
@@ -80,6 +83,7 @@ class LinkTable:
         source, target = np.asarray(source, np.int64), np.asarray(target, np.int64)
         origin, destination = (source, target) if places is None else (places[source], places[target])
         sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
+        links.check_routes(origin[sizes > 0], destination[sizes > 0])
         latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
         empty_s = latency_s + links.host_s_per_message
         latency_ns, empty_latency_ns = (
@@ -89,7 +93,12 @@ class LinkTable:
 
         sender, receiver = links.nic_of(source, origin), links.nic_of(target, destination)
         rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
-        rates[sender == receiver, 1:] = np.inf
+        # Messages between the users of one NIC pass through their ports instead.
+        is_local = sender == receiver
+        rates[is_local, 1:] = links.port_rate()
+        rates[source == target, 1:] = np.inf
+        sender = np.where(is_local, _FIRST_PORT + source, sender)
+        receiver = np.where(is_local, _FIRST_PORT + target, receiver)
         for rank, bytes_per_s in (dedicated_nics or {}).items():
             # Negative numbers cannot collide with the NICs of the link model.
             sender, receiver = (

@@ -66,10 +66,11 @@ class RealNetwork:
         links: a table of one of three kinds; bytes/s in one direction, latencies one way.
 
             - ``kind = "nodes"``: ``node_size`` workers per node, worker i on node i // node_size; ``intra_latency_s`` and
-              ``intra_bytes_per_s`` of each link inside the node; ``inter_latency_s`` and ``inter_bytes_per_s`` of a
-              node's network card(s), which its workers share.
+              ``intra_bytes_per_s`` of each worker's port inside the node; ``inter_latency_s`` and ``inter_bytes_per_s`` of a
+              node's NICs, which its workers share.
             - ``kind = "sites"``: ``latency_s`` (n, n) float64 array, 0 on the diagonal; ``bandwidth_bytes_per_s`` a
-              number, or an (n, n) array (the diagonal means nothing); optionally ``nic_bytes_per_s``, a number or an (n,) array.
+              number, or an (n, n) array (the diagonal means nothing); optionally ``nic_bytes_per_s`` of each worker's own
+              NIC, a number or an array with one rate per site.
             - ``kind = "uniform"``: ``latency_s`` a number, between any two; ``up_bytes_per_s`` and
               ``down_bytes_per_s`` (n,) float64 arrays, what worker i can send and receive.
 
@@ -349,7 +350,7 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
             "links": {
                 "latency_s": f"derived: kilometres of {source[6:]}, over 200,000 km/s (2/3 of c), along shortest paths",
                 "bandwidth_bytes_per_s": "assumed: 10 Gb/s on every link; the collection does not say",
-                "nic_bytes_per_s": "assumed: each site has one NIC of 10 Gb/s",
+                "nic_bytes_per_s": "assumed: each worker has one NIC of 10 Gb/s",
             },
         },
     }
