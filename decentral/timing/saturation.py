@@ -27,7 +27,7 @@ class SaturationMonitor:
     overloads that end early, and those that are spread over so many links that none holds two messages.
 
     * Since the start it was offered more bytes per second than its capacity.
-    * Its backlog has reached a new maximum for at least the fifth time, above three times the square root of the number of messages.
+    * Its backlog is at a new maximum for at least the fifth time, and above the same threshold for chance.
     * One of its senders has more than one unfinished message.
 
     Args:
