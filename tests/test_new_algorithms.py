@@ -769,7 +769,7 @@ def test_the_weights_of_push_sum_do_not_dwindle():
 @pytest.mark.parametrize(
     ("protocol", "faults", "message"),
     [
-        (Mailbox(), {}, "protocol: got 'mailbox'.*Take poisson, or rendezvous"),
+        (Mailbox(), {}, "protocol: got 'mailbox'.*Use Poisson"),
         (Rendezvous(messages="stale"), {}, "messages = 'stale'"),
         (Rounds(), {"loss": 0.1}, "rounds of 'mix' with lost messages"),
         (
