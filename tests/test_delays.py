@@ -356,6 +356,15 @@ def test_a_replay_needs_the_network_for_the_weights(tmp_path):
         d.simulate(quadratic, ring, d.Gossip(SGD), d.Recorded(str(tmp_path / "trace.npz")), stop=30.0)
 
 
+def test_a_replay_of_a_rendezvous_needs_no_weights():
+    quadratic, cluster = problem.quadratic(n=4, d=2), d.Cluster(faults=d.Faults(loss=0.2))
+    result = d.simulate(
+        quadratic, alternating_ring(4, 2.0), d.Gossip(SGD), d.Rendezvous(), cluster=cluster, stop=30.0
+    )
+    again = d.replay(result.trace, quadratic, d.Gossip(SGD), executor="eager")
+    np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
+
+
 def test_a_wrapper_passes_the_weights_on():
     quadratic, cluster = problem.quadratic(n=4, d=2), d.Cluster(speeds=(1.0, 0.3))
     plain, wrapped = (

@@ -15,7 +15,7 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.engine import stream as windows
-from decentral.engine.ops import EXCHANGE_COMMIT
+from decentral.engine.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, OFFER, Op
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Replica, Trace, merge
 from decentral.errors import InvalidInput, RunWarning, check_choice, check_integer, without_numbers
@@ -413,15 +413,24 @@ def _warn_of_missing_weights(trace: Trace, algorithm: Algorithm) -> None:
 
 
 def _overlaps(trace: Trace) -> bool:
-    """Return whether some worker begins an exchange before its previous one has been applied."""
-    if EXCHANGE_COMMIT not in trace.ops or trace.duration_s is None:
+    """Return whether some worker begins an exchange before its previous one has been applied or canceled."""
+
+    def events(*ops: Op) -> np.ndarray:
+        return np.flatnonzero(np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in ops]))
+
+    started, offered, ended = events(EXCHANGE_START), events(OFFER), events(EXCHANGE_COMMIT, CANCEL)
+    if not len(ended):
         return False
-    commits = np.flatnonzero(trace.op == trace.ops.index(EXCHANGE_COMMIT))
-    commits = commits[np.argsort(trace.operands[commits, 0], kind="stable")]
-    worker, end_s = trace.operands[commits, 0], trace.time_s[commits]
-    start_s = end_s - trace.duration_s[commits]
-    overlapping = (worker[1:] == worker[:-1]) & (start_s[1:] < end_s[:-1] - 1e-6)
-    return bool(overlapping.any())
+    event = np.concatenate([started, started, offered, ended])
+    worker = trace.operands[
+        event, np.repeat([0, 1, 0], [len(started), len(started), len(offered) + len(ended)])
+    ]
+    order = np.lexsort((event, worker))
+    worker, change = worker[order], np.where(order < len(event) - len(ended), 1, -1)
+    total = np.cumsum(change)
+    in_flight = total - (total - change)[np.searchsorted(worker, worker)]
+    # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
+    return bool(in_flight.max() > (2 if len(offered) else 1))
 
 
 def network_of(
