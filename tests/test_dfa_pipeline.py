@@ -142,7 +142,7 @@ def test_how_late_updates_are_without_a_flush(stages):
 def test_the_broadcast_is_one_hop_of_its_own_links():
     """An error of 40 bytes at 10 bytes/s and a latency of 0.5 s comes 4.5 s after the last forward pass, to all at once.
 
-    With one network card for all it leaves one message after the other.
+    If the three messages share a NIC of that rate, they take three times as long.
     """
     cluster = Cluster(links=Links(latency_s=0.5, bandwidth_bytes_per_s=10.0))
     stages = 4
@@ -153,8 +153,14 @@ def test_the_broadcast_is_one_hop_of_its_own_links():
     assert trace.time_s[error] == 3 * (1 + 2.5)
     at = dict(zip(trace.operands[updates, 0].tolist(), trace.time_s[updates].tolist(), strict=True))
     assert at[3] == trace.time_s[error] + 2  # its own is there at once
-    # Who sends has one card, whose queue the three messages share.
-    assert [at[j] - trace.time_s[error] for j in range(3)] == [1 + 0.5 + 4 * (j + 1) + 1 for j in range(3)]
+    assert [at[j] - trace.time_s[error] for j in range(3)] == [1 + 0.5 + 4 + 1] * 3
+    cluster = Cluster(links=Links(latency_s=0.5, nic_bytes_per_s=10.0))
+    shared = run(
+        dfa(micro_batches=1), stages, 30.0, cluster=cluster, token_bytes=((20, 0),) * 3, error_bytes=40
+    )
+    assert (
+        shared.time_s[rows(shared, "update")[1:stages]].tolist() == [3 * (1 + 2.5) + 1 + 0.5 + 3 * 4 + 1] * 3
+    )
     nothing = run(dfa(micro_batches=1), stages, 30.0, cluster=Cluster(links=Links(latency_s=0.5)))
     updates = rows(nothing, "update")[:stages]
     assert sorted(nothing.time_s[updates].tolist()) == [4 + 1.5 + 1] + [4 + 1.5 + 0.5 + 1] * 3
