@@ -301,17 +301,19 @@ def test_step_sizes_from_the_rates_that_happened():
         decentral.simulate(
             task,
             ring,
-            A2CiD2(optimizer=RATE),
+            A2CiD2(optimizer=RATE, step_sizes=step_sizes),
             Rendezvous(),
             cluster=HALF_SLOW,
             stop=2000.0,
             constants=constants,
         )
-        for constants in ("assumed", "realised")
+        for constants, step_sizes in (("assumed", "paper"), ("realised", "cluster"))
     )
     ratio = assumed.algorithm.eta / realised.algorithm.eta
     # An exchange of a pair for each gradient of the slow one, 0.25 per second, where 0.625 were assumed.
     assert ratio == pytest.approx(2.5, rel=0.1)
+    predicted = A2CiD2(optimizer=RATE).resolve(task, assumed.networks[0])
+    assert predicted.eta == pytest.approx(realised.algorithm.eta, rel=0.2)
     happened = realised.trace.realised_topology(1.6)
     assert realised.algorithm.eta == pytest.approx(0.5 / np.sqrt(happened.chi_1 * happened.chi_2))
     assert realised.algorithm.alpha_tilde == pytest.approx(0.5 * np.sqrt(happened.chi_1 / happened.chi_2))

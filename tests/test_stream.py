@@ -129,7 +129,9 @@ def same_in_pieces(protocol, network, stop, monkeypatch):
             for name in COLUMNS:
                 np.testing.assert_array_equal(getattr(again, name), getattr(whole, name), err_msg=name)
             np.testing.assert_array_equal(again.groups.duration_s, whole.groups.duration_s)
-            assert max(map(len, parts)) <= 3 * max(events, 2 * golden.N) + golden.N or protocol == golden.LOG
+            # Edge clocks are cut by time, into pieces whose mean size is at least the number of workers and edges.
+            size = max(events, 4 * golden.N) if network.exchanges_overlap else events
+            assert max(map(len, parts)) <= 3 * size + golden.N or protocol == golden.LOG
     assert source.horizon_s == whole.horizon_s
     assert sum(map(len, source.pieces(10**6))) == len(whole)  # as often as asked
 
