@@ -302,7 +302,7 @@ def test_step_sizes_from_the_rates_that_happened():
             task,
             ring,
             A2CiD2(optimizer=RATE, step_sizes=step_sizes),
-            Rendezvous(),
+            Rendezvous(pairing="released"),
             cluster=HALF_SLOW,
             stop=2000.0,
             constants=constants,
