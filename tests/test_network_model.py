@@ -439,10 +439,11 @@ def test_a_protocol_of_the_user_is_warned_too():
 
 @pytest.mark.parametrize("name", sorted(PROTOCOLS.keys() - {"mailbox"}))
 def test_bounded_queues_raise_no_alarm(name):
-    """The network is the bottleneck of all these runs, but their senders wait for replies."""
+    """The network is the bottleneck of all these runs, but their senders wait for replies or limit their rates."""
     protocol, topology, demand = PROTOCOLS[name]
     cluster = Cluster(LogNormal(0.1, 0.5), NodeLinks(2, 0.0, 400.0, nic_bytes_per_s=100.0))
     with warnings.catch_warnings(action="error"):
+        warnings.filterwarnings("ignore", ".*longer than the whole run")  # This is true of the shortest runs.
         for stop_s in np.geomspace(1, 500, 25).tolist():
             timeline(protocol, topology, cluster, stop_s, **SIZES, **demand)
 
