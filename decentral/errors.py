@@ -7,6 +7,7 @@ import inspect
 import math
 import numbers
 import os
+import pickle
 import re
 import traceback
 from collections.abc import Callable, Iterable, Mapping
@@ -41,6 +42,18 @@ class DecentralError(Exception):
     def __init__(self, *words: object) -> None:
         super().__init__(*(printable(str(word)) for word in words))
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default calls the class with the message, but the constructors of subclasses take other arguments.
+        return _restore_error, (type(self), self.args), self.__getstate__()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+
+def _restore_error(cls: type[DecentralError], args: tuple[Any, ...]) -> DecentralError:
+    """Create an unpickled error without calling its constructor."""
+    return cls.__new__(cls, *args)
+
 
 class InvalidInput(DecentralError, ValueError):
     """An argument, a key of a spec or a file is not acceptable; nothing was run or written (exit status 2).
@@ -55,6 +68,14 @@ class InvalidInput(DecentralError, ValueError):
     def __init__(self, name: str, got: object, allowed: str, advice: str = "") -> None:
         self.name, self.got, self.allowed, self.advice = name, got, allowed, advice
         super().__init__(f"{name}: got {shown(got)}; allowed: {allowed}." + (f" {advice}" if advice else ""))
+
+    def __getstate__(self) -> dict[str, Any]:
+        state = super().__getstate__()
+        try:
+            pickle.dumps(state.get("got"))
+        except (pickle.PicklingError, TypeError, AttributeError):  # The rejected value can be anything.
+            state["got"] = shown(self.got)
+        return state
 
 
 def shown(value: object) -> str:
@@ -139,8 +160,11 @@ class ProtocolError(RunFailed):
     """A handler of a protocol raised an exception or misused its context. The message names the node and the time."""
 
 
-class Interrupted(RunFailed, KeyboardInterrupt):
-    """Ctrl-C ended it (exit status 130). What was done is kept; the message says how to go on."""
+class Interrupted(KeyboardInterrupt):
+    """Ctrl-C ended a run (exit status 130). Completed work is kept, and the message says how to continue.
+
+    It is not an ``Exception``, so that a loop which catches failed runs does not swallow Ctrl-C.
+    """
 
 
 class RunWarning(UserWarning):
@@ -148,6 +172,27 @@ class RunWarning(UserWarning):
 
     The message begins with the algorithm's name, and is also kept in :attr:`decentral.Result.warnings`.
     """
+
+
+class DivergenceWarning(RunWarning):
+    """The error of a run grew by orders of magnitude while staying finite."""
+
+
+class GridEdgeWarning(UserWarning):
+    """The best value of a tuning grid is the smallest or the largest that was tried."""
+
+
+WARNING_KINDS: dict[str, type[UserWarning]] = {
+    "divergence": DivergenceWarning,
+    "grid_edge": GridEdgeWarning,
+    "run": RunWarning,
+}
+"""The names under which a manifest stores the classes of warnings. Subclasses come before their bases."""
+
+
+def warning_kind(category: type[Warning]) -> str:
+    """Return the key of ``WARNING_KINDS`` for a class of warnings, or ``"other"`` if it has none."""
+    return next((kind for kind, known in WARNING_KINDS.items() if issubclass(category, known)), "other")
 
 
 def without_numbers(message: str) -> str:

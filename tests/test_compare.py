@@ -234,3 +234,12 @@ def test_what_a_folder_does_not_hold_is_said_when_it_is_asked_for(tmp_path):
     for name, words in (("final", "final states"), ("problems", "data"), ("algorithm", "hyper_param")):
         with pytest.raises(decentral.DecentralError, match=f"x does not hold .*{words}"):
             getattr(result, name)
+
+
+def test_a_comparison_is_a_container_of_named_results(tmp_path):
+    runs = decentral.load(folder(tmp_path / "run", {"a": SEEDS, "b": SEEDS + 1}))
+    a, b = runs
+    assert ["a" in runs, b in runs, "c" in runs] == [True, True, False]
+    assert runs[0] is runs["a"] is a
+    assert runs[-1] is b
+    assert dict(runs) == dict(runs.items()) == {"a": a, "b": b}

@@ -13,6 +13,8 @@ import pytest
 import decentral
 from decentral import cli
 from decentral.errors import InvalidInput
+from decentral.experiment import imports
+from decentral.experiment.spec import ROOMS, load_spec
 
 MODULE = '''
 import jax
@@ -121,3 +123,38 @@ def test_names_of_the_package_stay():
         decentral.register("algorithm", "gossip")(decentral.Gossip)
     with pytest.raises(InvalidInput, match="Allowed: algorithm"):
         decentral.register("algorythm")
+
+
+@decentral.pytree
+class WithTable(decentral.Gossip):
+    """An algorithm with a table of its own."""
+
+    settings: dict | None = decentral.static(None)
+
+
+@pytest.fixture
+def own_adam(monkeypatch):
+    """Register an algorithm under the name of an optimizer for the duration of a test."""
+    monkeypatch.setattr(imports, "_registered", {})
+    decentral.register("algorithm", "adam")(WithTable)
+    yield
+    del ROOMS["algorithm"]["adam"]
+
+
+@pytest.mark.usefixtures("own_adam")
+def test_a_registered_name_counts_only_where_its_kind_of_thing_is_expected():
+    def modules(*overrides):
+        return load_spec("quickstart", smoke=True, overrides=overrides).as_dict().get("import", [])
+
+    assert modules('algorithm=[{kind="gossip", optimizer={kind="adam", learning_rate=0.1}}]') == []
+    assert modules('algorithm=[{kind="adam"}]') == [__name__]
+
+
+@pytest.mark.usefixtures("own_adam")
+@pytest.mark.parametrize("key", ["algorithm.settings.depth", "algorithm.adam.settings.depth"])
+def test_a_table_of_a_registered_algorithm_can_be_set_and_tuned(key):
+    own = 'algorithm=[{kind="adam"}]'
+    spec = load_spec("quickstart", smoke=True, overrides=[own, f"{key}=2"])
+    assert spec.algorithms()["adam"].settings == {"depth": 2}
+    spec = load_spec("quickstart", smoke=True, overrides=[own, f"tune.{key}=[1, 2]"])
+    assert spec.grids() == {"adam": {"settings.depth": [1, 2]}}

@@ -288,7 +288,7 @@ FORGERIES = {
         r"algorithms\.local\.final\.loss\.mean = 0\.0",
     ),
     "divergence invented": (
-        edit("manifest.json", lambda data: data.update(status="failed", error="Diverged")),
+        edit("manifest.json", lambda data: data.update(status="failed", diverged=True)),
         "reports a divergence",
     ),
     **{

@@ -173,7 +173,7 @@ def test_an_unfinished_run(tmp_path):
         run / "metrics.npz", {key: a[:, : 6 if key[0] == "a" else None] for key, a in arrays.items()}
     )
     manifest = json.loads((run / "manifest.json").read_text())
-    write_json(run / "manifest.json", manifest | {"error": "Diverged: gossip at event 3"})
+    write_json(run / "manifest.json", manifest | {"error": "Diverged: gossip at event 3", "diverged": True})
     found = Reader(report(run))
     assert "Diverged: gossip at event 3. What was recorded until then is below." in found.words
     assert "decentral resume" not in found.words

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import json
 import os
+import pickle
 import shutil
 import signal
 import subprocess
@@ -23,14 +24,16 @@ from matplotlib.figure import Figure
 
 import decentral
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, InvalidInputs, RunFailed
+from decentral.errors import Interrupted, InvalidInput, InvalidInputs, MissingExtra, RunFailed
 from decentral.experiment import folder as folders
 from decentral.experiment import memory
 from decentral.experiment import run as running
+from decentral.experiment.input_files import input_hashes
 from decentral.experiment.prepared import prepare_run
 from decentral.experiment.run import resume, run
 from decentral.experiment.simulation import Simulation
 from decentral.experiment.spec import load_spec
+from decentral.testing import AlgorithmCheckFailed
 
 RECORDS = 9
 GOSSIP = {"kind": "gossip", "optimizer": {"learning_rate": 0.1}}
@@ -456,11 +459,15 @@ def test_a_run_that_diverges(tmp_path):
         assert np.isfinite(metrics["gossip/loss"]).all()
     assert manifest_of(folder)["status"] == "failed"
     assert "became NaN or infinite" in manifest_of(folder)["error"]
+    assert manifest_of(folder)["diverged"] is True
     assert not (folder / "summary.json").exists()
     kept = (folder / "metrics.npz").read_bytes()
     with pytest.raises(decentral.Diverged) as again:
         resume(folder)
     assert str(again.value) == words
+    copy = pickle.loads(pickle.dumps(again.value))
+    assert (type(copy), str(copy), copy.worker) == (decentral.Diverged, words, again.value.worker)
+    np.testing.assert_array_equal(copy.result.metrics["loss"], again.value.result.metrics["loss"])
     assert (folder / "metrics.npz").read_bytes() == kept
 
 
@@ -480,7 +487,10 @@ def test_interrupted(whole, tmp_path, monkeypatch):
     folder = tmp_path / "run"
     with monkeypatch.context() as patch:
         stop_at(patch, 4, KeyboardInterrupt(), algorithm="a2cid2")
-        with pytest.raises(RunFailed, match=f"^Interrupted. To go on: decentral resume {folder}$"):
+        with (
+            pytest.raises(Interrupted, match=f"^Interrupted. To go on: decentral resume {folder}$"),
+            contextlib.suppress(Exception),  # A loop that tolerates failed runs must not swallow Ctrl-C.
+        ):
             run(tables(), out=folder)
     assert manifest_of(folder)["status"] == "interrupted"
     recorded = (folder / "metrics.npz").read_bytes()
@@ -490,7 +500,7 @@ def test_interrupted(whole, tmp_path, monkeypatch):
     # What a start recorded stays, even if the next one does not come as far.
     with monkeypatch.context() as patch:
         patch.setattr(Simulation, "warm_up", lambda self: (_ for _ in ()).throw(KeyboardInterrupt()))
-        with pytest.raises(RunFailed, match=r"^Interrupted"):
+        with pytest.raises(Interrupted, match=r"^Interrupted"):
             resume(folder)
     assert (folder / "metrics.npz").read_bytes() == recorded
     resume(folder)
@@ -523,7 +533,7 @@ def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Simulation, "step", step)
     monkeypatch.setattr(sys, "unraisablehook", lambda dropped: None)
-    with pytest.raises(RunFailed, match=r"^Interrupted"):
+    with pytest.raises(Interrupted, match=r"^Interrupted"):
         run(tables(), out=tmp_path / "run")
     assert manifest_of(tmp_path / "run")["status"] == "interrupted"
 
@@ -704,3 +714,60 @@ def test_float64_where_the_environment_says_no(tmp_path, monkeypatch):
     with jax.enable_x64(False), pytest.raises(InvalidInput, match=words):
         run(tables(), out=tmp_path / "run")
     assert not list(tmp_path.iterdir())
+
+
+def test_resume_refuses_an_input_file_that_has_changed(tmp_path):
+    data = tmp_path / "data.svm"
+    original = "".join(f"{k % 2} 1:{k} 2:{k % 5}\n" for k in range(40))
+    data.write_text(original)
+    problem = {"kind": "mlp", "data": "libsvm", "path": str(data)}
+    folder = cut_off(tmp_path / "run", problem=problem, algorithm=[GOSSIP], seeds=1)
+    before = contents(folder)
+    data.write_text(original.replace("2:3", "2:30"))
+    with pytest.raises(InvalidInput) as caught:
+        resume(folder)
+    assert (caught.value.name, caught.value.got) == ("input_hashes", [str(data)])
+    assert contents(folder) == before
+    data.write_text(original)
+    assert resume(folder).folder == folder
+
+
+def test_every_input_file_of_a_spec_is_hashed(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    inputs = ["cifar/batch.bin", "net.toml", "machines.toml", "times.csv", "w.npy", "meta.npz"]
+    for name in [*inputs, "tiny", "gossip", "digits/notes.txt"]:
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).touch()
+    Path("machines.toml").write_text('cluster.compute.path = "times.csv"')
+    spec = tables(
+        problem={"path": "cifar", "data": "digits"},
+        topology={"kind": "network", "name": "net.toml"},
+        cluster={"kind": "file", "path": "machines.toml"},
+        algorithm=[GOSSIP | {"name": "gossip", "protocol": {"mixing": "w.npy"}}],
+        tune={"algorithm": {"optimizer": {"meta_parameters": ["meta.npz"]}}},
+    )
+    assert set(input_hashes(spec)) == set(inputs)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        InvalidInput("topology.n", 0, "at least 1", "Add workers."),
+        InvalidInputs("spec", ["one", "two"]),
+        MissingExtra("A table", "pandas", "pandas"),
+        RunFailed("It is deadlocked.", 2.0),
+        AlgorithmCheckFailed("Mine", {"shapes": "They differ."}),
+        Interrupted("Interrupted."),
+        decentral.RunWarning("It mixes poorly."),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_errors_can_be_sent_between_processes(error):
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
+
+
+def test_an_error_about_a_value_that_cannot_be_pickled_can_be():
+    error = InvalidInput("algorithm", lambda: None, "an algorithm")
+    copy = pickle.loads(pickle.dumps(error))
+    assert (copy.name, copy.got) == ("algorithm", repr(error.got))

@@ -16,6 +16,7 @@ import decentral
 from decentral import Cluster, Faults, Gossip, Record, Rendezvous, RunWarning, problem, simulate, topology
 from decentral.cli import main
 from decentral.engine import stream
+from decentral.errors import DivergenceWarning
 from decentral.experiment import report
 from decentral.experiment.entry import prepare
 from decentral.experiment.figures import Experiment
@@ -303,7 +304,7 @@ def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
 def test_a_sweep_warns_once_and_never_chooses_a_diverged_run(tmp_path):
     # Every run is below this target from the start, so the time to reach it does not reveal the divergence.
     tables = spec(record={"count": 10, "target": 1e3})
-    with pytest.warns(UserWarning, match="the run diverged") as caught:
+    with pytest.warns(DivergenceWarning) as caught:
         decentral.sweep(
             tables, {"algorithm.optimizer.learning_rate": [4.0, 4.5, 5.0, 0.1]}, out=tmp_path / "sweep"
         )

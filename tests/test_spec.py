@@ -367,8 +367,8 @@ def test_overrides_of_tables_and_algorithms():
     [
         ("topology.n.x=3", "--set topology.n.x: got 3; allowed: a key of a table (n is a value)"),
         ('topology.n="6"', "topology.n: got '6'; allowed: an integer."),
-        ("algorithm.gosip.alpha=1.0", "--set algorithm.gosip.alpha: got 1.0; allowed: algorithm.X for all algorithms"),
-        ("algorithm.gosip.alpha=1.0", "algorithm.NAME.X for one. Did you mean 'gossip'? Names: a2cid2, gossip"),
+        ("algorithm.gosip.alpha=1.0", "algorithm.gossip.gosip: unknown key"),
+        ("algorithm.gosip.alpha=1.0", "algorithm.NAME.X for one. Did you mean 'gossip'?"),
         ("algorithm.gossip=1.0", "algorithm.NAME.X for one"),
         ("algorithm.eta=0.1", "algorithm.gossip.eta: unknown key of 'gossip'"),
     ],
@@ -398,7 +398,7 @@ def test_smoke_applies_its_overrides_before_all_others():
 def test_what_smoke_refuses():
     assert "topology.m: unknown key" in problems_of(tables(smoke={"topology": {"m": 6}}), smoke=True)[0]
     for source, words in (
-        (tables(smoke={"algorithm": {"gosip": {"alpha": 1.0}}}), "smoke.algorithm.gosip.alpha: got 1.0; .*mean 'gossip'"),
+        (tables(smoke={"algorithm": {"gosip": {"alpha": 1.0}}}), "algorithm.gosip: got .*mean 'gossip'"),
         (tables(smoke=3), "smoke: got 3; allowed: a table"),
         (tables(), r"--smoke: got 'a spec without \[smoke\]'"),
     ):  # fmt: skip

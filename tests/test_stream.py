@@ -24,7 +24,7 @@ from decentral.engine import stream as streams
 from decentral.engine.plan import Carry, make_plan
 from decentral.engine.stream import Stream
 from decentral.engine.trace import ColumnHash, Replica, joined, merge
-from decentral.errors import InvalidInput, RunFailed
+from decentral.errors import Interrupted, InvalidInput, RunFailed
 from decentral.experiment.conditions import Conditions
 from decentral.experiment.memory import check_memory
 from decentral.experiment.record import Record
@@ -355,7 +355,7 @@ def test_a_run_that_was_cut_off_goes_on_bit_for_bit(windows, tmp_path, monkeypat
         done.append(self.window_number)
 
     monkeypatch.setattr(Simulation, "step", cut)
-    with pytest.raises(RunFailed, match="resume"):
+    with pytest.raises(Interrupted, match="resume"):
         run(validate(spec, "test"), out=tmp_path / "cut", checkpoint_every_s=0.0)
     monkeypatch.setattr(Simulation, "step", step)
     assert done[-1] > 0

@@ -16,7 +16,7 @@ import tomli_w
 import decentral
 from decentral import Sweep, cli
 from decentral.errors import InvalidInput, InvalidInputs
-from decentral.experiment import sweeps
+from decentral.experiment import merging, sweeps
 from decentral.experiment.axes import parse_axes, points_of, read_points
 from decentral.experiment.executors import Answer
 from decentral.experiment.folder import exclusive, write_json
@@ -428,3 +428,59 @@ def test_the_command_line_tells_what_it_would_do_does_it_and_finds_it_again(caps
     assert [row["topology.n"] for row in json.loads(capsys.readouterr().out)] == [4, 6]
     assert cli.main(["resume", "there"]) == 2
     assert "asked for again" in capsys.readouterr().err
+
+
+def test_runs_computed_together_report_their_own_message_sizes():
+    cluster = {"kind": "projection", "network": "jean_zay_a100", "model": "1b", "batch": 8, "workers": 4}
+    spec = BASE | {"cluster": cluster, "protocol": {"kind": "rendezvous"}, "seeds": 1}
+    found = decentral.sweep(spec, {"cluster.message_bits": [32, 8]})
+    assert len(groups_of(found.folder)) == 1
+    wide, narrow = (
+        result.metrics["bytes"][0, -1] / result.metrics["messages"][0, -1]
+        for result in decentral.load(found.folder)
+    )
+    assert wide == pytest.approx(4 * narrow)
+
+
+def test_a_long_run_that_keeps_no_trace_is_sized_as_a_stream():
+    spec = BASE | {"stop": {"kind": "time", "time_s": 1e8}, "record": {"count": 4, "trace": False}}
+    (sizes,) = sweeps.plan_sweep(spec).sizes.values()
+    assert sizes["gossip"].memory_bytes < 2**30
+
+
+def test_a_batch_that_fails_is_reported_and_its_runs_are_computed_alone(monkeypatch):
+    def broken(*arguments):
+        raise RuntimeError("a fault in the batch")
+
+    monkeypatch.setattr(merging, "together", broken)
+    with pytest.warns(UserWarning, match="a fault in the batch") as caught:
+        found = decentral.sweep(BASE, {RATE: [0.1, 0.2]})
+    assert len(caught) == 1
+    assert [run.status for run in found.runs] == ["finished", "finished"]
+
+
+def test_a_sweep_is_a_container_of_its_runs():
+    found = decentral.sweep(BASE, {RATE: [0.1, 0.2]}, executor=Workers())
+    first, second = found
+    assert (len(found), found[0], found[second.id]) == (2, first, second)
+    assert [first.id in found, second in found, "0" in found] == [True, True, False]
+
+
+def test_run_ids_depend_on_kinds_and_not_on_class_names():
+    cluster = {"compute": {"kind": "exponential"}, "faults": {"down": [[1, 1.0, 2.0]]}}
+    tables = BASE | {"cluster": cluster, "protocol": {"kind": "rendezvous"}}
+    spec = load_spec(tables)
+    before, machines = source_hash(spec), spec.cluster_object()
+    parts = machines, machines.compute, machines.links, machines.faults, spec.stop_object()
+    names = {
+        type(part): type(part).__name__
+        for part in (*parts, *spec.algorithms().values(), *spec.protocols().values())
+    }
+    try:  # monkeypatch cannot restore the name of a class.
+        for cls in names:
+            cls.__name__ = "Renamed"
+        assert source_hash(spec) == before
+    finally:
+        for cls, name in names.items():
+            cls.__name__ = name
+    assert source_hash(load_spec(tables | {"cluster": cluster | {"compute": {"kind": "constant"}}})) != before

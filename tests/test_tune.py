@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.errors import InvalidInput, InvalidInputs, RunFailed
+from decentral.errors import Interrupted, InvalidInput, InvalidInputs, RunFailed
 from decentral.experiment import resume
 from decentral.experiment.simulation import Simulation
 from decentral.experiment.spec import load_spec
@@ -207,12 +207,12 @@ def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_cut_off(tmp_pat
         return limited
 
     monkeypatch.setattr(Simulation, "step", until("tuning a2cid2"))
-    with pytest.raises(RunFailed, match="decentral resume"):
+    with pytest.raises(Interrupted, match="decentral resume"):
         decentral.run(source, out=tmp_path / "cut")
     assert set(names) == {"tuning gossip", "tuning a2cid2"}
     names.clear()
     monkeypatch.setattr(Simulation, "step", until("a2cid2"))
-    with pytest.raises(RunFailed, match="decentral resume"):
+    with pytest.raises(Interrupted, match="decentral resume"):
         resume(tmp_path / "cut")
     assert set(names) == {"tuning a2cid2", "gossip", "a2cid2"}
     monkeypatch.setattr(Simulation, "step", step)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, Sequence, ValuesView
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 class Comparison:
     """Results side by side. In a notebook it shows a table and an overview of them all.
 
-    ``decentral.run`` and ``decentral.load`` give one. It is gone through as a list of results; ``comparison["gossip"]`` is one.
+    ``decentral.run`` and ``decentral.load`` give one. Iterating over it yields the results. ``comparison["gossip"]`` and
+    ``comparison[0]`` select a result, ``"gossip" in comparison`` tests for a name, and ``dict(comparison)`` maps names
+    to results.
 
     Args:
         results: with names that differ, or name -> result.
@@ -75,11 +77,28 @@ class Comparison:
     def __iter__(self) -> Iterator[Result]:
         return iter(self.results.values())
 
-    def __getitem__(self, name: str) -> Result:
-        """The result of this name."""
-        if name not in self.results:
-            raise KeyError(f"{name}. {suggest(name, self.results)}")
-        return self.results[name]
+    def __contains__(self, item: object) -> bool:
+        return item in self.results if isinstance(item, str) else any(item is result for result in self)
+
+    def __getitem__(self, key: str | int) -> Result:
+        """Return the result with this name, or at this position."""
+        if not isinstance(key, str):
+            return list(self)[key]
+        if key not in self.results:
+            raise KeyError(f"{key}. {suggest(key, self.results)}")
+        return self.results[key]
+
+    def keys(self) -> KeysView[str]:
+        """Return the names of the results."""
+        return self.results.keys()
+
+    def values(self) -> ValuesView[Result]:
+        """Return the results."""
+        return self.results.values()
+
+    def items(self) -> ItemsView[str, Result]:
+        """Return the pairs of name and result."""
+        return self.results.items()
 
     def only(self, *names: str) -> Comparison:
         """Some of the results, in this order.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 import numpy as np
@@ -34,7 +35,7 @@ class Diverged(RunFailed):
     Attributes:
         event, time_s: how many events were done, and the simulated time, when it was found: at the first record after it.
         worker, seed: whose state, in which replica; the first one's where there are several.
-        result: everything recorded before.
+        result: everything recorded before. Pickling keeps its metrics and constants, but not its states or its problem.
     """
 
     def __init__(
@@ -42,6 +43,10 @@ class Diverged(RunFailed):
     ) -> None:
         super().__init__(message)
         self.event, self.time_s, self.worker, self.seed, self.result = event, time_s, worker, seed, result
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The session holds the problem, whose functions are often closures and cannot be pickled.
+        return super().__getstate__() | {"result": dataclasses.replace(self.result, session=None)}
 
 
 def diverged(run: Simulation) -> Diverged:

@@ -283,7 +283,8 @@ def read_json(path: Path, what: str) -> dict[str, Any]:
 
 
 KINDS = {"flags": dict, "trace": dict, "trace_hash": dict, "steps": dict, "wall_s": dict, "tuning_wall_s": dict, "versions": dict,
-         "device": dict, "warnings": list, "resumed": list, "seeds": list}  # fmt: skip
+         "device": dict, "warnings": list, "resumed": list, "seeds": list, "diverged": bool, "input_hashes": dict,
+         "warning_kinds": dict}  # fmt: skip
 """Key of a manifest -> what it holds, where it is there."""
 
 

@@ -7,7 +7,8 @@ import importlib.machinery
 import importlib.util
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import reduce
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -133,11 +134,31 @@ def modules() -> list[tuple[str, str]]:
 
 
 def named_in(tables: Any) -> list[Any]:
-    """What a spec's tables name of all that was registered."""
-    if isinstance(tables, Mapping):
-        own = [thing for (_, kind), thing in _registered.items() if kind == tables.get("kind")]
-        return own + named_in(list(tables.values()))
-    return [thing for item in tables for thing in named_in(item)] if isinstance(tables, list | tuple) else []
+    """Return the registered classes and functions that a spec's tables name, including those in its tuning grids."""
+    return [_registered[name] for name in _names(tables, None) if name in _registered]
+
+
+def _names(value: Any, room: str | None) -> Iterator[tuple[Any, str]]:
+    """Yield ``(room, name)`` for every string in ``value``, where ``room`` is the registry that its key refers to, or None."""
+    if isinstance(value, str):
+        yield room, value
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _names(item, room)
+    elif isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from _names(item, reduce(_room_under, str(key).split("."), room))
+
+
+def _room_under(room: str | None, key: str) -> str | None:
+    """Return the registry that a key refers to, given the registry of the table that holds the key."""
+    if key == "kind":
+        return room
+    if key == "inner":
+        return room or "algorithm"  # A tuning grid has the algorithm's name in between.
+    if key == "graph":  # This is the topology of a network's table.
+        return "topology"
+    return next((named for named in NAMED if key == named or key.endswith(f"_{named}")), None)
 
 
 def needed(tables: Any) -> list[str]:

@@ -19,7 +19,7 @@ from typing import Any
 
 from decentral.analysis.league import League, Score
 from decentral.analysis.plots import save_figure
-from decentral.errors import InvalidInput, check_choice
+from decentral.errors import DivergenceWarning, GridEdgeWarning, InvalidInput, check_choice
 from decentral.experiment import folder as folders
 from decentral.experiment.executors import Executor
 from decentral.experiment.imports import registered
@@ -87,9 +87,8 @@ def league(
     name = f"{tables['name']}{'-smoke' * smoke}"
     plan = plan_sweep({"name": name}, points=runs, out=out or Path("runs") / name, retry=retry)
     with warnings.catch_warnings():
-        warnings.filterwarnings(
-            "ignore", ".*(of those tried|the run diverged)|There are more warnings"
-        )  # the table says it
+        for category in (DivergenceWarning, GridEdgeWarning):  # The table shows both.
+            warnings.simplefilter("ignore", category)
         found = run_plan(plan, executor=executor, progress=progress)
     scores = {plan.specs[run.id].name: _score(run) for run in found.runs if run.id in plan.specs}
     result = League({name: {one: scores[".".join((name, *one))] for one in settings} for name in names})

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import jax
 
-from decentral.errors import InvalidInput, described
+from decentral.errors import DivergenceWarning, InvalidInput, described, warning_kind
 from decentral.experiment import folder as folders
-from decentral.experiment.prepared import Prepared, Shared, prepare_run, source_hash, spec_hash
+from decentral.experiment.prepared import Prepared, Shared, fingerprints, prepare_run, source_hash, spec_hash
 from decentral.experiment.replicas import alike, kind_of, outcomes, together
 from decentral.experiment.result import Result
 from decentral.experiment.run import (
@@ -119,28 +119,48 @@ def run_together(
         missing: ids of those that are written.
         command_line: kept in the manifests.
     """
-    if len(specs) > 1:
-        _run_merged(specs, runs, missing, command_line)
+    errors = _run_merged(specs, runs, missing, command_line) if len(specs) > 1 else {}
     for key in missing:
         if status_of(runs / key)[0] == "missing":
             run_alone(specs[key], runs / key, command_line)
+            if (
+                key in errors and status_of(runs / key)[0] == "finished"
+            ):  # A failed run reports its own error.
+                _warn_of_failed_batch(runs / key, errors[key])
+
+
+def _warn_of_failed_batch(folder: Path, error: str) -> None:
+    """Add a warning to a run's manifest. The sweep issues it from there, whichever process computed the run."""
+    manifest = folders.read_manifest(folder)
+    manifest["warnings"].append(
+        "This run was computed alone, which is slower and can change the last digits, because computing it together with "
+        f"others failed: {error}"
+    )
+    folders.write_json(folder / "manifest.json", manifest)
 
 
 def _run_merged(
     specs: Mapping[str, Spec], runs: Path, missing: Sequence[str], command_line: list[str] | None
-) -> None:
-    """Leaves out what goes wrong: by itself a run says why."""
+) -> dict[str, str]:
+    """Compute the runs that can be batched. Return, by run id, the errors that prevented a run from being batched."""
     shared, prepared, told = Shared(), dict[str, Prepared](), {key: list[str]() for key in specs}
+    errors, warning_kinds = dict[str, str](), dict[str, str]()
     with precision(next(iter(specs.values()))):
         for key, spec in specs.items():
-            with contextlib.suppress(Exception), keeping_warnings(told[key], aloud=False):
-                prepared[key] = prepare_run(spec, shared)
+            try:
+                with keeping_warnings(told[key], warning_kinds, aloud=False):
+                    prepared[key] = prepare_run(spec, shared)
+            except Exception as error:
+                errors[key] = described(error)
         kinds = {key: [kind_of(one, name) for name in one.algorithms] for key, one in prepared.items()}
         for members in alike(kinds):
             if len(members) > 1 and set(members) & set(missing):
-                with contextlib.suppress(Exception):
+                try:
                     batch = {key: prepared[key] for key in members}
-                    _run_batch(batch, runs, missing, command_line, told)
+                    _run_batch(batch, runs, missing, command_line, told, warning_kinds)
+                except Exception as error:
+                    errors |= dict.fromkeys(members, described(error))
+    return errors
 
 
 def _run_batch(
@@ -149,6 +169,7 @@ def _run_batch(
     missing: Sequence[str],
     command_line: list[str] | None,
     told: Mapping[str, list[str]],
+    warning_kinds: dict[str, str],
 ) -> None:
     """Compute all, and write those that are missing and did not diverge."""
     members, first = list(prepared), next(iter(prepared.values()))
@@ -167,6 +188,8 @@ def _run_batch(
         for (key, one), outcome in zip(prepared.items(), outcomes(simulation, batch), strict=True):
             own = wall_s | {"timeline": one.wall_s.get(name, 0.0)}
             results[key][name] = dataclasses.replace(outcome.result(), wall_s=own)
+            if outcome.divergence_warning:
+                warning_kinds[outcome.divergence_warning] = warning_kind(DivergenceWarning)
             diverged |= {key} if outcome.bad.any() else set()
         simulation = None  # its state goes before the next one comes
     provenance = folders.provenance(command_line)
@@ -181,7 +204,7 @@ def _run_batch(
             "start": start,
             "end": None,
             **provenance,
-            "source_hash": source_hash(one.spec),
+            **fingerprints(one.spec),
             "spec_hash": spec_hash(one),
             **one.pairing,
             "steps": one.steps,
@@ -189,6 +212,7 @@ def _run_batch(
             "wall_s": {name: result.wall_s for name, result in own.items()},
             "error": None,
             "warnings": told[key],
+            "warning_kinds": {text: warning_kinds.get(text, "other") for text in told[key]},
         }
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()

@@ -24,6 +24,7 @@ from decentral.errors import (
 from decentral.experiment import folder as folders
 from decentral.experiment import grammar
 from decentral.experiment.bars import bar
+from decentral.experiment.input_files import input_hashes, require_same_inputs
 from decentral.experiment.interruption import interruptible
 from decentral.experiment.overrides import read_tables
 from decentral.experiment.prepared import hash_of
@@ -288,6 +289,7 @@ def run_meta_training(
         manifest = {
             "status": "running", "kind": folders.META_TRAINING, "name": spec.name, "start": folders.now(), "end": None,
             **folders.provenance(command_line), "devices": training.devices, "spec_hash": hash_of(text),
+            "input_hashes": input_hashes(spec.as_dict()),
         }  # fmt: skip
         path = folders.create(out, spec.name, manifest, overwrite=overwrite)
         way_on(f"To go on: decentral resume {path}")
@@ -300,7 +302,7 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
     """Take up a meta-training where its last checkpoint left it; it ends as one never interrupted, bit for bit.
 
     Raises:
-        InvalidInput: already finished; another spec or other devices than at the start; a damaged checkpoint.
+        InvalidInput: already finished; another spec, other input files or other devices than at the start; a damaged checkpoint.
         MetaTrainingFailed: as for :func:`run_meta_training`.
     """
     path = folders.require_run(folder)
@@ -313,6 +315,7 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
             advice = "Put it back, or start a new one."
             raise InvalidInput("spec.toml", "another text", "the spec this meta-training began with", advice)
         spec = load_meta_spec(path / "spec.toml")
+        require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
         training = spec.training(manifest["devices"])
         here = folders.provenance(None)
         again = {"start": folders.now(), "versions": here["versions"], "commit": here["commit"]}

@@ -15,11 +15,6 @@ import numpy as np
 from decentral import files
 from decentral.errors import InvalidInput, suggest
 
-PARTS = (
-    *("optimizer", "outer_optimizer", "inner", "protocol", "compressor"),
-    *("feedback", "detector", "features", "code"),
-)
-"""Tables in an algorithm's table."""
 SHORT = {"lr": "optimizer.learning_rate"}
 """What is typed so often that it has a short word."""
 DEEPEST = 50
@@ -204,14 +199,15 @@ def addressed(key: str, names: Sequence[str], said: str, value: Any) -> tuple[li
         value: what was asked for.
 
     Raises:
-        InvalidInput: no algorithm of this name.
+        InvalidInput: The key is the name of an algorithm and nothing else.
     """
     owner = max((name for name in names if key.startswith(f"{name}.")), key=len, default=None)
     rest = key if owner is None else key.removeprefix(f"{owner}.")
-    first, _, deeper = rest.partition(".")
-    if first in names or (deeper and first not in PARTS):
+    first = rest.partition(".")[0]
+    # Any other word may be a table of the algorithms. Only their classes know, so validation decides.
+    if first in names:
         allowed = "algorithm.X for all algorithms, algorithm.NAME.X for one"
-        raise InvalidInput(said, value, allowed, suggest(first, names).replace("Allowed", "Names"))
+        raise InvalidInput(said, value, allowed, f"Names: {', '.join(sorted(names))}")
     return list(names) if owner is None else [owner], SHORT.get(rest, rest)
 
 

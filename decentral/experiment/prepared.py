@@ -7,7 +7,6 @@ import hashlib
 import inspect
 import itertools
 import json
-import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,8 +16,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral import files
 from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
+from decentral.algorithm.compression import COMPRESSORS
 from decentral.algorithm.optimizer import SCHEDULES, Schedule, as_optimizer, optimizers
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, InvalidInputs, attempt
@@ -26,6 +25,7 @@ from decentral.experiment.bounds import check_setting
 from decentral.experiment.conditions import Conditions
 from decentral.experiment.entry import Decided, decide, network_of
 from decentral.experiment.imports import code_of
+from decentral.experiment.input_files import hashes_under, input_hashes
 from decentral.experiment.memory import check_memory
 from decentral.experiment.record import Record
 from decentral.experiment.simulation import Simulation
@@ -37,16 +37,15 @@ from decentral.optical.maps import Direction, Features
 from decentral.optical.newma import DETECTORS, Newma
 from decentral.problem import Problem
 from decentral.protocol import Network
+from decentral.timing.compute import COMPUTE
+from decentral.timing.links import LINKS
 from decentral.topology import DirectedTopology, Topology, named
-
-FILES = "path", "mixing", "network"
-"""Keys of a spec that may name a file."""
 
 
 def source_hash(spec: Spec) -> str:
     """Of what a spec says, before step sizes are resolved: 1 and 1.0 are one number, a default said is one left out.
 
-    A file that it names counts by its contents, as do modules of one's own; a folder by its name.
+    A file that it names counts by its contents, as do modules of one's own. A class counts by its registered kind.
     """
     tables, algorithms, protocols = (spec.topology, spec.problem), spec.algorithms(), spec.protocols()
     given = [
@@ -71,18 +70,18 @@ def worded_hash(spec: Spec) -> str:
 def _said(value: Any) -> Any:
     """A value as plain data, without what is so by default."""
     if isinstance(value, Mapping):
-        return {str(key): _contents(item) if key in FILES else _said(item) for key, item in value.items()}
+        return {str(key): _contents(str(key), item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_said(item) for item in value]
-    if isinstance(value, np.ndarray):
-        return hash_of(value.tobytes())
+    if isinstance(value, np.ndarray | jax.Array):
+        return hash_of(np.asarray(value).tobytes())
     if isinstance(value, Optimizer | Schedule):
         kind, arguments, build = value.kind, value.arguments, (SCHEDULES | optimizers())[value.kind]
     elif dataclasses.is_dataclass(value):
         arguments = {
             field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.init
         }
-        kind, build = type(value).__name__, type(value)
+        kind, build = _registered_kind(type(value)), type(value)
     else:
         return int(value) if isinstance(value, float) and value.is_integer() else value
     plain, usual = _said(arguments), _usual(build)
@@ -92,19 +91,26 @@ def _said(value: Any) -> Any:
     ]
 
 
-def _contents(name: Any) -> Any:
-    """Of a file, instead of its name: one that has changed since asks for another run."""
-    if not isinstance(name, str) or not os.path.isfile(name):
-        return _said(name)
-    status = os.stat(name)
-    return _hash_of_file(name, status.st_size, status.st_mtime_ns)
+def _registered_kind(cls: type) -> str | None:
+    """Return the ``kind`` that selects a class in a spec. Unlike the name of the class, it survives a renaming.
+
+    The package's other classes need no label, because their place in the spec and their fields identify them.
+    """
+    for kinds in (*ROOMS.values(), COMPRESSORS, DETECTORS, COMPUTE, LINKS):
+        for kind, registered in kinds.items():
+            if registered is cls:
+                return kind
+    is_users = cls.__module__.partition(".")[0] != "decentral" and "kind" not in cls.__dataclass_fields__  # type: ignore[attr-defined]
+    return cls.__name__ if is_users else None
 
 
-@cache
-def _hash_of_file(name: str, size: int, changed_ns: int) -> str:
-    """``size`` and ``changed_ns`` tell when it has to be read again."""
-    with files.reading(name, "spec", "files that can be read") as file:
-        return hash_of(file.read())
+def _contents(key: str, value: Any) -> Any:
+    """Like :func:`_said`, but replace the name of a file or folder by the hashes of its contents."""
+    if isinstance(value, str):
+        return list(hashes_under(key, value).values()) or value
+    if isinstance(value, list | tuple):
+        return [_contents(key, item) for item in value]
+    return _said(value)
 
 
 @cache
@@ -114,6 +120,14 @@ def _usual(build: Callable) -> dict[str, Any]:
     functions = (named, tables[build.__name__]) if build.__name__ in tables else (build,)
     parameters = [one for function in functions for one in inspect.signature(function).parameters.values()]
     return {parameter.name: _said(parameter.default) for parameter in parameters}
+
+
+def fingerprints(spec: Spec) -> dict[str, Any]:
+    """Return the entries of a manifest that identify a run's spec, its input files and the user's own code."""
+    tables = spec.as_dict()
+    hashes = {"source_hash": source_hash(spec), "input_hashes": input_hashes(tables)}
+    code = code_of(tables)
+    return hashes | ({"code_hash": hash_of("\n".join(code).encode())} if code else {})
 
 
 def spec_hash(prepared: Prepared) -> str:

@@ -6,10 +6,13 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import jax
+import numpy as np
 
 from decentral.engine.trace import Trace, merge
 from decentral.experiment.outcome import Outcome
 from decentral.experiment.simulation import Simulation
+from decentral.experiment.start import step_weights
+from decentral.timing.cluster import Projected
 
 if TYPE_CHECKING:
     from decentral.experiment.prepared import Prepared
@@ -25,11 +28,21 @@ def trace_of(prepared: Prepared, name: str) -> Trace:
 
 
 def kind_of(prepared: Prepared, name: str) -> tuple:
-    """What an algorithm's runs must have in common to be replicas of one: instructions, and all of it that is no number."""
-    trace, network = trace_of(prepared, name), prepared.networks[name][0]
+    """Return what the runs of an algorithm must have in common to be computed as replicas of one simulation.
+
+    This has to include everything that :class:`Simulation` reads from its first replica alone, or decides for all replicas
+    at once, unless it follows from the problem or the record table, which the callers keep equal.
+    """
+    trace, networks, algorithms = trace_of(prepared, name), prepared.networks[name], prepared.algorithms[name]
+    network = networks[0]
     unequal = network.cluster is not None and network.cluster.unequal
     clock = network.time_unit_s, unequal, trace.duration_s is None
-    return trace.ops, trace.banks, clock, jax.tree.structure(prepared.algorithms[name][0])
+    sizes = isinstance(network.cluster, Projected), network.demand.message_bytes, network.demand.reply_bytes
+    # One network that does not know whether its exchanges overlap would switch off the step weights of all replicas.
+    weights = network.exchanges_overlap is None, step_weights(algorithms, networks, np.float32)[0] is None
+    # The meetings that occur decide who holds the model and how gradients are scaled.
+    meetings = {op.meeting for op in trace.ops if trace.counts[op.name]}
+    return trace.ops, trace.banks, clock, sizes, weights, meetings, jax.tree.structure(algorithms[0])
 
 
 def alike(kinds: Mapping[Key, Any]) -> list[list[Key]]:

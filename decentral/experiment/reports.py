@@ -136,7 +136,7 @@ def _unfinished(path: Path, manifest: Mapping[str, Any]) -> list[str]:
     error = manifest.get("error")
     said = f"Not finished{f': {error}' if error else ''}. What was recorded until then is below."
     # What diverged would end at the same event again, and a sweep's runs are the sweep's to go on with.
-    over = str(error).startswith("Diverged") or manifest.get("failure")
+    over = manifest.get("diverged") or manifest.get("failure")
     return [said if over else f"{said} To go on: decentral resume {path}"]
 
 

@@ -307,9 +307,7 @@ class RunFolder:
     @property
     def diverged(self) -> bool:
         """It ended with a state that is not finite."""
-        return self.manifest.get("status") == "failed" and str(self.manifest.get("error")).startswith(
-            "Diverged"
-        )
+        return self.manifest.get("status") == "failed" and self.manifest.get("diverged", False)
 
     @cached_property
     def spec_text(self) -> str:

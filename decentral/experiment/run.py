@@ -25,19 +25,20 @@ from decentral.analysis.timeline import summary_of
 from decentral.engine.metrics import DECIDING, require_direction
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, RunFailed, RunWarning, described
+from decentral.errors import InvalidInput, RunFailed, RunWarning, described, warning_kind
 from decentral.experiment import folder as folders
 from decentral.experiment.comparison import Comparison, load
 from decentral.experiment.divergence import Diverged
-from decentral.experiment.imports import code_of, flags
+from decentral.experiment.imports import flags
+from decentral.experiment.input_files import require_same_inputs
 from decentral.experiment.interruption import interruptible
 from decentral.experiment.overrides import overridden, read_tables
 from decentral.experiment.prepared import (
     Prepared,
+    fingerprints,
     hash_of,
     prepare_run,
     resolved_arguments,
-    source_hash,
     spec_hash,
 )
 from decentral.experiment.record import Record
@@ -110,17 +111,17 @@ def run(
         given = overrides if seeds is None else overrides | {"seeds": seeds}
         spec = validate(overridden(read_tables(spec, smoke=smoke), given), where)
     folders.require_free(out, overwrite)
-    told: list[str] = []
-    with interruptible() as way_on, keeping_warnings(told), precision(spec.dtype == "float64"):
+    told, kinds = list[str](), dict[str, str]()
+    with interruptible() as way_on, keeping_warnings(told, kinds), precision(spec.dtype == "float64"):
         manifest = {
             "status": "running",
             "name": spec.name,
             "start": folders.now(),
             "end": None,
             **folders.provenance(command_line),
-            "source_hash": source_hash(spec),
-            **_code_hash(spec),
+            **fingerprints(spec),
             "warnings": told,
+            "warning_kinds": kinds,
         }
         if live is not None:
             live.check_protocols(*spec.protocols().values())
@@ -177,7 +178,7 @@ def resume(
     with (
         interruptible() as way_on,
         folders.exclusive(path),
-        keeping_warnings(told),
+        keeping_warnings(told, manifest.setdefault("warning_kinds", {})),
         precision(x64 is True),
     ):
         here = folders.provenance(None)
@@ -187,6 +188,10 @@ def resume(
         record = {} if chosen else folders.read_json(path / "tuning.json", "tuning")
         tables = record.get("spec", {})
         spec = _unchanged_spec(path, manifest) if chosen else validate(tables, str(path / "tuning.json"))
+        require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
+        if fingerprints(spec).get("code_hash") != manifest.get("code_hash"):
+            advice = "Put it back, or start a new run."
+            raise InvalidInput("--import", "another text", "the code that this run began with", advice)
         way_on(f"To go on: decentral resume {path}{flags(spec.as_dict())}")
         if chosen:
             begin = _begin(spec, now := {}, progress)
@@ -202,6 +207,7 @@ def resume(
             folders.read_metrics(path)
         again = {"start": folders.now(), "versions": here["versions"], "commit": here["commit"]}
         manifest |= {"status": "running", "resumed": [*manifest.get("resumed", []), again], "error": None}
+        manifest.pop("diverged", None)
         return _execute(path, manifest, begin, checkpoint_every_s, progress)
 
 
@@ -209,21 +215,12 @@ def _unchanged_spec(path: Path, manifest: Mapping[str, Any]) -> Spec:
     """The spec that a run began with.
 
     Raises:
-        InvalidInput: it was changed since, or the user's own code that it names.
+        InvalidInput: it was changed since.
     """
     advice = "Put it back, or start a new run."
     if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
         raise InvalidInput("spec.toml", "another text", "the spec this run began with", advice)
-    spec = load_spec(path / "spec.toml")
-    if "code_hash" in manifest and _code_hash(spec) != {"code_hash": manifest["code_hash"]}:
-        raise InvalidInput("--import", "another text", "the code that this run began with", advice)
-    return spec
-
-
-def _code_hash(spec: Spec) -> dict[str, str]:
-    """Of the user's own modules, where a spec needs some."""
-    code = code_of(spec.as_dict())
-    return {"code_hash": hash_of("\n".join(code).encode())} if code else {}
+    return load_spec(path / "spec.toml")
 
 
 class Ready(NamedTuple):
@@ -325,11 +322,14 @@ def _tuning(
 
 
 @contextlib.contextmanager
-def keeping_warnings(told: list[str], *, aloud: bool = True) -> Iterator[None]:
+def keeping_warnings(
+    told: list[str], kinds: dict[str, str] | None = None, *, aloud: bool = True
+) -> Iterator[None]:
     """What a person at the terminal is warned of is in the manifest too.
 
     Args:
         told: gets every message, once.
+        kinds: Receives the kind of each message, as :func:`decentral.errors.warning_kind` names it.
         aloud: show them as well; else whoever called this does.
     """
     usual = warnings.showwarning
@@ -338,6 +338,8 @@ def keeping_warnings(told: list[str], *, aloud: bool = True) -> Iterator[None]:
         ours = issubclass(category, UserWarning)
         if ours and str(message) not in told:
             told.append(str(message))
+        if ours and kinds is not None:
+            kinds[str(message)] = warning_kind(category)
         if aloud or not ours:
             usual(message, category, filename, lineno, file, line)
 
@@ -400,7 +402,7 @@ def _execute(
         keep("failed", words)
         raise RunFailed(f"{words}\n{_way_on(path, manifest, when='When there is room again')}") from error
     except Exception as error:
-        diverged = isinstance(error, Diverged)
+        diverged = manifest["diverged"] = isinstance(error, Diverged)
         keep("failed", f"{'Diverged: ' if diverged else ''}{described(error)}")
         if diverged:
             where = f"What was recorded before is in {path / 'metrics.npz'}. (To resume it would end alike.)"

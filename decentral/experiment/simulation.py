@@ -41,7 +41,7 @@ from decentral.engine.plan import (
 from decentral.engine.record import held, recorder
 from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, RunWarning
+from decentral.errors import DivergenceWarning, InvalidInput
 from decentral.experiment.bars import bar
 from decentral.experiment.bounds import bounds_of
 from decentral.experiment.devices import Devices, as_devices, compiled, fetched, mesh_of, on_host, placed
@@ -468,7 +468,7 @@ class Simulation:
             after_step: called after every piece (checkpoints).
 
         Warns:
-            RunWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` run does not warn.
+            DivergenceWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` run does not warn.
         """
         self.warm_up()
         layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
@@ -480,7 +480,7 @@ class Simulation:
                 after_step()
         outcome = Outcome(self)
         if not self.tolerant and outcome.divergence_warning:
-            warnings.warn(outcome.divergence_warning, RunWarning, stacklevel=3)
+            warnings.warn(outcome.divergence_warning, DivergenceWarning, stacklevel=3)
         return outcome.result()
 
     def warm_up(self) -> None:

@@ -7,10 +7,11 @@ problem or algorithm is in the grammar as soon as it is in its room's registry.
 from __future__ import annotations
 
 import dataclasses
+import difflib
 import inspect
 import re
 from collections import ChainMap
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Literal
@@ -29,7 +30,7 @@ from decentral.errors import (
 from decentral.experiment import grammar
 from decentral.experiment.devices import Devices
 from decentral.experiment.imports import needed, require_imported
-from decentral.experiment.overrides import algorithm_names, read_tables, set_in
+from decentral.experiment.overrides import algorithm_names, algorithm_tables, read_tables, set_in
 from decentral.experiment.projected import projected
 from decentral.experiment.record import Record
 from decentral.experiment.tune import Tune, points
@@ -221,6 +222,7 @@ class Spec:
                     problems,
                 )
             tables[name] = _table(f"algorithm.{name}", plain, "algorithm", problems)
+            problems += _misspelled_names({"algorithm": plain}, list(tables))
         if problems:
             raise InvalidInputs(self.name, dict.fromkeys(problems))
         return dataclasses.replace(self, algorithm=tuple(tables.values()))
@@ -333,6 +335,7 @@ def _algorithm_tables(given: Any, problems: list[str]) -> tuple[Any, ...]:
         read.append(_table(key, table, "algorithm", problems))
         if isinstance(own, str):
             attempt(lambda: check_name("algorithm.name", own), problems)  # noqa: B023  called now
+    problems += _misspelled_names({"algorithm": given}, algorithm_names({"algorithm": given}))
     # Names of files, and there are file systems that do not tell A from a.
     names = [name.lower() for name in algorithm_names({"algorithm": given})]
     problems += [
@@ -341,6 +344,19 @@ def _algorithm_tables(given: Any, problems: list[str]) -> tuple[Any, ...]:
         if names.count(name) > 1
     ]
     return tuple(read)
+
+
+def _misspelled_names(tables: Mapping[str, Any], names: Sequence[str]) -> Iterator[str]:
+    """Yield a hint for each unknown table that probably comes from ``algorithm.NAME.X`` with a misspelled name."""
+    for table in algorithm_tables(tables):
+        kind = table.get("kind")
+        if not isinstance(kind, str) or kind not in ALGORITHMS:
+            continue
+        known = {field.name for field in dataclasses.fields(table_type("algorithm", kind, ALGORITHMS[kind]))}
+        for key, value in table.items():
+            if key not in known and isinstance(value, Mapping) and difflib.get_close_matches(str(key), names):
+                allowed = "algorithm.X for all algorithms, algorithm.NAME.X for one"
+                yield str(InvalidInput(f"algorithm.{key}", value, allowed, suggest(str(key), names)))
 
 
 @cache

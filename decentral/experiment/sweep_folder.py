@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from pathlib import Path
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Self
 
 from decentral import files
 from decentral.engine.metrics import DECIDING, better_direction
-from decentral.errors import DecentralError, InvalidInput
+from decentral.errors import InvalidInput, suggest
 from decentral.experiment import folder as folders
 from decentral.experiment.axes import on_edge
 from decentral.experiment.overrides import addressed, algorithm_names, algorithm_tables, changed
@@ -89,6 +89,8 @@ class Best(NamedTuple):
 class Sweep:
     """A sweep as it lies in its folder. :func:`decentral.load` gives the results of its finished runs.
 
+    Iterating over a sweep yields its runs. ``sweep[id]`` and ``sweep[0]`` select a run, and ``id in sweep`` tests for one.
+
     Attributes:
         folder: where.
         name: of its spec.
@@ -127,6 +129,24 @@ class Sweep:
             return cls(
                 folder, record["name"], record["source"], record["search"], record["provenance"], tuple(runs)
             )
+
+    def __len__(self) -> int:
+        return len(self.runs)
+
+    def __iter__(self) -> Iterator[SweepRun]:
+        return iter(self.runs)
+
+    def __contains__(self, item: object) -> bool:
+        return any(item in (run.id, run) for run in self.runs)
+
+    def __getitem__(self, key: str | int) -> SweepRun:
+        """Return the run with this id, or at this position."""
+        if not isinstance(key, str):
+            return self.runs[key]
+        by_id = {run.id: run for run in self.runs}
+        if key not in by_id:
+            raise KeyError(f"{key}. {suggest(key, by_id)}")
+        return by_id[key]
 
     def having(self, status: str) -> list[SweepRun]:
         """The runs that are ``"finished"``, ``"failed"`` or ``"missing"``."""
@@ -178,7 +198,7 @@ class Sweep:
 
 def _edges(best: SweepRun, algorithm: str, tried: Sequence[SweepRun]) -> list[str]:
     own = {key: value for key, value in best.varied_of(algorithm).items() if key not in best.varied}
-    values = {key: [run.varied_of(algorithm)[key] for run in tried] for key in own}
+    values = {key: [run.varied_of(algorithm).get(key) for run in tried] for key in own}
     task = ", ".join(f"{key} = {value}" for key, value in _task(best).items())
     where = f"{algorithm} at {task}" if task else algorithm
     return [
@@ -241,13 +261,11 @@ def value_at(tables: Mapping[str, Any], key: str) -> Any:
 def _owners(tables: Mapping[str, Any], key: str) -> tuple[dict[str, dict[str, Any]], str]:
     """Name -> table of the algorithms that a key ``algorithm.X`` or ``algorithm.NAME.X`` speaks of, and X."""
     names = algorithm_names(tables)
-    try:
-        whose, own = addressed(key.removeprefix("algorithm."), names, key, None)
-    except DecentralError:  # this run has no algorithm of that name
-        return {}, key
-    return {
-        name: table for name, table in zip(names, algorithm_tables(tables), strict=True) if name in whose
-    }, own
+    whose, own = addressed(key.removeprefix("algorithm."), names, key, None)
+    first, _, deeper = own.partition(".")
+    # A first part that is not among an algorithm's tables may be the name of an algorithm that only other runs have.
+    pairs = zip(names, algorithm_tables(tables), strict=True)
+    return {name: table for name, table in pairs if name in whose and (not deeper or first in table)}, own
 
 
 def _under(table: Any, key: str) -> Any:

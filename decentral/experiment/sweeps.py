@@ -19,7 +19,7 @@ from typing import Any
 import jax
 
 from decentral.analysis.tables import comparison_table
-from decentral.errors import InvalidInput, InvalidInputs, without_numbers
+from decentral.errors import WARNING_KINDS, InvalidInput, InvalidInputs, without_numbers
 from decentral.experiment import folder as folders
 from decentral.experiment.axes import Point, points_of
 from decentral.experiment.bars import bar, say
@@ -56,7 +56,7 @@ class SweepPlan:
         sizes: id -> events and memory of each algorithm, of those that are new or not finished.
         status: id -> ``"finished"``, ``"failed"`` or ``"missing"``.
         todo: ids of those that will be run.
-        told: what has been warned of already.
+        told: For each class of warnings, the messages that were issued already, without their numbers.
     """
 
     folder: Path
@@ -66,7 +66,7 @@ class SweepPlan:
     sizes: dict[str, dict[str, Size]] = field(repr=False)
     status: dict[str, str]
     todo: tuple[str, ...]
-    told: set[str] = field(repr=False)
+    told: dict[type, set[str]] = field(repr=False)
 
     def table(self) -> str:
         """The runs that were asked for with their expected events and memory, and how many there are to do."""
@@ -165,7 +165,7 @@ def plan_sweep(
     before = _record_of(folder, tables)
     known = {run["id"]: run["group"] for run in before["runs"]} if before else {}
     specs, given, status = dict[str, Spec](), dict[str, Point](), dict[str, str]()
-    sizes, shared, told = dict[str, dict[str, Size]](), Shared(), set[str]()
+    sizes, shared, told = dict[str, dict[str, Size]](), Shared(), dict[type, set[str]]()
     wrong: dict[str, list[Point]] = {}
     for point in chosen:
         try:
@@ -176,10 +176,12 @@ def plan_sweep(
                 continue
             specs[key], given[key], (status[key], _) = spec, point, status_of(folder / "runs" / key)
             if key not in known or status[key] != "finished":
-                heard: list[str] = []
-                with keeping_warnings(heard, aloud=False), precision(spec):
-                    sizes[key] = check(_first_trial(spec), shared)
-                _warn(key, point, heard, told)
+                heard, kinds = list[str](), dict[str, str]()
+                with keeping_warnings(heard, kinds, aloud=False), precision(spec):
+                    # As in a single run, events are streamed except during tuning and on several devices.
+                    stream = spec.devices is None and spec.tune is None
+                    sizes[key] = check(_first_trial(spec), shared, stream=stream)
+                _warn(key, point, {"warnings": heard, "warning_kinds": kinds}, told)
         except InvalidInput as error:
             for words in getattr(error, "problems", [str(error)]):
                 wrong.setdefault(words, []).append(point)
@@ -225,15 +227,19 @@ def _same(point: Point) -> str:
     return json.dumps(point, sort_keys=True, default=str)
 
 
-def _warn(key: str, point: Point, heard: Sequence[str], told: set[str]) -> None:
-    """Warn of what a run warned of, unless another run gave the same warning with other numbers."""
-    for words in heard:
-        if without_numbers(words) not in told and len(told) <= SHOWN:
+def _warn(key: str, point: Point, manifest: Mapping[str, Any], told: dict[type, set[str]]) -> None:
+    """Issue the warnings in a run's manifest, unless another run gave the same warning with other numbers.
+
+    Each class has its own limit, so that warnings which the user ignores do not crowd out the others.
+    """
+    for words in manifest.get("warnings", []):
+        category = WARNING_KINDS.get(str(manifest.get("warning_kinds", {}).get(words)), UserWarning)
+        same = told.setdefault(category, set())
+        if without_numbers(words) not in same and len(same) <= SHOWN:
             more = "There are more warnings, in the runs' manifest.json."
-            warnings.warn(
-                f"run {key} ({_words(point)}): {words}" if len(told) < SHOWN else more, stacklevel=3
-            )
-            told.add(without_numbers(words))
+            message = f"run {key} ({_words(point)}): {words}" if len(same) < SHOWN else more
+            warnings.warn(message, category, stacklevel=3)
+            same.add(without_numbers(words))
 
 
 def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -335,7 +341,7 @@ def run_plan(plan: SweepPlan, *, executor: str | Executor = "inline", progress: 
                     way_on(
                         f"{total - len(left)} of {total} runs are done, in {folder}. To go on: the same command again."
                     )
-                    _warn(key, run["set"], folders.read_manifest(where).get("warnings", []), plan.told)
+                    _warn(key, run["set"], folders.read_manifest(where), plan.told)
                     if failure := status_of(where)[1]:
                         say(f"failed: run {key} ({_words(run['set'])}): {failure['message']}")
             shutil.rmtree(folder / "checkpoint", ignore_errors=True)

@@ -21,7 +21,7 @@ import numpy as np
 from decentral.analysis.plots import STYLE, save_figure, styles
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.engine.metrics import DECIDING, require_direction, require_recorded
-from decentral.errors import InvalidInput, RunFailed, check_choice, check_integer
+from decentral.errors import GridEdgeWarning, InvalidInput, RunFailed, check_choice, check_integer
 from decentral.experiment.axes import on_edge
 from decentral.experiment.memory import check_memory
 from decentral.experiment.overrides import addressed, flat
@@ -261,6 +261,7 @@ def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = Fal
         warnings.warn(
             f"{name}: the best {key}, {chosen[key]:g}, is the {end} of those tried. Try values beyond it "
             f"(tune.algorithm.{name}.{key}); until then this run decides no claim.",
+            GridEdgeWarning,
             stacklevel=2,
         )
     return {

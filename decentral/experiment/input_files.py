@@ -1,0 +1,89 @@
+"""Find the input files that a spec names and hash their contents, so that a change of the data is noticed."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any
+
+from decentral import files
+from decentral.errors import InvalidInput
+
+
+def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
+    """Return the SHA-256 of every input file of a spec, keyed by the file's path as the spec gives it.
+
+    Any string that is the path of a file counts, so the arguments of registered classes and functions are covered too. A
+    folder counts by the visible files directly inside it. Files that a TOML file names are included.
+
+    Args:
+        tables: The tables of a spec.
+
+    Raises:
+        InvalidInput: A file exists but cannot be read.
+    """
+    settings = {key: value for key, value in tables.items() if key not in ("name", "import")}
+    if isinstance(settings.get("algorithm"), list):
+        settings["algorithm"] = [{**table, "name": None} for table in settings["algorithm"]]
+    return hashes_under("", settings)
+
+
+def hashes_under(key: str, value: Any) -> dict[str, str]:
+    """Return the hashes of :func:`input_hashes` for the value of one key."""
+    hashes: dict[str, str] = {}
+    pending = list(_paths(key, value))
+    while pending:
+        path = pending.pop(0)
+        if path in hashes:
+            continue
+        status = os.stat(path)
+        hashes[path] = _file_hash(os.path.abspath(path), status.st_size, status.st_mtime_ns)
+        if path.endswith(".toml"):
+            with contextlib.suppress(
+                InvalidInput
+            ):  # The code that uses the file reports what is wrong with it.
+                pending += _paths("", files.read_toml(path, "spec") | {"name": None})
+    return hashes
+
+
+def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) -> None:
+    """Check that a spec's input files are those that a run started with.
+
+    Args:
+        tables: The tables of the spec.
+        before: What :func:`input_hashes` returned at the start of the run.
+
+    Raises:
+        InvalidInput: A file was changed, added or removed.
+    """
+    now = input_hashes(tables)
+    if changed := sorted(path for path in {*now, *before} if now.get(path) != before.get(path)):
+        advice = "These were changed, added or removed. Restore them, or start a new run."
+        raise InvalidInput("input_hashes", changed, "the input files that this run started with", advice)
+
+
+def _paths(key: str, value: Any) -> Iterator[str]:
+    """Yield the paths of the existing files that a value names."""
+    if isinstance(value, Mapping):
+        for inner, item in value.items():
+            yield from _paths(str(inner), item)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _paths(key, item)
+    elif isinstance(value, str) and key != "kind":
+        if os.path.isfile(value):
+            yield value
+        # A word such as "digits" is not a path merely because a folder has that name.
+        elif (key.endswith(("path", "dir", "directory", "folder")) or "/" in value) and os.path.isdir(value):
+            inside = (os.path.join(value, name) for name in sorted(os.listdir(value)) if name[0] != ".")
+            yield from filter(os.path.isfile, inside)
+
+
+@cache
+def _file_hash(path: str, size: int, modified_ns: int) -> str:
+    """Hash a file. Its size and modification time are arguments so that a changed file misses the cache."""
+    with files.reading(path, "spec", "files that can be read") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
