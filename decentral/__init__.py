@@ -94,7 +94,6 @@ if TYPE_CHECKING:
         Result,
         Simulation,
         Sweep,
-        cite,
         load,
         meta_train,
         register,
@@ -144,7 +143,7 @@ _HOMES = {
     "decentral.engine.trace": "Trace",
     "decentral.errors": "DecentralError InvalidInput ProtocolError RunFailed RunWarning",
     "decentral.experiment": (
-        "Comparison Diverged ProblemTask Record Result Simulation Sweep cite "
+        "Comparison Diverged ProblemTask Record Result Simulation Sweep "
         "load meta_train register replay simulate sweep tune_by_gradient"
     ),
     "decentral.experiment.coordinates": "coordinate_check",
@@ -178,7 +177,7 @@ __all__ = [
     "Operand", "Optimizer", "Overlapped", "Pipeline", "Poisson", "Problem", "ProblemTask", "Processes", "ProtocolError",
     "Record", "Recorded", "Rendezvous", "Result", "Ringleader",
     "Rounds", "RunFailed", "RunWarning", "Server", "Simulation", "SpanningTree", "SparseLoCo", "StreamingDiLoCo", "Sweep", "Time",
-    "Topology", "Trace", "algorithm", "analysis", "cite", "coordinate_check", "cost", "engine", "errors", "experiment",
+    "Topology", "Trace", "algorithm", "analysis", "coordinate_check", "cost", "engine", "errors", "experiment",
     "hardware", "learned", "live", "load", "meta_train", "optical", "plan",
     "problem", "protocol", "pytree", "register", "replay", "run",
     "simulate", "static", "sweep", "testing", "timing", "topology", "tune_by_gradient", "verify",

@@ -200,13 +200,6 @@ def compare(options: argparse.Namespace) -> None:
     print(runs.table(options.columns, names, options.format, hours=options.hours), end="")
 
 
-def cite(options: argparse.Namespace) -> None:
-    """Print BibTeX."""
-    from decentral.experiment.citing import cite as bibtex
-
-    print(bibtex(options.what), end="")
-
-
 def report(options: argparse.Namespace) -> None:
     """Write an HTML file about a folder, and open it if asked."""
     from decentral.experiment.reports import report as write
@@ -554,10 +547,6 @@ def parser() -> argparse.ArgumentParser:
         "--hours: add the hours of wall time (CSV and JSON have them)",
         own_code=True,
     ).add_argument("--format", choices=("text", "latex", "csv", "json"), default="text", help="of the table")  # fmt: skip
-    command(
-        cite, "cite", "BibTeX of what a run used: algorithms, data sets, protocols, this package",
-        "what DIR|NAME...: folders of runs or sweeps, specs, or names (decentral list)",
-    )  # fmt: skip
     command(
         report, "report", "write DIR/report.html: tables, plots and the timeline of a run, in one file",
         "dir DIR: the folder of a run, a sweep or a meta-training",

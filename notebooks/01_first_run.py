@@ -124,14 +124,6 @@ late = table[table.record == table.record.max()]
 late.groupby("algorithm")[["test_accuracy", "test_accuracy_worst", "consensus_distance"]].mean().round(3)
 
 # %% [markdown]
-# ## Say where it comes from
-#
-# BibTeX of what these runs used. What the references say from memory is marked: look it up before you print it.
-
-# %%
-print(decentral.cite(both))
-
-# %% [markdown]
 # The command below runs this comparison on a cluster with unequal speeds and link latencies. It writes a folder with the
 # spec, versions, metrics, events and plot.
 #

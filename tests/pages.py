@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[1]
 FENCE = re.compile(r"^```([^\n`]*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 NOT_RUN = re.compile(r"<!-- not run: (.+) -->\s*\Z")
 CODE = {"python", "sh", "toml"}
-TEXT = {"text", "bibtex", "json", "csv"}
+TEXT = {"text", "json", "csv"}
 PLACEHOLDER = re.compile(r"\[|\.\.\.|…|\b(?:SPEC|DIR|FILE|NAME|KEY)\b")
 
 

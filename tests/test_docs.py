@@ -282,7 +282,6 @@ PUBLIC = [
     "WP",
     "algorithm",
     "analysis",
-    "cite",
     "coordinate_check",
     "cost",
     "engine",

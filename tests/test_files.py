@@ -165,7 +165,7 @@ def test_places_that_cannot_be_written(tmp_path, capsys):
         ["trace", str(run), "--perfetto", str(tmp_path)],
         ["trace", str(run), "--perfetto", long],
         ["trace", str(run), "--gantt", f"{long}.png"],
-        *([name, long] for name in ("report", "trace", "compare", "resume", "cite", "topology", "run")),
+        *([name, long] for name in ("report", "trace", "compare", "resume", "topology", "run")),
         ["run", "quickstart", "--out", long],
     ):
         assert main(command) == 2, command
@@ -314,7 +314,6 @@ def test_damaged_folders_are_told_in_one_message(which, times, folder_of, tmp_pa
             ["trace", "--perfetto", str(events)],
             ["report"],
             ["compare", "--hours", "--format", form],
-            ["cite"],
         )
         for name, *options in looks if which == "finished" else [["report"], ["resume"]]:
             capsys.readouterr()

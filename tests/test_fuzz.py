@@ -123,7 +123,7 @@ def command(draw: random.Random) -> list[str]:
     if way < 0.95:
         graph, size = draw.choice(("ring", "star", "geant", "random_regular")), draw.choice(SIZES)
         return ["topology", graph, "--n", size, "--rate", draw.choice(SIZES)]
-    return [draw.choice(("compare", "trace", "report", "cite", "resume", "list")), draw.choice(VALUES)]
+    return [draw.choice(("compare", "trace", "report", "resume", "list")), draw.choice(VALUES)]
 
 
 def main() -> None:

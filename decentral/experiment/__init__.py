@@ -9,7 +9,6 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from decentral.experiment.citing import cite
     from decentral.experiment.comparison import Comparison, load
     from decentral.experiment.divergence import Diverged
     from decentral.experiment.entry import replay, simulate
@@ -36,7 +35,6 @@ _HOME_OF = {
     "Simulation": "simulation",
     "Spec": "spec",
     "Sweep": "sweep_folder",
-    "cite": "citing",
     "load": "comparison",
     "load_spec": "spec",
     "meta_train": "meta",
@@ -50,7 +48,7 @@ _HOME_OF = {
 }
 __all__ = [
     "Comparison", "Diverged", "GradientTuning", "ProblemTask",
-    "Record", "Result", "Simulation", "Spec", "Sweep", "cite", "load", "load_spec", "meta_train", "register", "replay",
+    "Record", "Result", "Simulation", "Spec", "Sweep", "load", "load_spec", "meta_train", "register", "replay",
     "report", "resume", "simulate", "sweep", "tune_by_gradient",
 ]  # fmt: skip
 
