@@ -279,14 +279,14 @@ def trace(options: argparse.Namespace) -> None:
     from decentral.analysis.gantt import gantt_figure
     from decentral.analysis.perfetto import write_perfetto
     from decentral.analysis.timeline import trace_table
-    from decentral.engine.foreign_logs import foreign_files
+    from decentral.engine.torch_profiler import profile_files
     from decentral.engine.trace import Trace
     from decentral.experiment.folder import read_manifest, require_run
     from decentral.files import blaming
     from decentral.protocol import Recorded
 
     shared = ""
-    if os.path.isfile(options.dir) or foreign_files(Path(options.dir)):
+    if os.path.isfile(options.dir) or profile_files(Path(options.dir)):
         traces = {Path(options.dir).stem.removeprefix("trace_"): Recorded(options.dir).trace}
     else:
         folder = require_run(options.dir)
@@ -564,7 +564,7 @@ def parser() -> argparse.ArgumentParser:
     )  # fmt: skip
     command(
         trace, "trace", "what happened in a run: counts, rates, utilisation, staleness",
-        "dir DIR|FILE: the run folder, a trace file (npz, CSV), or logs (PyTorch profiler, Chakra, torchft)",
+        "dir DIR|FILE: the run folder, a trace file (npz, CSV), or logs of the PyTorch profiler",
         "--gantt FILE: draw who computed and communicated when (PNG, PDF, SVG)",
         "--perfetto FILE: write the events as Chrome trace JSON for ui.perfetto.dev",
         "--cluster FILE: write the times of gradients and messages as a cluster (TOML), to simulate these machines",

@@ -57,7 +57,6 @@ from pathlib import Path
 import numpy as np
 
 from decentral import files
-from decentral.engine.foreign_logs import foreign_files, read_foreign
 from decentral.engine.ops import (
     ABANDON,
     ACCEPT,
@@ -86,6 +85,7 @@ from decentral.engine.ops import (
     UPLOAD_AGAIN,
     Op,
 )
+from decentral.engine.torch_profiler import profile_files, read_profiles
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, suggest
 
@@ -117,7 +117,7 @@ def import_trace(path: str | os.PathLike[str], n_workers: int | None = None) -> 
     starts and ends in it is given the time in between as its duration, where the file does not say.
 
     Args:
-        path: a ``.csv`` or ``.npz`` file; or a file or folder of the PyTorch profiler, Chakra or torchft.
+        path: a ``.csv`` or ``.npz`` file; or a file or folder of the PyTorch profiler.
         n_workers: number of workers; by default one more than the highest number, and then each must occur.
 
     Raises:
@@ -129,8 +129,8 @@ def import_trace(path: str | os.PathLike[str], n_workers: int | None = None) -> 
 
 def read_log(path: str | os.PathLike[str], n_workers: int | None = None) -> tuple[Trace, float]:
     """What :func:`import_trace` returns, and the seconds that the log's own clock showed at its beginning."""
-    if foreign_files(Path(path)):
-        return read_foreign(Path(path), n_workers)
+    if profile_files(Path(path)):
+        return read_profiles(Path(path), n_workers)
     columns = _read(Path(path))
     columns["time_s"], start_s = _from_beginning(columns)
     n_workers = _count(columns["worker"], columns["peer"], columns["op"], n_workers)

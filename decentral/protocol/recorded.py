@@ -30,7 +30,7 @@ class Recorded:
 
     Args:
         path: ``trace_NAME.npz`` of a run folder (its first seed), or a log as :func:`decentral.engine.import_trace.import_trace`
-            reads it (CSV or npz: time, op, worker, peer, id; or of the PyTorch profiler, Chakra or torchft).
+            reads it (CSV or npz: time, op, worker, peer, id; or of the PyTorch profiler).
     """
 
     path: str

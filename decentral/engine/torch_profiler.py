@@ -1,22 +1,17 @@
-"""Logs that other programs write of data-parallel training, as traces of ``gradient`` and ``average`` events.
+"""Conversion of PyTorch profiler (Kineto) logs of data-parallel training to traces of ``gradient`` and ``average`` events.
 
-The PyTorch profiler (Kineto) and Chakra write a file per rank, which becomes a :class:`_Profile`; torchft
-tells who committed which step. Both end as a list of :class:`_Event`, and that as a trace. What is read, how
-time is counted and what is refused stands in ``docs/file_formats.md``.
+The profiler writes one file per rank. ``docs/file_formats.md`` describes what is read, how time is counted and what is rejected.
 """
 
 from __future__ import annotations
 
 import bisect
-import dataclasses
 import gzip
 import io
 import json
 import math
 import re
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,14 +19,14 @@ import numpy as np
 
 from decentral import files
 from decentral.engine.groups import Groups
-from decentral.engine.ops import AVERAGE, COPY, GRADIENT, Op
+from decentral.engine.ops import AVERAGE, GRADIENT, Op
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, MissingExtra
+from decentral.errors import InvalidInput
 
-_NAME, _ALLOWED = "trace file", "a log of the PyTorch profiler, Chakra or torchft"
-_FILE = re.compile(r"[^.].*\.(json|jsonl|et|log|out)(\.gz)?", re.IGNORECASE)
+_NAME, _ALLOWED = "trace file", "a log of the PyTorch profiler"
+_FILE = re.compile(r"[^.].*\.json(\.gz)?", re.IGNORECASE)
 _STEP = "ProfilerStep#"
-_COLLECTIVE = re.compile(r"gloo:|(void )?[nr]ccl\w*Kernel|collective:")
+_COLLECTIVE = re.compile(r"gloo:|(void )?[nr]ccl\w*Kernel")
 _NO_WORK = ("c10d::", "_c10d_functional::", "record_param_comms", "nccl:", "[pytorch|", "## ", _STEP)
 _DATA_PARALLEL = (
     "data-parallel training, in which all ranks meet in all-reduces",
@@ -75,34 +70,24 @@ class _Step(NamedTuple):
     all_reduces_s: np.ndarray
 
 
-class _Record(NamedTuple):
-    """What a rank of a torchft replica said: that it committed a step, or something else."""
-
-    step: int
-    time_s: float
-    replica: str
-    rank: int
-    committed: bool
-
-
 class _Event(NamedTuple):
     """An event of the trace; the workers of an average are its members."""
 
     time_s: float
     op: Op
     workers: Sequence[int]
-    duration_s: float | None = None
+    duration_s: float
 
 
-def foreign_files(path: Path) -> list[Path]:
-    """The file, or those of a folder, whose names are those of such logs; none of a run or sweep folder."""
+def profile_files(path: Path) -> list[Path]:
+    """Return the JSON files, gzipped or not, at a path that is a file or a folder. Run and sweep folders have none."""
     with files.blaming(path, _NAME, _ALLOWED):
         found = sorted(path.iterdir()) if path.is_dir() else [path]
     ours = {"manifest.json", "sweep.json"} & {each.name for each in found}
     return [] if ours else [each for each in found if _FILE.fullmatch(each.name)]
 
 
-def read_foreign(path: Path, n_workers: int | None = None) -> tuple[Trace, float]:
+def read_profiles(path: Path, n_workers: int | None = None) -> tuple[Trace, float]:
     """The trace of a log, and the seconds that its clock showed at the beginning.
 
     Args:
@@ -112,29 +97,19 @@ def read_foreign(path: Path, n_workers: int | None = None) -> tuple[Trace, float
     Raises:
         InvalidInput: a damaged file, one without times, a missing rank, training that is not data-parallel.
     """
-    logs = [_read(each) for each in foreign_files(path)]
-    profiles = sorted((log for log in logs if isinstance(log, _Profile)), key=lambda log: log.rank)
-    records = sorted(record for log in logs if isinstance(log, list) for record in log)
+    logs = [_read(each) for each in profile_files(path)]
+    profiles = sorted((log for log in logs if log is not None), key=lambda log: log.rank)
+    if not profiles:
+        raise InvalidInput(_NAME, str(path), _ALLOWED, "Write one with the profiler's export_chrome_trace.")
     with files.blaming(path, _NAME, _ALLOWED):
-        if profiles and records:
-            raise InvalidInput(_NAME, str(path), "profiles or logs of torchft", "Give each kind a folder.")
-        if profiles:
-            steps, start_s = _on_one_clock(profiles)
-            trace = _trace(_profiled(steps, start_s), len(profiles), start_s)
-            start_s += profiles[0].zero_s
-        elif any(record.committed for record in records):
-            names = sorted({record.replica for record in records}, key=lambda name: (len(name), name))
-            start_s = min(record.time_s for record in records)
-            trace = _trace(_committed(records, names), len(names), start_s, names)
-        else:
-            advice = "It has no profile and no commit; torchft needs TORCHFT_USE_OTEL=true and level INFO."
-            raise InvalidInput(_NAME, str(path), _ALLOWED, advice)
+        steps, start_s = _on_one_clock(profiles)
+        trace = _trace(_profiled(steps, start_s), len(profiles), start_s)
     if n_workers not in (None, trace.n_workers):
         raise InvalidInput("n_workers", n_workers, f"the {trace.n_workers} of {path}")
-    return trace, start_s
+    return trace, start_s + profiles[0].zero_s
 
 
-def _trace(events: Iterable[_Event], n_workers: int, start_s: float, labels: Sequence[str] = ()) -> Trace:
+def _trace(events: Iterable[_Event], n_workers: int, start_s: float) -> Trace:
     """Events of the same time keep their order."""
     time_s, ops, workers, duration_s = zip(*sorted(events, key=lambda event: event.time_s), strict=True)
     tables: dict[tuple[int, ...], int] = {}
@@ -142,24 +117,22 @@ def _trace(events: Iterable[_Event], n_workers: int, start_s: float, labels: Seq
         (who[0], tables.setdefault(tuple(who), len(tables)) if op.is_group else who[-1])
         for op, who in zip(ops, workers, strict=True)
     ]
-    trace = Trace.from_arrays(
+    return Trace.from_arrays(
         np.array(time_s) - start_s,
         [op.name for op in ops],
         operands,
         n_workers=n_workers,
-        ops=[op for op in (GRADIENT, AVERAGE, COPY) if op in ops],
+        ops=[op for op in (GRADIENT, AVERAGE) if op in ops],
         groups=Groups.of([(who, who, np.full(len(who), 1 / len(who))) for who in tables]),
-        duration_s=None if None in duration_s else np.array(duration_s),
+        duration_s=np.array(duration_s),
     )
-    replica = dataclasses.replace(trace.replicas[0], labels=tuple(labels))
-    return dataclasses.replace(trace, replicas=(replica,))
 
 
-# -- the formats -------------------------------------------------------------------------------------------
+# -- the files ---------------------------------------------------------------------------------------------
 
 
-def _read(path: Path) -> _Profile | list[_Record]:
-    """What one file holds; no records where it is of none of the formats."""
+def _read(path: Path) -> _Profile | None:
+    """Return the profile in a file, or None for a JSON file that is not a profile."""
     with files.reading(path, _NAME, _ALLOWED) as file:
         data = file.read()
         if data.startswith(b"\x1f\x8b"):
@@ -168,16 +141,8 @@ def _read(path: Path) -> _Profile | list[_Record]:
                 data = packed.read(most_bytes + 1)
             if len(data) > most_bytes:
                 raise ValueError(f"It would become more than {most_bytes:,} bytes.")
-        kind = Path(path.name.lower().removesuffix(".gz")).suffix
-        if kind == ".et":
-            return _chakra(path, list(_protobuf_nodes(data)))
-        text = data.decode(errors="replace")
-        if kind != ".json" or '"quorum_id"' in text:
-            return list(_torchft(text))
-        log = json.loads(text, strict=False)
-        if "traceEvents" in log:
-            return _kineto(log)
-        return _chakra(path, log["nodes"]) if "nodes" in log else []
+        log = json.loads(data.decode(errors="replace"), strict=False)
+        return _kineto(log) if "traceEvents" in log else None
 
 
 def _span(name: str, place: str, start_us: float, duration_us: float, launched_us: float, shapes) -> _Span:
@@ -207,102 +172,6 @@ def _kineto(log: dict[str, Any]) -> _Profile:
             spans.append(_span(event["name"], place, event["ts"], event["dur"], launched_us, shapes))
     zero_s = int(log.get("baseTimeNanoseconds", 0)) / 1e9
     return _Profile(int(info.get("rank", 0)), sizes, spans, zero_s)
-
-
-def _chakra(path: Path, nodes: list[dict[str, Any]]) -> _Profile:
-    """Nodes as ``chakra_trace_link`` writes them. The rank is the last number in the file's name."""
-    starts_us = {node["id"]: node["ts"] for node in nodes if "ts" in node}
-    if not any(starts_us.values()):
-        advice = "Host traces and chakra_converter have none: give what chakra_trace_link wrote."
-        raise InvalidInput(_NAME, str(path), "a Chakra trace with start times", advice)
-    if ".et" in path.suffixes and not any("cat" in node for node in nodes):
-        advice = "Its durations of host operators leave out inner ones: give what chakra_trace_link wrote."
-        raise InvalidInput(_NAME, str(path), "an .et file with kernels", advice)
-    sizes, spans = set(), []
-    for mark in nodes:
-        if mark["name"].startswith(_STEP) and "ts" not in mark:  # as the linker leaves them
-            inner_us = [node["ts"] for node in nodes if node["ctrl_deps"] == mark["id"] and "ts" in node]
-            if inner_us:
-                mark.update(ts=min(inner_us), inclusive_dur=0)
-    for node in nodes:
-        name, inputs = node["name"], node["inputs"]
-        if "process_group:init" in name:
-            sizes |= {int(size) for size in re.findall(r"group_size\W+(\d+)", str(inputs["values"]))}
-        if "ts" not in node or node.get("cat", "kernel") != "kernel":  # copies of memory are no computation
-            continue
-        is_label = any(each["name"] == "scope" and each["value"] == 7 for each in node["attrs"])  # USER_SCOPE
-        place = "device" if "cat" in node else "label" if is_label else "host"
-        launched_us = starts_us.get(node["ctrl_deps"], node["ts"]) if place == "device" else node["ts"]
-        spans.append(_span(name, place, node["ts"], node["inclusive_dur"], launched_us, inputs.get("shapes")))
-    return _Profile(int(["0", *re.findall(r"\d+", path.name)][-1]), sizes, spans)
-
-
-def _protobuf_nodes(data: bytes) -> Iterator[dict[str, Any]]:
-    """The nodes of an ``.et`` file in the form of linked ones. Numbers are those of ``et_def.proto``."""
-    try:
-        from google.protobuf import descriptor_pb2, message_factory, proto  # type: ignore[import]
-    except ImportError:
-        raise MissingExtra("A Chakra .et file", "protobuf", "logs") from None
-    messages = {
-        "Metadata": [],
-        "Inputs": [("values", 1, "string")],
-        "Attribute": [("name", 1, "string"), ("value", 9, "int64"), ("flag", 27, "bool")],
-        "Node": [
-            ("id", 1, "uint64"), ("name", 2, "string"), ("type", 3, "int32"), ("parents", 4, "uint64"),
-            ("start_us", 6, "uint64"), ("duration_us", 7, "uint64"), ("inputs", 8, "Inputs"),
-            ("attrs", 10, "Attribute"),
-        ],
-    }  # fmt: skip
-    schema = descriptor_pb2.FileDescriptorProto(name="chakra.proto", syntax="proto3")
-    for message, fields in messages.items():
-        added = schema.message_type.add(name=message)
-        for name, number, kind in fields:
-            typed = {"type_name": kind} if kind in messages else {"type": f"TYPE_{kind.upper()}"}
-            label = "LABEL_REPEATED" if name in ("parents", "attrs") else "LABEL_OPTIONAL"
-            added.field.add(name=name, number=number, label=label, **typed)
-    classes, stream = message_factory.GetMessages([schema]), io.BytesIO(data)
-    proto.parse_length_prefixed(classes["Metadata"], stream)
-    node: Any
-    while (node := proto.parse_length_prefixed(classes["Node"], stream)) is not None:
-        attrs = {each.name: each.value or each.flag for each in node.attrs}
-        kind = attrs.get("comm_type", -1)
-        collective = {0: "all_reduce", 5: "broadcast", 9: "barrier"}.get(kind, f"comm_type {kind}")
-        sent = {5: "send", 6: "recv", 7: collective}.get(node.type)
-        if sent and node.start_us and not node.duration_us:
-            raise ValueError(f"Node {node.id} communicates, and does not say for how long.")
-        timed = (sent or node.type == 4) and (node.start_us or node.duration_us)
-        yield {
-            "id": node.id,
-            "name": f"collective:{sent}" if sent else node.name,
-            "ctrl_deps": next(iter(node.parents), None),
-            "inputs": {"values": node.inputs.values},
-            "attrs": [{"name": name, "value": value} for name, value in attrs.items()],
-            **({"ts": node.start_us, "inclusive_dur": node.duration_us} if timed else {}),
-            **({} if attrs.get("is_cpu_op", True) else {"cat": "kernel"}),
-        }
-
-
-def _torchft(text: str) -> Iterator[_Record]:
-    """The OpenTelemetry records among whatever else a job printed."""
-    text = re.sub(r"(?m)^\[\w+\]:", "", text)  # torchrun's "[rank0]:"
-    decoder = json.JSONDecoder()
-    for found in re.finditer(r'\{\s*"body":', text):
-        try:
-            record = decoder.raw_decode(text, found.start())[0]
-        except json.JSONDecodeError:
-            warnings.warn(
-                "torchft: a record is cut off, as by a replica that was killed; it is left out.", stacklevel=2
-            )
-            continue
-        said = record.get("attributes") or {}
-        if "quorum_id" in said and "step" in said:
-            name = said.get("replica_id")
-            if not (name and name.isprintable()):
-                raise InvalidInput("replica_id", name, "a name for each replica", "Give the Manager one.")
-            time_s = datetime.fromisoformat(record["timestamp"]).timestamp()
-            yield _Record(
-                int(said["step"]), time_s, name, int(said["rank"]), said.get("commit_result") is True
-            )
 
 
 # -- from steps to events ----------------------------------------------------------------------------------
@@ -402,27 +271,3 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
             since_s[rank], left_s[rank] = until_s, compute_s[compute_s[:, 1] > until_s]
         if transfers_s.size:
             yield _Event(met_s, AVERAGE, range(len(steps)), transfer_s)
-
-
-def _committed(records: list[_Record], names: list[str]) -> Iterator[_Event]:
-    """For each step the gradients and the average of those who committed it; who was behind copies that."""
-    numbers = {name: number for number, name in enumerate(names)}
-    commits: dict[int, dict[tuple[int, int], float]] = {}
-    advice = "Give whole logs of all replicas, of a job that did not go back to a checkpoint."
-    for step, time_s, replica, rank, committed in records:
-        if committed and commits.setdefault(step, {}).setdefault((numbers[replica], rank), time_s) != time_s:
-            raise InvalidInput(f"step {step}", f"two commits of {replica}", "one", advice)
-    first, last_s = min(commits), -math.inf
-    for step, times_s in commits.items():
-        there = {worker for worker, _ in times_s}
-        members = sorted(there & {worker for worker, _ in commits.get(max(first, step - 1), ())})
-        if not members:
-            raise InvalidInput(f"step {step}", f"nobody who committed step {step - 1}", "no gaps", advice)
-        time_s = min(times_s.values())
-        if time_s < last_s:
-            got = f"a time before that of step {step - 1}"
-            raise InvalidInput(f"step {step}", got, "times in order", "The hosts' clocks have to agree.")
-        yield from (_Event(time_s, GRADIENT, [worker]) for worker in members)
-        yield _Event(time_s, AVERAGE, members)
-        yield from (_Event(time_s, COPY, [worker, members[0]]) for worker in sorted(there - {*members}))
-        last_s = time_s
