@@ -204,7 +204,7 @@ def report(options: argparse.Namespace) -> None:
     """Write an HTML file about a folder, and open it if asked."""
     from decentral.experiment.reports import report as write
 
-    path = write(options.dir, project=options.project)
+    path = write(options.dir)
     print(path)
     if options.open:
         import webbrowser
@@ -549,9 +549,8 @@ def parser() -> argparse.ArgumentParser:
     ).add_argument("--format", choices=("text", "latex", "csv", "json"), default="text", help="of the table")  # fmt: skip
     command(
         report, "report", "write DIR/report.html: tables, plots and the timeline of a run, in one file",
-        "dir DIR: the folder of a run, a sweep or a meta-training",
+        "dir DIR: the folder of a run or a sweep",
         "--open: show it in the browser",
-        "--project SPEC: a projection to set beside it (decentral list projections)",
     )  # fmt: skip
     command(
         topology, "topology", "constants of a graph: chi_1, chi_2, spectral gap, ...",

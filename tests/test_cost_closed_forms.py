@@ -51,7 +51,6 @@ def test_order_statistics_of_all_laws(law):
     assert expected.sum() == pytest.approx(8 * law.mean_s, rel=1e-9)
     draws = law.quantile(np.random.default_rng(1).random((40_000, 8)))
     assert expected == pytest.approx(np.sort(draws, -1).mean(0), rel=0.01)
-    assert draws.std() == pytest.approx(law.standard_deviation_s, rel=0.03)
 
 
 def test_maxima_broadcast_and_grow():
@@ -98,7 +97,8 @@ def test_closed_forms_of_maxima():
 def test_accumulation_shrinks_the_spread(law):
     summed = law.summed(16)
     assert summed.mean_s == pytest.approx(16 * law.mean_s)
-    assert summed.standard_deviation_s == pytest.approx(4 * law.standard_deviation_s)
+    u = (np.arange(100_000) + 0.5) / 100_000
+    assert summed.quantile(u).std() == pytest.approx(4 * law.quantile(u).std(), rel=0.02)
     drawn = law.quantile(np.random.default_rng(2).random((16, 4000, 32))).sum(0).max(-1).mean()
     assert expected_max(summed, 32) == pytest.approx(drawn, rel=0.015)
     assert cycle_time(law, partners("barrier", 32), 32, steps=16, copies=8, cycles=100) == pytest.approx(
@@ -251,31 +251,16 @@ def test_energy_money_and_carbon():
 # -- scaling -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ["chinchilla", "besiroglu"])
-def test_compute_optimal_is_the_best_there_is(name):
-    law, flop = scaling.LAWS[name], np.array([1e20, 1e25])
-    n, d = law.compute_optimal(flop)
-    assert 6 * n * d == pytest.approx(flop)
-    least = law.loss(n, d)
-    for factor in (0.9, 1.1):
-        assert (law.loss(factor * n, d / factor) > least).all()
-
-
 def test_published_laws():
     kaplan = scaling.LAWS["kaplan"]
     assert kaplan.loss(1e9, 1e30) == pytest.approx((8.8e13 / 1e9) ** 0.076, rel=1e-6)
     assert kaplan.loss(1e30, 1e9) == pytest.approx((5.4e13 / 1e9) ** 0.095, rel=1e-6)
-    n, d = kaplan.compute_optimal(scaling.PF_DAY)
-    assert n == pytest.approx(1.3e9)
-    assert 6 * n * d == pytest.approx(scaling.PF_DAY)
     # Chinchilla itself: 70e9 parameters on 1.4e12 tokens
     for name, loss in (("chinchilla", 1.94), ("besiroglu", 1.98)):
         assert scaling.LAWS[name].loss(70e9, 1.4e12) == pytest.approx(loss, abs=0.01)
-    ratio = {name: np.divide(*law.compute_optimal(5.76e23)[::-1]) for name, law in scaling.LAWS.items()}
-    assert ratio["besiroglu"] == pytest.approx(18.4, abs=0.1)
-    assert ratio["chinchilla"] == pytest.approx(92.6, abs=0.1)
-    with pytest.raises(InvalidInput, match="flop"):
-        kaplan.compute_optimal(0)
+    with pytest.raises(InvalidInput) as refused:
+        kaplan.loss(0, 1e9)
+    assert refused.value.name == "parameters"
 
 
 # -- mixtures of experts -----------------------------------------------------------------------------------------------

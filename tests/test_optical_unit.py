@@ -1,4 +1,4 @@
-"""Optical units: their matrix, camera, codes, linear outputs and calibration."""
+"""Optical units: their matrix, camera, codes, linear outputs and adjoint."""
 
 import json
 import subprocess
@@ -20,8 +20,6 @@ from decentral.optical import (
     NotCalibrated,
     OpticalUnit,
     Thermometer,
-    calibrate,
-    calibration_frames,
 )
 
 pytestmark = pytest.mark.slow
@@ -212,28 +210,11 @@ def test_a_unit_projects_numbers():
 # -- what is known -----------------------------------------------------------------------------------------------------
 
 
-def apart(known, rows):
-    """Relative error of each row, up to its phase and conjugation."""
-
-    def error(candidate):
-        phase = (np.conj(candidate) * rows).sum(1)
-        turned = candidate * (phase / np.abs(phase))[:, None]
-        return np.linalg.norm(turned - rows, axis=1) / np.linalg.norm(rows, axis=1)
-
-    return np.minimum(error(known), error(np.conj(known)))
-
-
-@pytest.mark.parametrize(("n", "groups"), [(3, 3), (100, 4), (63, 6)])
-def test_calibration_finds_the_rows_up_to_phase_and_conjugation(n, groups):
-    unit = OpticalUnit(1, n, 60, camera=IDEAL)
-    assert np.median(apart(np.asarray(calibrate(unit, groups=groups).known), np.asarray(unit.rows()))) < 1e-5
-    assert calibration_frames(1100, 6) == 6 + 15 + 6 * 255 * 6
-
-
-def test_calibration_with_a_camera_of_eight_bits_and_the_adjoint_it_gives():
+def test_the_adjoint_needs_the_rows_only_up_to_phase_and_conjugation():
     unit = OpticalUnit(0, 100, 300, camera=Camera(8, 8.0))
-    found = calibrate(unit, groups=10)
-    assert np.median(apart(np.asarray(found.known), np.asarray(unit.rows()))) < 0.03
+    rows = np.asarray(unit.rows()) * np.exp(1j * np.arange(300))[:, None]
+    rows[::2] = np.conj(rows[::2])
+    found = replace(unit, known=rows)
     # <A x, y> = <x, A' y>, with the light of the exact unit on the left.
     x, y = np.random.default_rng(1).normal(size=100), np.random.default_rng(2).normal(size=300)
     seen = np.asarray(replace(unit, camera=IDEAL, precision=12).apply(x))
@@ -268,7 +249,6 @@ SMALL = OpticalUnit(0, 10, 10)
         (lambda: Thermometer.fit(np.ones((3, 2)), 1), "levels"),
         (lambda: Thermometer([[0.0, 1.0]]).encode(np.ones(3)), "fitted to other features"),
         (lambda: Thermometer((1.0, 0.0)), "do not fall"),
-        (lambda: calibrate(OpticalUnit(0, 2, 4)), "at least 3 mirrors"),
     ],
 )
 def test_bad_input_is_one_clear_message(make, words):

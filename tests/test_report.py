@@ -200,12 +200,8 @@ def test_command(tmp_path, capsys, monkeypatch):
     """It says what is wrong, else where the file is; and opens it."""
     run, shown = make_run(tmp_path / "run"), []
     summary = (run / "summary.json").read_text()
-    for words, said in (
-        ([tmp_path / "nothing"], "manifest.json"),
-        ([run, "--project", "no_such"], "packaged projections"),
-    ):
-        assert main(["report", *map(str, words)]) == 2
-        assert said in capsys.readouterr().err
+    assert main(["report", str(tmp_path / "nothing")]) == 2
+    assert "manifest.json" in capsys.readouterr().err
     write_json(run / "summary.json", {"name": "x", "seeds": [0], "algorithms": {"gossip": {}}})
     assert main(["report", str(run)]) == 2
     assert "damaged" in capsys.readouterr().err
@@ -215,14 +211,6 @@ def test_command(tmp_path, capsys, monkeypatch):
     assert main(["report", str(run), "--open"]) == 0
     assert capsys.readouterr().out == f"{run / 'report.html'}\n"
     assert shown == [(run / "report.html").as_uri()]
-
-
-def test_a_projection_beside_a_run(tmp_path, capsys):
-    """All that decentral project prints, with its sources and what it does not know."""
-    assert main(["project", "feedback"]) == 0
-    found = Reader(report(make_run(tmp_path / "run"), project="feedback"))
-    assert capsys.readouterr().out.strip() in found.words
-    assert "not measured" in found.words
 
 
 def make_sweep(path, *, names=("gossip", "a2cid2")):
@@ -294,18 +282,12 @@ def test_a_sweep(tmp_path, capsys):
     assert "sweep.json" in capsys.readouterr().err
 
 
-def test_a_meta_training(tmp_path):
-    manifest = {"status": "finished", "kind": "meta-training", "name": "small", "cost": {"inner_steps": 9}}
-    write_json(tmp_path / "manifest.json", manifest)
-    (tmp_path / "spec.toml").write_text('name = "small"\n[[task]]\nname = "wide"\n[[task]]\nname = "wide"\n')
-    write_arrays(tmp_path / "history.npz", {"losses": np.array([[2.0, 4.0], [1.0, 2.0]], np.float32)})
-    found = Reader(report(tmp_path))
-    assert "2 outer steps on 2 tasks" in found.words
-    assert "cost.inner_steps" in found.cells
-    lines = found.data["curves"]["lines"]
-    assert [line["name"] for line in lines] == ["wide (1)", "wide (2)"]
-    assert lines[1]["axes"] == {"outer_steps": [1, 2]}
-    assert lines[1]["metrics"]["meta_loss"]["mean"] == [4.0, 3.0]
+def test_the_folder_of_a_meta_training_is_refused(tmp_path):
+    write_json(tmp_path / "manifest.json", {"status": "finished", "kind": "meta-training", "name": "small"})
+    with pytest.raises(InvalidInput) as refused:
+        report(tmp_path)
+    assert refused.value.name == "DIR"
+    assert not (tmp_path / "report.html").exists()
 
 
 # -- in a real browser -------------------------------------------------------------------------------------------------

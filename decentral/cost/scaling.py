@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -16,23 +15,9 @@ from decentral.cost.checks import check_numbers
 
 PF_DAY = 8.64e19
 """FLOP of a day at 1e15 FLOP/s."""
-TRAINING_FLOP = 6
-"""FLOP for each parameter and token: 2 forward, 4 backward. With the forward pass done again, 8."""
 
 
 # -- laws of the loss --------------------------------------------------------------------------------------------------
-
-
-class Optimum(NamedTuple):
-    """The model and the data that a budget is best spent on; 6 parameters tokens is the budget.
-
-    Attributes:
-        parameters: N.
-        tokens: D.
-    """
-
-    parameters: np.ndarray
-    tokens: np.ndarray
 
 
 @dataclass(frozen=True)
@@ -62,14 +47,6 @@ class AdditiveLaw:
         n, d = _positive(parameters=parameters, tokens=tokens)
         return self.irreducible + self.a / n**self.alpha + self.b / d**self.beta
 
-    def compute_optimal(self, flop: ArrayLike) -> Optimum:
-        """Least loss for so many FLOP, C = 6 N D: N = G (C/6)^(beta/(alpha+beta)), in closed form."""
-        (flop,) = _positive(flop=flop)
-        both = self.alpha + self.beta
-        scale = (self.alpha * self.a / (self.beta * self.b)) ** (1 / both)
-        n = scale * (flop / TRAINING_FLOP) ** (self.beta / both)
-        return Optimum(n, flop / (TRAINING_FLOP * n))
-
 
 @dataclass(frozen=True)
 class JointLaw:
@@ -98,12 +75,6 @@ class JointLaw:
         n, d = _positive(parameters=parameters, tokens=tokens)
         model = (self.critical_parameters / n) ** (self.alpha_n / self.alpha_d)
         return (model + self.critical_tokens / d) ** self.alpha_d
-
-    def compute_optimal(self, flop: ArrayLike) -> Optimum:
-        """The paper's fit N = 1.3e9 C^0.73, C in PF-days far below the critical batch, and the tokens that are left."""
-        (flop,) = _positive(flop=flop)
-        n = 1.3e9 * (flop / PF_DAY) ** 0.73
-        return Optimum(n, flop / (TRAINING_FLOP * n))
 
 
 LAWS: dict[str, AdditiveLaw | JointLaw] = {

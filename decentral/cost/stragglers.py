@@ -90,17 +90,6 @@ class Spread:
         with np.errstate(divide="ignore"):
             return self._at(np.log(check_numbers("u", u, 0, 1)))
 
-    @property
-    def standard_deviation_s(self) -> float:
-        """Seconds; infinite for a tail of exponent 2 or less."""
-        if self.kind == "pareto":
-            alpha = self._get("alpha")
-            return self.mean_s / math.sqrt(alpha * (alpha - 2)) if alpha > 2 else math.inf
-        if self.kind == "slow_worker":
-            share = self._get("slow_share")
-            return self._fast_s * (self._get("slow_factor") - 1) * math.sqrt(share * (1 - share))
-        return self.mean_s * {"constant": 0.0, "exponential": 1.0}.get(self.kind, self.cv or 0.0)
-
     def summed(self, steps: int) -> Spread:
         """The law of the sum of so many draws: what accumulates before a barrier.
 

@@ -138,19 +138,6 @@ def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
     return [*there, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
 
 
-def remove(folder: Path) -> None:
-    """Remove the folder of a run.
-
-    Raises:
-        InvalidInput: something lies in it that no run wrote; everything is left alone.
-    """
-    mine = {"checkpoint", "lock", "manifest.json", *(path.name for path in _written(folder, {}))}
-    if others := sorted({path.name for path in folder.iterdir()} - mine):
-        allowed = "nothing but a run's files"
-        raise InvalidInput("run folder", f"{folder} with {others[0]}", allowed, "Move it somewhere else.")
-    shutil.rmtree(folder)
-
-
 def tidy(folder: Path) -> None:
     """Remove what only an unfinished run needs."""
     shutil.rmtree(folder / "checkpoint", ignore_errors=True)

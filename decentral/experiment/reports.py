@@ -1,4 +1,4 @@
-"""Reports: one HTML file about a run, a sweep or a meta-training, written from its folder."""
+"""Reports: one HTML file about a run or a sweep, written from its folder."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from decentral import files
-from decentral.analysis.meta_loss import WINDOW, moving_mean, task_labels
 from decentral.analysis.page import Content, Markup, element, facts, folded, page, table_markup
 from decentral.analysis.page.curves import Curve, curves_of
 from decentral.analysis.plots import AXES, STYLE
@@ -57,21 +56,20 @@ class _Report(NamedTuple):
     data: dict[str, Any]
 
 
-def report(directory: str | Path, *, project: str | Path | None = None) -> Path:
+def report(directory: str | Path) -> Path:
     """Write ``report.html`` into a folder: what came out with intervals, plots, a timeline, and where it is from.
 
     The file needs nothing else and asks for nothing: it can be sent, and opens without a network. A run that is not finished is
     reported as far as it came.
 
     Args:
-        directory: of a run, a sweep or a meta-training.
-        project: a projection (file or packaged name) to set beside it: what its algorithms would cost on a real cluster.
+        directory: of a run or a sweep.
 
     Returns:
         The path of the file; one from before is replaced.
 
     Raises:
-        InvalidInput: not such a folder, a damaged file in it, it cannot be written, or a projection that is wrong.
+        InvalidInput: not such a folder, a damaged file in it, or it cannot be written.
     """
     swept = is_sweep(directory)
     path = Path(directory) if swept else folders.require_run(directory)
@@ -79,7 +77,8 @@ def report(directory: str | Path, *, project: str | Path | None = None) -> Path:
         if swept:
             found = _sweep(path)
         elif folders.read_manifest(path).get("kind") == folders.META_TRAINING:
-            found = _meta_training(path)
+            advice = "This folder holds a meta-training. Its losses are plotted in meta_loss.png."
+            raise InvalidInput("DIR", str(path), "the folder of a run or a sweep", advice)
         else:
             found = _run(RunFolder(path))
     badge = "badge" if found.status == "finished" else "badge bad"
@@ -89,7 +88,7 @@ def report(directory: str | Path, *, project: str | Path | None = None) -> Path:
         element("noscript", element("p", "Plots and timeline are drawn by scripts of this page, which are off here.")),
         element("ul", [element("li", note) for note in found.notes], class_="notes") if found.notes else None,
     ]  # fmt: skip
-    sections = {**found.sections, "What it would cost": _projected(project), "Details": found.details}
+    sections = {**found.sections, "Details": found.details}
     body += [[element("h2", title), content] for title, content in sections.items() if content is not None]
     target = path / "report.html"
     try:
@@ -99,26 +98,13 @@ def report(directory: str | Path, *, project: str | Path | None = None) -> Path:
     return target
 
 
-def _projected(source: str | Path | None) -> Content:
-    """What ``decentral project`` prints."""
-    if source is None:
-        return None
-    from decentral.experiment.projection_report import carry_out, text
-    from decentral.experiment.projections import load_plan
-
-    told = f"Computed for the hardware named here, not measured: decentral project {source}"
-    return [element("p", told), _text(text(carry_out(load_plan(source))))]
-
-
 def _text(text: str) -> Markup:
     return element("pre", text, tabindex=0)
 
 
-def _plots(curves: Mapping[str, Any] | None, caption: str = "") -> Content:
+def _plots(curves: Mapping[str, Any] | None) -> Content:
     """The place of the curves, if there are any."""
-    caption = (
-        caption or "Means, where there are several seeds in the bands of their 95 % intervals (Student's t)."
-    )
+    caption = "Means, where there are several seeds in the bands of their 95 % intervals (Student's t)."
     return [element("div", id="curves-plot"), element("p", caption, class_="small")] if curves else None
 
 
@@ -397,49 +383,3 @@ def _curves_of_sweep(
 
 def _column(rows: Iterable[Mapping[str, Any]], metric: str, part: str) -> np.ndarray:
     return np.array([(row.get(metric) or {}).get(part) for row in rows], float)
-
-
-# -- a meta-training ---------------------------------------------------------------------------------------------------
-
-
-def _meta_training(path: Path) -> _Report:
-    """The loss of every task, against outer steps."""
-    manifest, spec = folders.read_manifest(path), folders.read_spec(path)
-    tables = files.read_toml(path / "spec.toml", "spec.toml") if spec else {}
-    tasks = task_labels(
-        [str(task.get("name", f"task {k}")) for k, task in enumerate(tables.get("task", []), 1)]
-    )
-    losses, history = np.zeros((0, len(tasks))), path / "history.npz"
-    there = [file for file in (history, *path.glob("checkpoint/*.npz")) if file.is_file()]
-    for file in there or [history] * (manifest.get("status") == "finished"):
-        found = folders.read_arrays(file, "history")["losses"].astype(float)
-        losses = max(losses, found, key=len)  # what is under way has a checkpoint
-    steps, results, curves = len(losses), None, None
-    if steps:
-        means = {task: moving_mean(series) for task, series in zip(tasks, losses.T, strict=True)}
-        heads = [f"{which} {min(WINDOW, steps)} outer steps" for which in ("first", "last")]
-        rows = {
-            task: dict(zip(heads, (mean[min(WINDOW, steps) - 1], mean[-1]), strict=True))
-            for task, mean in means.items()
-        }
-        results = table_markup(comparison_table(rows, "html", first="task"))
-        drawn = _drawn(steps)
-        none = np.full(drawn.size, np.nan)
-        lines = {
-            task: Curve({"outer_steps": drawn + 1}, {"meta_loss": (mean[drawn], none)})
-            for task, mean in means.items()
-        }
-        curves = curves_of(lines, {"outer_steps": {"title": "outer steps"}})
-    caption = f"Mean over the last {WINDOW} outer steps of the loss of a window."
-    return _Report(
-        str(manifest.get("name") or path.name),
-        str(manifest.get("status")),
-        f"Meta-training of a learned optimizer: {steps} outer steps on {len(tasks)} tasks.",
-        _unfinished(path, manifest),
-        {
-            "Results": results or element("p", "Nothing was recorded."),
-            "Plots": _plots(curves, caption),
-        },
-        [folded("Spec", _text(spec)), _provenance(manifest)],
-        {"curves": curves},
-    )

@@ -1,6 +1,5 @@
 """The optical processing unit: its physics, and what is built on random projections with or without one."""
 
-from decentral.optical.calibration import calibrate, calibration_frames
 from decentral.optical.camera import IDEAL, Camera
 from decentral.optical.encoders import BitPlanes, Thermometer
 from decentral.optical.projection import CountSketch, Dense, Fastfood, Hadamard, Projection
@@ -15,8 +14,6 @@ __all__ = [
     "OpticalUnit",
     "Projection",
     "Thermometer",
-    "calibrate",
-    "calibration_frames",
 ]
 
 PROJECTIONS: dict[str, type[Projection]] = {

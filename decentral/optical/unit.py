@@ -192,7 +192,7 @@ class OpticalUnit(Tiled):
             raise NotCalibrated(
                 "unit.known", None, "a calibrated unit",
                 "The matrix of an optical unit cannot be set, read or transposed: it has no port for that. "
-                f"decentral.optical.calibrate(unit) measures it, {self.inputs:,} x {self.outputs:,} numbers that then have to be "
+                f"Pass a measured matrix as `known`, {self.inputs:,} x {self.outputs:,} numbers that then have to be "
                 "stored: the memory that the unit was to save. What needs no transpose: features, distances, norms, feedback.",
             )  # fmt: skip
         y, along = vectors("y", y, self.outputs), jnp.sum(self.known, axis=1, keepdims=True)
