@@ -8,7 +8,7 @@ ROWS ?=
 
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
-CHECKED := decentral tests benchmarks paper_figures notebooks docs/conf.py docs/_extensions
+CHECKED := decentral tests benchmarks validation paper_figures notebooks docs/conf.py docs/_extensions
 
 # NumPy's BLAS threads beside XLA's get in each other's way; what loads NumPy before the tests' own setting needs it here.
 export OPENBLAS_NUM_THREADS ?= 1
@@ -65,7 +65,7 @@ bench: $(VENV)/.installed-test ## speed beside what one would write oneself: rat
 	$(BIN)/python benchmarks/bench.py $(BENCH_ARGS)
 
 validate-cost: $(VENV)/.installed-test ## the cost model against published measurements: writes docs/validation.md; ROWS=file.json scores others
-	$(BIN)/python benchmarks/validate_cost.py $(ROWS)
+	$(BIN)/python validation/validate_cost.py $(ROWS)
 
 lint: $(VENV)/.installed-dev ## format, lint rules, types and import layers: checked, nothing changed
 	$(BIN)/ruff format --check $(CHECKED)

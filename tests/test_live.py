@@ -1,6 +1,6 @@
 """Real processes: their replay equals them to the bit, and whatever goes wrong they go on or end with one message.
 
-Nothing here depends on how fast the machine is; benchmarks/live.py compares times.
+Nothing here depends on how fast the machine is; validation/live.py compares times.
 """
 
 import contextlib

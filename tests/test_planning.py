@@ -1,4 +1,4 @@
-"""A run in a large model's seconds, and the plan that is made of such runs. benchmarks/plans.py holds it against papers."""
+"""A run in a large model's seconds, and the plan that is made of such runs. validation/plans.py holds it against papers."""
 
 import json
 from pathlib import Path

@@ -56,7 +56,7 @@ class Constants:
 
 
 PRIORS = {"sustained": (0.9, 0.05), "sharding": (0.2, 0.1), "routed_launch_s": (10e-6, 10e-6)}
-"""Fitted constant -> what it was expected to be, and how sure: a fit pays for leaving it (``benchmarks/validate_cost.py``)."""
+"""Fitted constant -> what it was expected to be, and how sure: a fit pays for leaving it (``validation/validate_cost.py``)."""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """What published measurements say of a projection: how far predictions of its kind were from sources the model had not seen.
 
-The errors are what ``benchmarks/validate_cost.py`` writes.
+The errors are what ``validation/validate_cost.py`` writes.
 """
 
 from __future__ import annotations

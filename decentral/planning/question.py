@@ -36,7 +36,7 @@ DiLoCo needs about as many more tokens as in arXiv:2503.09799, table 4."""
 SMALL, LARGE = 16, 32
 """Widths of the two proxies."""
 PROXY_FEWEST_STEPS = 150
-"""However large the batch is: the small one needs about 175, the large one 130 (measured: benchmarks/plans.py proxy)."""
+"""However large the batch is: the small one needs about 175, the large one 130 (measured: validation/plans.py proxy)."""
 
 
 @dataclass(frozen=True, eq=False)

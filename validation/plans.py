@@ -1,8 +1,8 @@
 """`decentral plan` against what is known; each word writes its table of docs/plan.md.
 
-python benchmarks/plans.py published      # comparisons of papers
-python benchmarks/plans.py halving        # against simulating every candidate fully
-python benchmarks/plans.py proxy          # the proxies' critical batch
+python validation/plans.py published      # comparisons of papers
+python validation/plans.py halving        # against simulating every candidate fully
+python validation/plans.py proxy          # the proxies' critical batch
 """
 
 import os

@@ -1,6 +1,6 @@
 """The simulator against real processes: writes the tables of docs/live.md and README.md, and docs/images/live.png.
 
-Five minutes, on a machine that does nothing else. `python benchmarks/live.py wire` times one message instead.
+Five minutes, on a machine that does nothing else. `python validation/live.py wire` times one message instead.
 """
 
 import contextlib
