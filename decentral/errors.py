@@ -6,7 +6,6 @@ import difflib
 import inspect
 import math
 import numbers
-import os
 import re
 import traceback
 from collections.abc import Callable, Iterable, Mapping
@@ -217,9 +216,6 @@ def check_choice(name: str, value: Any, allowed: Iterable[str]) -> str:
     return value
 
 
-# -- memory ------------------------------------------------------------------------------------------------------------
-
-
 def check_keys(
     room: str,
     table: Mapping[str, Any],
@@ -283,55 +279,3 @@ def function_of(
     optional = [name for name, parameter in parameters.items() if parameter.default is not parameter.empty]
     check_keys(room, arguments, parameters, optional, of=kind, also=also)
     return kinds[kind]
-
-
-def available_bytes() -> float:
-    """Memory this process can still take: of the machine, and of the container or batch job it runs in."""
-    try:
-        fields = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
-        machine = 1024 * float(fields["MemAvailable"].split()[0])
-    except (OSError, KeyError, ValueError):  # not Linux
-        try:
-            machine = float(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
-        except (AttributeError, OSError, ValueError):
-            machine = math.inf
-    return min(machine, _control_group_bytes(), _address_bytes())
-
-
-def _address_bytes() -> float:
-    """What ``ulimit -v`` leaves, which some batch systems set."""
-    try:
-        import resource
-
-        most = resource.getrlimit(resource.RLIMIT_AS)[0]
-        taken = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
-    except (ImportError, OSError):
-        return math.inf
-    return math.inf if most == resource.RLIM_INFINITY else max(0.0, float(most - taken))
-
-
-def _control_group_bytes() -> float:
-    """What the limit of a Linux control group (Docker, Kubernetes, SLURM) leaves; pages of files do not count as taken."""
-    try:
-        groups = Path("/proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return math.inf
-    left = math.inf
-    for group in groups:
-        _, controllers, path = group.split(":", 2)
-        if controllers == "":
-            root, limit, taken = Path("/sys/fs/cgroup"), "memory.max", "anon"
-        elif controllers == "memory":
-            root, limit, taken = Path("/sys/fs/cgroup/memory"), "memory.limit_in_bytes", "total_rss"
-        else:
-            continue
-        own = root / path.lstrip("/")
-        # Limits of the groups above hold, too; inside a container its own group is the root.
-        for folder in {own, *own.parents, root} - set(root.parents):
-            try:
-                most = float((folder / limit).read_text().replace("max", "inf"))
-                fields = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
-                left = min(left, most - float(fields[taken]))
-            except (OSError, KeyError, ValueError):
-                continue
-    return left

@@ -23,7 +23,7 @@ from decentral.algorithm import Algorithm
 from decentral.engine.groups import Groups
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.trace import Trace, merge
-from decentral.errors import InvalidInput, RunFailed, available_bytes, check_number
+from decentral.errors import InvalidInput, RunFailed, check_number
 from decentral.experiment.bars import bar
 from decentral.experiment.conditions import Conditions
 from decentral.experiment.devices import fetched
@@ -34,6 +34,7 @@ from decentral.experiment.result import Result
 from decentral.experiment.shapes import flows
 from decentral.experiment.simulation import Simulation
 from decentral.experiment.start import weighed, worker_weights
+from decentral.host_memory import available_bytes
 from decentral.problem import Problem
 from decentral.protocol import Gradients, Network, Protocol, Rendezvous, Stop, Time
 from decentral.protocol.base import as_stop

@@ -8,9 +8,10 @@ import jax
 
 from decentral.algorithm import Algorithm
 from decentral.engine.stream import window_events
-from decentral.errors import InvalidInput, available_bytes, check_integer
+from decentral.errors import InvalidInput, check_integer
 from decentral.experiment.conditions import Conditions
 from decentral.experiment.shapes import size_of
+from decentral.host_memory import available_bytes
 from decentral.problem import Problem
 from decentral.protocol import Network
 from decentral.timing.compute import MOST_EVENTS

@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.errors import InvalidInput, MissingExtra, available_bytes, check_integer
+from decentral.errors import InvalidInput, MissingExtra, check_integer
+from decentral.host_memory import available_bytes
 
 
 def check_dtype(dtype: Any) -> np.dtype:
