@@ -314,7 +314,7 @@ def test_a_clear_end_and_no_process_left(node, deed, words, tmp_path):
         return {
             one
             for one in psutil.Process().children()
-            if one.status() != "zombie" and "spawn_main" in str(one.cmdline())
+            if one.status() != "zombie" and "popen_loky" in str(one.cmdline())
         }
 
     before, alone = workers(), topology.named("ring", n=1)

@@ -11,7 +11,6 @@ import importlib
 import importlib.metadata
 import json
 import math
-import multiprocessing
 import os
 import platform
 import shlex
@@ -19,11 +18,10 @@ import signal
 import sys
 import threading
 import time
-import types
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -48,6 +46,8 @@ SAME = ("decentral", "jax", "jaxlib", "numpy")
 TRIES = 3
 """Processes that may die of a task."""
 POLL_S = 0.05
+CALLER_POLL_S = 0.2
+"""Seconds between a local worker's checks that its caller is still alive."""
 ANSWER_S = 10
 """How long a scheduler may take to answer."""
 
@@ -192,7 +192,7 @@ def executor_from(given: str | Executor, folder: Path) -> Iterator[tuple[Executo
         yield _Inline(), 1
     elif kind == "spawn" and not options and (not detail or (detail.isdecimal() and int(detail))):
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        with _without_script(), _Processes() as processes:
+        with contextlib.closing(_LocalWorkers()) as processes:
             yield processes, int(detail or cores)
     elif kind == "dask" and "://" in detail and not options:
         with _dask(detail) as client:
@@ -201,17 +201,6 @@ def executor_from(given: str | Executor, folder: Path) -> Iterator[tuple[Executo
         yield _submitit(arguments, folder), at_once
     else:
         raise InvalidInput("executor", given, f"one like {FORMS}")
-
-
-@contextlib.contextmanager
-def _without_script() -> Iterator[None]:
-    """Python has every spawned process run the caller's script again, which may have no guard against it."""
-    script = sys.modules["__main__"]
-    sys.modules["__main__"] = types.ModuleType("__main__")
-    try:
-        yield
-    finally:
-        sys.modules["__main__"] = script
 
 
 class _Inline:
@@ -223,48 +212,57 @@ class _Inline:
         return future
 
 
-class _Processes:
-    """Processes of this machine. Each is a pool of its own: in a common one all tasks are lost when a process dies."""
+class _LocalWorkers:
+    """Worker processes on this machine, started by loky, which does not run the caller's script again in them.
+
+    Each worker has its own executor, because an executor fails all of its pending tasks when one of its processes dies.
+    """
 
     def __init__(self) -> None:
-        self._last: dict[ProcessPoolExecutor, Future] = {}
+        self._last_task: dict[Any, Future] = {}
 
     def submit(self, function: Callable, /, *arguments: Any) -> Future:
-        """Have it done by a process that is free, or by a new one."""
-        for pool, last in self._last.items():
-            if last.done() and not last.exception():
-                with contextlib.suppress(BrokenProcessPool):  # it has died since
-                    return self._give(pool, function, *arguments)
-        pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _begin_process)
-        return self._give(pool, function, *arguments)
+        """Run a task in an idle worker, or in a new one if none is idle."""
+        import loky
 
-    def _give(self, pool: ProcessPoolExecutor, function: Callable, *arguments: Any) -> Future:
-        self._last[pool] = pool.submit(function, *arguments)
-        return self._last[pool]
+        for worker, task in self._last_task.items():
+            if task.done() and not task.exception():
+                with contextlib.suppress(BrokenProcessPool):  # The worker died while it was idle.
+                    return self._submit_to(worker, function, *arguments)
+        # By default loky restarts a worker that has grown by 300 MB, which would discard its compiled programs.
+        environment = {"LOKY_MAX_MEMORY_LEAK_SIZE": str(sys.maxsize)}
+        if sys.flags.ignore_environment:  # loky does not pass on -E.
+            environment |= {"PYTHONPATH": "", "PYTHONHOME": ""}
+        worker = loky.ProcessPoolExecutor(
+            1, initializer=_start_worker, initargs=(os.getpid(),), env=environment
+        )
+        return self._submit_to(worker, function, *arguments)
 
-    def __enter__(self) -> _Processes:
-        return self
+    def _submit_to(self, worker: Any, function: Callable, *arguments: Any) -> Future:
+        self._last_task[worker] = worker.submit(function, *arguments)
+        return self._last_task[worker]
 
-    def __exit__(self, kind: Any, *error: Any) -> None:
-        for pool, last in self._last.items():
-            for process in list((pool._processes or {}).values()) if kind or not last.done() else ():
-                process.kill()  # in the middle of a task
-                # Else the pool waits for ever for the rest of a result that was half written.
-                pool._result_queue._writer.close()  # type: ignore[attr-defined]
-            pool.shutdown(cancel_futures=True)
+    def close(self) -> None:
+        """Stop all workers and wait for them. Those that are still running a task are killed."""
+        # Busy workers come first, so that none of them survives a second Ctrl-C while an idle one exits.
+        for worker, task in sorted(self._last_task.items(), key=lambda item: item[1].done()):
+            worker.shutdown(kill_workers=not task.done())
 
 
-def _begin_process() -> None:
-    """Ctrl-C is for the caller, who ends its processes; they also end when it dies."""
+def _start_worker(caller_pid: int) -> None:
+    """Make a worker ignore Ctrl-C, which the caller handles, and exit when the caller dies."""
+    import psutil
+
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    caller = multiprocessing.parent_process()
 
-    def follow() -> None:
-        if caller is not None:
-            caller.join()
+    def exit_with_caller() -> None:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            caller = psutil.Process(caller_pid)
+            while caller.is_running() and caller.status() != psutil.STATUS_ZOMBIE:
+                time.sleep(CALLER_POLL_S)
         os._exit(0)
 
-    threading.Thread(target=follow, daemon=True).start()
+    threading.Thread(target=exit_with_caller, daemon=True).start()
 
 
 @contextlib.contextmanager

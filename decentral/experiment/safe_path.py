@@ -13,7 +13,7 @@ from typing import Any
 def safe_path() -> Iterator[None]:
     """Keep the working directory out of ``sys.path`` in Python processes that are started inside this context.
 
-    multiprocessing starts its workers and its resource tracker with ``python -c``, and submitit uses ``python -m``. Both forms
+    Resource trackers are started with ``python -c``, and the workers of loky and submitit with ``python -m``. Both forms
     search the working directory first, so a file such as ``multiprocessing.py`` in someone else's run folder would be executed.
     """
     with contextlib.ExitStack() as restore:
