@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib
 import math
 import shutil
 import tempfile
@@ -23,7 +24,7 @@ from decentral.algorithm import Algorithm
 from decentral.engine.groups import Groups
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.trace import Trace, merge
-from decentral.errors import InvalidInput, RunFailed, check_number
+from decentral.errors import InvalidInput, MissingExtra, RunFailed, check_number
 from decentral.experiment.bars import bar
 from decentral.experiment.conditions import Conditions
 from decentral.experiment.devices import fetched
@@ -57,6 +58,15 @@ PROCESS_BYTES = 400e6
 TRIAL_GRADIENTS = 30
 """Of each worker in the run that measures how long a gradient takes."""
 D = TypeVar("D", bound=Decided)
+
+
+def require_live_extra() -> None:
+    """Raise :class:`MissingExtra` unless the packages of the extra ``live`` are installed."""
+    for module, package in (("zmq", "pyzmq"), ("flatbuffers", "flatbuffers")):
+        try:
+            importlib.import_module(module)
+        except ImportError:
+            raise MissingExtra("Starting or verifying a live run", package, "live") from None
 
 
 def live(
@@ -94,6 +104,7 @@ def live(
 
     Raises:
         InvalidInput: something does not fit together, or is for the simulator only; nothing was run.
+        MissingExtra: The extra ``live`` is not installed.
         RunFailed: a process did not start, raised an error, hangs, or has died and cannot be done without.
         Diverged: a state became NaN or infinite.
 
@@ -137,6 +148,7 @@ class Processes:
     clock_error: float = 0.0
 
     def __post_init__(self) -> None:
+        require_live_extra()
         if self.executor == "inline":
             raise InvalidInput(
                 "executor", "inline", "one with a process for each worker: spawn, dask or submitit"

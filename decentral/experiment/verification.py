@@ -25,7 +25,7 @@ from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunFailed
 from decentral.experiment import folder as folders
 from decentral.experiment.executors import Executor, carry_out, executor_from
-from decentral.experiment.live import at_start, states_of
+from decentral.experiment.live import at_start, require_live_extra, states_of
 from decentral.experiment.prepared import Prepared, hash_of, prepare_run
 from decentral.experiment.record import Record
 from decentral.experiment.result import Result, RunFolder
@@ -140,8 +140,10 @@ def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn
 
     Raises:
         InvalidInput: The run was simulated or cut off, or its manifest or spec cannot be read.
+        MissingExtra: The extra ``live`` is not installed.
         RunFailed: The trace cannot be replayed.
     """
+    require_live_extra()
     if isinstance(run, Result) and run.place is None:
         session = run.session
         if session is None or session.kept is None or session.trace is None:

@@ -8,13 +8,15 @@ import math
 import select
 import socket
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import zmq
-from zmq.auth.thread import ThreadAuthenticator
 
 from decentral.errors import InvalidInput
+
+# pyzmq is optional, so the functions import it: the names of the package must be importable without it.
+if TYPE_CHECKING:
+    import zmq
 
 LINGER_MS = 200
 """How long last messages may take to leave."""
@@ -28,6 +30,8 @@ HANDSHAKE_MS = 5_000
 
 def new_key() -> bytes:
     """The secret that all processes of one run share (CurveZMQ)."""
+    import zmq
+
     return zmq.curve_keypair()[1]
 
 
@@ -53,6 +57,9 @@ class Wire:
     """
 
     def __init__(self, key: bytes, listen: str) -> None:
+        import zmq
+        from zmq.auth.thread import ThreadAuthenticator
+
         self._secret, self._public = key, zmq.curve_public(key)
         self._context = zmq.Context()
         self._guard = ThreadAuthenticator(self._context)
@@ -88,6 +95,8 @@ class Wire:
 
     def connect(self, address: str) -> zmq.Socket:
         """The connection to an inbox; a new one takes a millisecond."""
+        import zmq
+
         if address not in self._outboxes:
             outbox = self._outboxes[address] = self._socket(zmq.PUSH)
             outbox.curve_serverkey = self._public
@@ -108,6 +117,8 @@ class Wire:
 
     def receive(self, timeout_s: float) -> tuple[dict[str, Any], list[np.ndarray]] | None:
         """The next header and its arrays; None after that time, or earlier. Waiting takes no processor."""
+        import zmq
+
         if not self._inbox.get(zmq.EVENTS):
             # ZeroMQ's own poll counts in whole milliseconds.
             if self._woken in select.select([self._inbox, self._woken], [], [], max(timeout_s, 0))[0]:
