@@ -37,6 +37,7 @@ def folder(
     (path / "summary.json").write_text(json.dumps(summary))
     manifest = {
         "status": "finished", "steps": dict.fromkeys(losses, "given"), "device": {"kind": "cpu"},
+        "trace": dict.fromkeys(losses, "shared"), "trace_hash": {"shared": [path.name]},
         "wall_s": {name: {"run": 1700.0, "compile": 100.0} for name in losses},
     } | manifest  # fmt: skip
     (path / "manifest.json").write_text(json.dumps(manifest))

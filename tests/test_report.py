@@ -50,7 +50,7 @@ def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a ru
         "status": status, "name": title, "start": "2026-01-01T00:00:00+00:00", "end": None, "seeds": list(range(seeds)),
         "trace": dict.fromkeys(names, names[0]), "paired": "trace", "command_line": ["decentral", "run", title],
         "versions": {"decentral": "0", "jax": "0"}, "error": None if status == "finished" else "interrupted",
-        "steps": dict.fromkeys(names, "given"),
+        "steps": dict.fromkeys(names, "given"), "trace_hash": {names[0]: [str(path)] * seeds},
         "wall_s": {name: {"run": 1.0} for name in names},
     }  # fmt: skip
     (path / "spec.toml").write_text(tomli_w.dumps(spec))
@@ -154,13 +154,6 @@ def test_nothing_is_loaded_and_only_own_scripts_run(tmp_path):
     assert not re.search(r"\b(fetch|XMLHttpRequest|import|eval|innerHTML|url)\s*\(", script)
 
 
-def test_a_run_of_before(tmp_path):
-    """Manifests did not always say which trace is whose."""
-    run = make_run(tmp_path / "run")
-    write_json(run / "manifest.json", {"status": "finished", "name": "old"})
-    assert [view["name"] for view in Reader(report(run)).data["timelines"]] == ["gossip"]
-
-
 def test_an_unfinished_run(tmp_path):
     """As far as it came: algorithms that came less far are not compared; what diverged is not taken up again."""
     run = make_run(tmp_path / "run", status="interrupted")
@@ -226,8 +219,7 @@ def make_sweep(path, *, names=("gossip", "a2cid2")):
     runs = [{"id": f"{place:012x}", "set": point, "group": place % 2} for place, point in enumerate(points)]
     path.mkdir()
     record = {
-        "name": "a sweep", "source": source, "axes": {key: rates, "topology.n": sizes}, "search": "grid", "seeds": 3,
-        "x64": False, "merge": True, "ranges": {}, "runs": runs,
+        "name": "a sweep", "source": source, "search": "grid", "runs": runs,
         "provenance": {"command_line": ["decentral", "sweep"], "versions": {"jax": "0"}},
     }  # fmt: skip
     write_json(path / "sweep.json", record)
@@ -235,15 +227,7 @@ def make_sweep(path, *, names=("gossip", "a2cid2")):
         make_run(path / "runs" / run["id"], names)
     folder = make_run(path / "runs" / runs[4]["id"], names, status="failed")
     manifest = json.loads((folder / "manifest.json").read_text())
-    failure = {
-        "stage": "run",
-        "event": 19,
-        "time_s": 0.8,
-        "worker": 5,
-        "seed": 1,
-        "message": f"diverged {NASTY}",
-    }
-    write_json(folder / "manifest.json", manifest | {"failure": failure})
+    write_json(folder / "manifest.json", manifest | {"error": f"diverged {NASTY}"})
     return path
 
 

@@ -20,7 +20,7 @@ from decentral.experiment import sweeps
 from decentral.experiment.axes import parse_axes, points_of, read_points
 from decentral.experiment.executors import Answer
 from decentral.experiment.folder import exclusive, write_json
-from decentral.experiment.prepared import source_hash, worded_hash
+from decentral.experiment.prepared import source_hash
 from decentral.experiment.simulation import Simulation
 from decentral.experiment.spec import load_spec
 
@@ -223,26 +223,6 @@ def test_runs_of_a_file_that_has_changed_are_replaced():
         found.append(decentral.sweep(spec, {"seed": [1, 2]}, executor=workers))
     assert [run.set for run in found[1].runs] == [{"seed": 1}, {"seed": 2}]
     assert not {run.id for run in found[0].runs} & {run.id for run in found[1].runs}
-
-
-def test_a_folder_of_before_goes_on():
-    """Runs were named by the words of their specs, and ``sweep.json`` said more."""
-    workers = Workers()
-    found = decentral.sweep(BASE, {RATE: [0.1, 0.2]}, out="there", executor=workers)
-    record = json.loads(Path("there/sweep.json").read_text()) | {
-        "merge": False,
-        "x64": True,
-        "axes": {},
-        "seeds": 2,
-    }
-    for run, entry in zip(found.runs, record["runs"], strict=True):
-        entry["id"] = worded_hash(load_spec(run.tables))[:12]
-        run.folder.rename(run.folder.with_name(entry["id"]))
-    write_json(Path("there/sweep.json"), record)
-    workers.ran.clear()
-    again = decentral.sweep(BASE, {RATE: [0.1, 0.2, 0.3]}, out="there", executor=workers)
-    assert workers.ran == [again.runs[2].id]
-    assert len(again.having("finished")) == 3
 
 
 def test_a_folder_is_of_one_sweep():

@@ -212,7 +212,7 @@ class Comparison:
 
 
 def load(*directories: str | Path) -> Comparison:
-    """Read finished runs, those of earlier versions too: all results of all folders, side by side.
+    """Read finished runs: all results of all folders, side by side.
 
     It costs no JAX. Events are read when they are asked for (:attr:`Result.trace`); what a folder does not hold, such as final
     states, says so then.

@@ -98,7 +98,7 @@ class Experiment:
             InvalidInput: it is missing, unfinished, failed, or made from another version of the spec; names the command
                 that makes it.
         """
-        from decentral.experiment.prepared import source_hash, worded_hash
+        from decentral.experiment.prepared import source_hash
 
         path = self.path(runs, smoke=smoke)
         advice = f"To make it: {self.command(runs, smoke=smoke)}"
@@ -106,7 +106,7 @@ class Experiment:
             raise InvalidInput("run folder", f"nothing at {path}", "a finished run", advice)
         run = RunFolder(path)
         spec = self.load_spec(smoke=smoke)
-        if run.manifest.get("source_hash") not in (source_hash(spec), worded_hash(spec)):
+        if run.manifest.get("source_hash") != source_hash(spec):
             raise InvalidInput(
                 "run folder", f"{path}, of another version of {self.spec}", "a run of this one", advice
             )

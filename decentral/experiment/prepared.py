@@ -63,11 +63,6 @@ def source_hash(spec: Spec) -> str:
     return hash_of(json.dumps(said, sort_keys=True, default=str).encode())
 
 
-def worded_hash(spec: Spec) -> str:
-    """Of a spec as it is written, which is what folders of before :func:`source_hash` hold."""
-    return hash_of(json.dumps(spec.as_dict(), sort_keys=True).encode())
-
-
 def _said(value: Any) -> Any:
     """A value as plain data, without what is so by default."""
     if isinstance(value, Mapping):

@@ -121,8 +121,8 @@ def _unfinished(path: Path, manifest: Mapping[str, Any]) -> list[str]:
         return []
     error = manifest.get("error")
     said = f"Not finished{f': {error}' if error else ''}. What was recorded until then is below."
-    # What diverged would end at the same event again, and a sweep's runs are the sweep's to go on with.
-    over = str(error).startswith("Diverged") or manifest.get("failure")
+    # What diverged would end at the same event again.
+    over = str(error).startswith("Diverged")
     return [said if over else f"{said} To go on: decentral resume {path}"]
 
 
@@ -194,8 +194,7 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
     from decentral.analysis.page.timeline import CELLS, SLICES, timeline_view
 
     ran_on: dict[str, list[str]] = {}
-    older = {name: name for name in run.algorithms}
-    for algorithm, trace in run.manifest.get("trace", older).items():
+    for algorithm, trace in run.manifest.get("trace", {}).items():
         ran_on.setdefault(trace, []).append(algorithm)
     traces = [(", ".join(names), trace) for names in ran_on.values() if (trace := run.trace(names[0]))]
     return [

@@ -40,7 +40,7 @@ class SweepRun:
         tables: of its spec: the sweep's with ``set``.
         folder: where it lies, an ordinary run folder.
         status: ``"finished"``, ``"failed"``, or ``"missing"``: not there, or not finished.
-        failure: of a failed run ``message``; runs of before also say there where it was.
+        failure: ``{"message": ...}`` for a failed run, otherwise None.
     """
 
     id: str
@@ -224,7 +224,7 @@ def status_of(folder: Path) -> tuple[str, dict[str, Any] | None]:
         return "missing", None
     manifest = folders.read_manifest(folder)
     if manifest.get("status") == "failed":
-        return "failed", {"message": manifest.get("error")} | (manifest.get("failure") or {})
+        return "failed", {"message": manifest.get("error")}
     return "finished" if manifest.get("status") == "finished" else "missing", None
 
 

@@ -28,7 +28,7 @@ from decentral.experiment.imports import named_in
 from decentral.experiment.interruption import interruptible
 from decentral.experiment.merging import precision, run_together, write_failure
 from decentral.experiment.overrides import changed, read_tables
-from decentral.experiment.prepared import Shared, Size, check, source_hash, worded_hash
+from decentral.experiment.prepared import Shared, Size, check, source_hash
 from decentral.experiment.run import keeping_warnings
 from decentral.experiment.spec import Spec, validate
 from decentral.experiment.sweep_folder import FILE, Sweep, is_sweep, read, status_of
@@ -170,8 +170,7 @@ def plan_sweep(
     for point in chosen:
         try:
             spec = validate(changed(tables, point))
-            ids = [found[:ID_DIGITS] for found in (source_hash(spec), worded_hash(spec))]
-            key = next((one for one in ids if one in known), ids[0])  # folders of before have the other one
+            key = source_hash(spec)[:ID_DIGITS]
             if key in specs:  # the same run in other words
                 continue
             specs[key], given[key], (status[key], _) = spec, point, status_of(folder / "runs" / key)

@@ -204,8 +204,8 @@ def _rows(results: Sequence[Result], machine: bool) -> list[Row]:
             if not run.finished:  # one may have come further than another
                 common["end"] = result.metrics["time_s"][:, -1].tolist()
             events = run.manifest.get("trace_hash", {}).get(run.manifest.get("trace", {}).get(name))
-            if not events:  # older runs did not write them down
-                events = [str(run.path), "" if run.summary["paired"] == "trace" else name]
+            if not events:  # A damaged manifest must not make two results look paired.
+                events = [str(run.path), name]
         rows.append(Row(result, common, [*events], dict(_cells(result, machine))))
     for row in rows:
         alike = [other.events for other in rows if other.common == row.common]
