@@ -200,18 +200,11 @@ def compare(options: argparse.Namespace) -> None:
     print(runs.table(options.columns, names, options.format, hours=options.hours), end="")
 
 
-def cite(options: argparse.Namespace) -> None:
-    """Print BibTeX."""
-    from decentral.experiment.citing import cite as bibtex
-
-    print(bibtex(options.what), end="")
-
-
 def report(options: argparse.Namespace) -> None:
     """Write an HTML file about a folder, and open it if asked."""
     from decentral.experiment.reports import report as write
 
-    path = write(options.dir, project=options.project)
+    path = write(options.dir)
     print(path)
     if options.open:
         import webbrowser
@@ -286,14 +279,14 @@ def trace(options: argparse.Namespace) -> None:
     from decentral.analysis.gantt import gantt_figure
     from decentral.analysis.perfetto import write_perfetto
     from decentral.analysis.timeline import trace_table
-    from decentral.engine.foreign_logs import foreign_files
+    from decentral.engine.torch_profiler import profile_files
     from decentral.engine.trace import Trace
     from decentral.experiment.folder import read_manifest, require_run
     from decentral.files import blaming
     from decentral.protocol import Recorded
 
     shared = ""
-    if os.path.isfile(options.dir) or foreign_files(Path(options.dir)):
+    if os.path.isfile(options.dir) or profile_files(Path(options.dir)):
         traces = {Path(options.dir).stem.removeprefix("trace_"): Recorded(options.dir).trace}
     else:
         folder = require_run(options.dir)
@@ -555,14 +548,9 @@ def parser() -> argparse.ArgumentParser:
         own_code=True,
     ).add_argument("--format", choices=("text", "latex", "csv", "json"), default="text", help="of the table")  # fmt: skip
     command(
-        cite, "cite", "BibTeX of what a run used: algorithms, data sets, protocols, this package",
-        "what DIR|NAME...: folders of runs or sweeps, specs, or names (decentral list)",
-    )  # fmt: skip
-    command(
         report, "report", "write DIR/report.html: tables, plots and the timeline of a run, in one file",
-        "dir DIR: the folder of a run, a sweep or a meta-training",
+        "dir DIR: the folder of a run or a sweep",
         "--open: show it in the browser",
-        "--project SPEC: a projection to set beside it (decentral list projections)",
     )  # fmt: skip
     command(
         topology, "topology", "constants of a graph: chi_1, chi_2, spectral gap, ...",
@@ -575,7 +563,7 @@ def parser() -> argparse.ArgumentParser:
     )  # fmt: skip
     command(
         trace, "trace", "what happened in a run: counts, rates, utilisation, staleness",
-        "dir DIR|FILE: the run folder, a trace file (npz, CSV), or logs (PyTorch profiler, Chakra, torchft)",
+        "dir DIR|FILE: the run folder, a trace file (npz, CSV), or logs of the PyTorch profiler",
         "--gantt FILE: draw who computed and communicated when (PNG, PDF, SVG)",
         "--perfetto FILE: write the events as Chrome trace JSON for ui.perfetto.dev",
         "--cluster FILE: write the times of gradients and messages as a cluster (TOML), to simulate these machines",

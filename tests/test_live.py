@@ -1,6 +1,6 @@
 """Real processes: their replay equals them to the bit, and whatever goes wrong they go on or end with one message.
 
-Nothing here depends on how fast the machine is; benchmarks/live.py compares times.
+Nothing here depends on how fast the machine is; validation/live.py compares times.
 """
 
 import contextlib
@@ -314,7 +314,7 @@ def test_a_clear_end_and_no_process_left(node, deed, words, tmp_path):
         return {
             one
             for one in psutil.Process().children()
-            if one.status() != "zombie" and "spawn_main" in str(one.cmdline())
+            if one.status() != "zombie" and "popen_loky" in str(one.cmdline())
         }
 
     before, alone = workers(), topology.named("ring", n=1)

@@ -50,7 +50,7 @@ def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a ru
         "status": status, "name": title, "start": "2026-01-01T00:00:00+00:00", "end": None, "seeds": list(range(seeds)),
         "trace": dict.fromkeys(names, names[0]), "paired": "trace", "command_line": ["decentral", "run", title],
         "versions": {"decentral": "0", "jax": "0"}, "error": None if status == "finished" else "interrupted",
-        "steps": dict.fromkeys(names, "given"),
+        "steps": dict.fromkeys(names, "given"), "trace_hash": {names[0]: [str(path)] * seeds},
         "wall_s": {name: {"run": 1.0} for name in names},
     }  # fmt: skip
     (path / "spec.toml").write_text(tomli_w.dumps(spec))
@@ -154,13 +154,6 @@ def test_nothing_is_loaded_and_only_own_scripts_run(tmp_path):
     assert not re.search(r"\b(fetch|XMLHttpRequest|import|eval|innerHTML|url)\s*\(", script)
 
 
-def test_a_run_of_before(tmp_path):
-    """Manifests did not always say which trace is whose."""
-    run = make_run(tmp_path / "run")
-    write_json(run / "manifest.json", {"status": "finished", "name": "old"})
-    assert [view["name"] for view in Reader(report(run)).data["timelines"]] == ["gossip"]
-
-
 def test_an_unfinished_run(tmp_path):
     """As far as it came: algorithms that came less far are not compared; what diverged is not taken up again."""
     run = make_run(tmp_path / "run", status="interrupted")
@@ -200,12 +193,8 @@ def test_command(tmp_path, capsys, monkeypatch):
     """It says what is wrong, else where the file is; and opens it."""
     run, shown = make_run(tmp_path / "run"), []
     summary = (run / "summary.json").read_text()
-    for words, said in (
-        ([tmp_path / "nothing"], "manifest.json"),
-        ([run, "--project", "no_such"], "packaged projections"),
-    ):
-        assert main(["report", *map(str, words)]) == 2
-        assert said in capsys.readouterr().err
+    assert main(["report", str(tmp_path / "nothing")]) == 2
+    assert "manifest.json" in capsys.readouterr().err
     write_json(run / "summary.json", {"name": "x", "seeds": [0], "algorithms": {"gossip": {}}})
     assert main(["report", str(run)]) == 2
     assert "damaged" in capsys.readouterr().err
@@ -215,14 +204,6 @@ def test_command(tmp_path, capsys, monkeypatch):
     assert main(["report", str(run), "--open"]) == 0
     assert capsys.readouterr().out == f"{run / 'report.html'}\n"
     assert shown == [(run / "report.html").as_uri()]
-
-
-def test_a_projection_beside_a_run(tmp_path, capsys):
-    """All that decentral project prints, with its sources and what it does not know."""
-    assert main(["project", "feedback"]) == 0
-    found = Reader(report(make_run(tmp_path / "run"), project="feedback"))
-    assert capsys.readouterr().out.strip() in found.words
-    assert "not measured" in found.words
 
 
 def make_sweep(path, *, names=("gossip", "a2cid2")):
@@ -238,8 +219,7 @@ def make_sweep(path, *, names=("gossip", "a2cid2")):
     runs = [{"id": f"{place:012x}", "set": point, "group": place % 2} for place, point in enumerate(points)]
     path.mkdir()
     record = {
-        "name": "a sweep", "source": source, "axes": {key: rates, "topology.n": sizes}, "search": "grid", "seeds": 3,
-        "x64": False, "merge": True, "ranges": {}, "runs": runs,
+        "name": "a sweep", "source": source, "search": "grid", "runs": runs,
         "provenance": {"command_line": ["decentral", "sweep"], "versions": {"jax": "0"}},
     }  # fmt: skip
     write_json(path / "sweep.json", record)
@@ -247,15 +227,7 @@ def make_sweep(path, *, names=("gossip", "a2cid2")):
         make_run(path / "runs" / run["id"], names)
     folder = make_run(path / "runs" / runs[4]["id"], names, status="failed")
     manifest = json.loads((folder / "manifest.json").read_text())
-    failure = {
-        "stage": "run",
-        "event": 19,
-        "time_s": 0.8,
-        "worker": 5,
-        "seed": 1,
-        "message": f"diverged {NASTY}",
-    }
-    write_json(folder / "manifest.json", manifest | {"failure": failure})
+    write_json(folder / "manifest.json", manifest | {"error": f"diverged {NASTY}"})
     return path
 
 
@@ -294,18 +266,12 @@ def test_a_sweep(tmp_path, capsys):
     assert "sweep.json" in capsys.readouterr().err
 
 
-def test_a_meta_training(tmp_path):
-    manifest = {"status": "finished", "kind": "meta-training", "name": "small", "cost": {"inner_steps": 9}}
-    write_json(tmp_path / "manifest.json", manifest)
-    (tmp_path / "spec.toml").write_text('name = "small"\n[[task]]\nname = "wide"\n[[task]]\nname = "wide"\n')
-    write_arrays(tmp_path / "history.npz", {"losses": np.array([[2.0, 4.0], [1.0, 2.0]], np.float32)})
-    found = Reader(report(tmp_path))
-    assert "2 outer steps on 2 tasks" in found.words
-    assert "cost.inner_steps" in found.cells
-    lines = found.data["curves"]["lines"]
-    assert [line["name"] for line in lines] == ["wide (1)", "wide (2)"]
-    assert lines[1]["axes"] == {"outer_steps": [1, 2]}
-    assert lines[1]["metrics"]["meta_loss"]["mean"] == [4.0, 3.0]
+def test_the_folder_of_a_meta_training_is_refused(tmp_path):
+    write_json(tmp_path / "manifest.json", {"status": "finished", "kind": "meta-training", "name": "small"})
+    with pytest.raises(InvalidInput) as refused:
+        report(tmp_path)
+    assert refused.value.name == "DIR"
+    assert not (tmp_path / "report.html").exists()
 
 
 # -- in a real browser -------------------------------------------------------------------------------------------------
