@@ -16,10 +16,10 @@ import numpy as np
 
 import decentral as d
 from decentral.analysis.calibration import write_cluster
+from decentral.analysis.canvas import canvas
 from decentral.analysis.plots import INK, SKY, save_figure
 from decentral.analysis.timeline import summary_of
 from decentral.experiment.executors import executor_from
-from decentral.experiment.figures import canvas
 from decentral.runtime.wire import Wire, new_key
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Gamma

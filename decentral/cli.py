@@ -402,14 +402,23 @@ def _drawn(option: str, target: str, figure: Any) -> str:
 
 def figures(options: argparse.Namespace) -> int:
     """Run the experiments that are missing, draw all figures and write the table of claims."""
+    import importlib
     from pathlib import Path
 
-    from decentral.experiment.figures import RUNS, make_figures
+    import decentral
+    from decentral.experiment.imports import make_importable
 
     check_integer("--jobs", 1 if options.jobs is None else options.jobs)
-    runs = Path(options.runs) if options.runs else RUNS
-    out = Path(options.out) if options.out else None
-    failed = make_figures(paper=options.paper, smoke=options.smoke, runs=runs, out=out, jobs=options.jobs)
+    root = Path(decentral.__file__).resolve().parents[1]
+    if not (root / "paper_figures" / "_lib" / "build.py").is_file():
+        advice = "The figure scripts are not installed with the package. Clone the repository and run `pip install -e .` in it."
+        raise InvalidInput("decentral figures", f"no paper_figures/ in {root}", "a checkout", advice)
+    make_importable("paper_figures", str(root))
+    build = importlib.import_module("paper_figures._lib.build")
+    runs, out = Path(options.runs or build.RUNS), Path(options.out) if options.out else None
+    failed = build.make_figures(
+        paper=options.paper, smoke=options.smoke, runs=runs, out=out, jobs=options.jobs
+    )
     return 1 if failed else 0
 
 
@@ -610,7 +619,7 @@ def parser() -> argparse.ArgumentParser:
     )
     command(
         figures, "figures", "run what is missing, draw the papers' figures and check their claims (needs a checkout)",
-        "--paper P: only scripts whose name begins so: dadao, a2cid2, ...",
+        "--paper P: only one paper (dadao, a2cid2, ...) or one script (dadao/rate)",
         "--runs DIR: the run folders (default: runs/figures)",
         "--out DIR: where the figures go (default: beside the run folders)",
         "--jobs N: processes (default: one per core)",

@@ -6,9 +6,9 @@ import math
 import numpy as np
 import pytest
 
-from decentral.analysis.claims import Claim, Claims, markdown_table, over_seeds
 from decentral.analysis.statistics import decay_rate, paired, slopes
 from decentral.errors import InvalidInput
+from paper_figures._lib.claims import Claim, Claims, markdown_table, over_seeds
 
 
 def claim(measured=0.5, interval=None, **other):

@@ -18,6 +18,7 @@ from decentral.cost.stragglers import (
 )
 from decentral.errors import InvalidInput
 from decentral.hardware import HARDWARE, device
+from paper_figures.cost._expert_placement import packed_imbalance, scattered_imbalance
 
 LAWS = (
     Spread(),
@@ -295,11 +296,11 @@ def test_routing_shares():
 
 def test_placement_of_four_experts_on_two_ranks_by_hand():
     loads = [6.0, 3, 2, 1]  # the three ways to pair them leave 9, 8 and 7 on the busier rank
-    assert moe.scattered_imbalance(loads, 2) == pytest.approx(8 / 6, rel=0.05)
-    assert moe.packed_imbalance(loads, 2, 2) == pytest.approx(7 / 6)
-    assert moe.packed_imbalance(loads, 2, 3) == pytest.approx(6.5 / 6)  # copies of two: 3 + 1.5 + 2
+    assert scattered_imbalance(loads, 2) == pytest.approx(8 / 6, rel=0.05)
+    assert packed_imbalance(loads, 2, 2) == pytest.approx(7 / 6)
+    assert packed_imbalance(loads, 2, 3) == pytest.approx(6.5 / 6)  # copies of two: 3 + 1.5 + 2
     with pytest.raises(InvalidInput, match="slots"):
-        moe.packed_imbalance(loads, 2, 1)
+        packed_imbalance(loads, 2, 1)
 
 
 def test_imbalance_by_chance_is_small():

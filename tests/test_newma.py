@@ -9,15 +9,8 @@ import numpy as np
 import pytest
 
 from decentral.errors import InvalidInput
-from decentral.optical.newma import (
-    Factors,
-    Newma,
-    as_detector,
-    detection,
-    matched,
-    mixture_stream,
-    newma_parameters,
-)
+from decentral.optical.newma import Factors, Newma, as_detector, newma_parameters
+from paper_figures.optical._change_detection import detection, matched, mixture_stream
 
 pytestmark = pytest.mark.slow
 

@@ -10,10 +10,10 @@ from sklearn.pipeline import make_pipeline
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
 from decentral import InvalidInput
-from decentral.optical import kernels
 from decentral.optical.camera import IDEAL, Camera
 from decentral.optical.encoders import Thermometer
 from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
+from paper_figures.optical import _kernels as kernels
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ import pytest
 from sklearn.linear_model import RidgeClassifierCV
 
 from decentral import InvalidInput
-from decentral.optical import kernels
+from paper_figures.optical import _kernels as kernels
 
 
 @pytest.mark.parametrize("cosine", [0.0, 0.5**0.5, 1.0])

@@ -1,15 +1,11 @@
 """The regime map: cells are where they say, the winner is who was first, real clusters are where hand computation puts them."""
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 
-from decentral.experiment.figures import load_script
 from decentral.experiment.shapes import shapes_of, size_of
 from decentral.timing.transport import LinkTable
-
-MAP = load_script(Path(__file__).parents[1] / "paper_figures" / "regime_map.py")
+from paper_figures.methods import regime_map
 
 
 class Run:
@@ -24,37 +20,41 @@ class Run:
         time_s = np.tile(np.arange(101.0), (len(self._times[name]), 1))
         if what == "time_s":
             return time_s
-        return MAP.TARGET * np.exp((np.array(self._times[name])[:, None] - time_s) / 10)
+        return regime_map.TARGET * np.exp((np.array(self._times[name])[:, None] - time_s) / 10)
 
 
 def everyone(time_s, **others):
     """All methods at one time on five seeds, but for some: ``ad_psgd=[...]``."""
     others = {name.replace("_", "-"): times for name, times in others.items()}
-    return {name: others.get(name, [time_s] * 5) for name in (*MAP.SYNCHRONOUS, *MAP.ASYNCHRONOUS)}
+    return {
+        name: others.get(name, [time_s] * 5) for name in (*regime_map.SYNCHRONOUS, *regime_map.ASYNCHRONOUS)
+    }
 
 
 NEVER = float("inf")
 
 
 def test_every_cell_has_the_ratio_and_the_spread_it_says():
-    for (partition, ratio, spread), experiment in MAP.CELLS.items():
+    for (partition, ratio, spread), experiment in regime_map.CELLS.items():
         spec = experiment.load_spec()
-        assert {*spec.algorithm_names()} == {*MAP.SYNCHRONOUS, *MAP.ASYNCHRONOUS}
+        assert {*spec.algorithm_names()} == {*regime_map.SYNCHRONOUS, *regime_map.ASYNCHRONOUS}
         assert {len(*grid.values()) for grid in spec.grids().values()} == {5}
         assert spec.problem.partition == partition
-        assert spec.record.target == spec.tune.target == MAP.TARGET
+        assert spec.record.target == spec.tune.target == regime_map.TARGET
         cluster = spec.cluster_object()
         speeds = cluster.speed_of(spec.topology.n, seed=3)
         assert speeds.max() / speeds.min() == pytest.approx(spread, rel=1e-6)
-        assert cluster.gradient_rate(spec.topology.n) == pytest.approx(1 / MAP.GRADIENT_S, rel=1e-6)
-        message_ns = LinkTable.between(cluster.links, [0], [1], MAP.MESSAGE_BYTES, 3).transmission_ns[0]
-        assert message_ns / 1e9 == pytest.approx(ratio * MAP.GRADIENT_S)
+        assert cluster.gradient_rate(spec.topology.n) == pytest.approx(1 / regime_map.GRADIENT_S, rel=1e-6)
+        message_ns = LinkTable.between(cluster.links, [0], [1], regime_map.MESSAGE_BYTES, 3).transmission_ns[
+            0
+        ]
+        assert message_ns / 1e9 == pytest.approx(ratio * regime_map.GRADIENT_S)
 
 
 def test_the_problem_sends_what_the_ratio_assumes_and_leaves_no_worker_without_data():
-    spec = MAP.PLAIN.load_spec()
+    spec = regime_map.PLAIN.load_spec()
     problem = spec.problem_of(spec.seed)
-    assert size_of(shapes_of(problem, spec.algorithms()["gossip"]).params) == MAP.MESSAGE_BYTES
+    assert size_of(shapes_of(problem, spec.algorithms()["gossip"]).params) == regime_map.MESSAGE_BYTES
     for seed in range(spec.seed, spec.seed + spec.seeds + spec.tune.seeds):
         spec.problem_of(seed)  # refused where a worker has no samples
 
@@ -71,11 +71,11 @@ def test_the_problem_sends_what_the_ratio_assumes_and_leaves_no_worker_without_d
     ],
 )
 def test_real_clusters(name, ratio):
-    assert MAP.message_over_gradient(name) == pytest.approx(ratio)
+    assert regime_map.message_over_gradient(name) == pytest.approx(ratio)
 
 
 def test_a_home_sends_no_faster_than_its_neighbour_receives():
-    ratio = MAP.message_over_gradient("home_broadband")
+    ratio = regime_map.message_over_gradient("home_broadband")
     per_second = 165e12 * 0.4 / (6 * 16384) * 2
     assert per_second / 62.5e6 < ratio < per_second / 2.5e6
 
@@ -92,13 +92,13 @@ def test_a_home_sends_no_faster_than_its_neighbour_receives():
 )
 def test_a_claim_takes_the_bound_where_the_target_was_never_reached(above, accepted, decides):
     run = Run(everyone(NEVER, all_reduce=above, gossip=[20.0] * 5))
-    pair, words, undecided = MAP.compared([(run, "all-reduce"), (run, "gossip")], accepted)
+    pair, words, undecided = regime_map.compared([(run, "all-reduce"), (run, "gossip")], accepted)
     assert pair.ratio == pytest.approx(np.prod(np.minimum(above, 100) / 20) ** (1 / 5))
     assert (not undecided) == decides
     assert words.endswith(f"{above.count(NEVER)} and 0")
     inverse = tuple(end and 1 / end for end in reversed(accepted))
-    assert (not MAP.compared([(run, "gossip"), (run, "all-reduce")], inverse)[2]) == decides
-    assert MAP.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].endswith("from 0 to inf")
+    assert (not regime_map.compared([(run, "gossip"), (run, "all-reduce")], inverse)[2]) == decides
+    assert regime_map.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].endswith("from 0 to inf")
 
 
 def test_the_map_is_drawn_and_every_claim_checked():
@@ -111,15 +111,18 @@ def test_the_map_is_drawn_and_every_claim_checked():
         everyone(NEVER, balanced=[30.0] * 5),
     ]
     runs = Opened(
-        {experiment: Run(cells[k % 4], edges=["d-psgd"]) for k, experiment in enumerate(MAP.EXPERIMENTS)}
+        {
+            experiment: Run(cells[k % 4], edges=["d-psgd"])
+            for k, experiment in enumerate(regime_map.EXPERIMENTS)
+        }
     )
-    left, right = MAP.draw(runs).axes
+    left, right = regime_map.draw(runs).axes
     words = [text.get_text() for text in left.texts]
     times = {said: words.count(said) for said in ("gossip", "gossip ≈\nd-psgd", "nobody", "balanced")}
-    assert set(times.values()) == {len(MAP.HORIZON_S) * len(MAP.SPREADS) / len(cells)}
+    assert set(times.values()) == {len(regime_map.HORIZON_S) * len(regime_map.SPREADS) / len(cells)}
     assert {"20 s *\nS ×1.25", "30 s\nA not there"} < {*words}
     assert left.get_title(loc="left") != right.get_title(loc="left")
-    assert len(MAP.claims(runs)) == 10
+    assert len(regime_map.claims(runs)) == 10
 
 
 class Opened(dict):

@@ -18,9 +18,9 @@ from decentral.cli import main
 from decentral.engine import stream
 from decentral.experiment import report
 from decentral.experiment.entry import prepare
-from decentral.experiment.figures import Experiment
 from decentral.experiment.league import league
 from decentral.timing.compute import LogNormal
+from paper_figures._lib.runs import Experiment
 
 RELEASED_PAIRING = Rendezvous(pairing="released")
 """The pairing of the A2CiD2 authors' code, which starves fast edges."""

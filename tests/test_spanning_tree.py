@@ -25,6 +25,7 @@ from decentral.protocol import Demand
 from decentral.timing.bounds import batch_times, link_seconds
 from decentral.timing.compute import LogNormal
 from decentral.topology import named, named_directed
+from paper_figures.methods._lower_bounds import bounds_of
 
 N = 6
 FAULTS = Faults(loss=0.2, crash_every_s=30.0, down_s=2.0, partitions=((20.0, 25.0, 2),))
@@ -140,24 +141,32 @@ def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
 def test_bounds_of_a_run(heterogeneity, per_s):
     """Late in a run: variance over gradients so far, of everyone at full speed, at the mean time, or at the slowest's."""
     centres = 3 + heterogeneity * np.cos(np.arange(200.0) ** 2).reshape(4, 50)
+    objective = problem.Quadratic.of(np.ones((4, 50)), centres, noise=1.0)
+    ring, cluster = named("ring", n=4), Cluster(speeds=(1.0, 0.1))
     result = simulate(
-        problem.Quadratic.of(np.ones((4, 50)), centres, noise=1.0), named("ring", n=4), PLAIN, AllReduce(),
-        cluster=Cluster(speeds=(1.0, 0.1)), stop=1000.0, record=Record(count=4, bounds=True),
+        objective, ring, PLAIN, AllReduce(),
+        cluster=cluster, stop=1000.0, record=Record(count=4, gradient_norm=True),
     )  # fmt: skip
     metrics = {name: values[0] for name, values in result.metrics.items()}
     np.testing.assert_allclose(metrics["squared_gradient_norm"], 2 * metrics["suboptimality"], rtol=1e-9)
+    bounds = bounds_of(objective, AllReduce().network(ring, DEMAND, cluster), seed=0)
+    metrics |= bounds.at(metrics["time_s"], metrics["suboptimality"][0])
     any_method = 50 / (1000 * per_s)
     assert metrics["bound_any"][-1] == pytest.approx(any_method, rel=0.05)
     assert metrics["bound_synchronous"][-1] == pytest.approx(50 / 400, rel=0.05)
     assert metrics["bound_worst_case"][-1] == pytest.approx(
         (metrics["suboptimality"][0] * any_method) ** 0.5, rel=0.05
     )
-    figure = result.plot()
-    assert len(figure.axes[0].lines) == 4
-    assert "unknown" in figure.get_supxlabel()
 
 
 def test_no_bounds_where_the_theorems_say_nothing():
-    for objective, words in ((problem.mlp(4), "not known"), (problem.quadratic(4), "with noise")):
-        with pytest.raises(InvalidInput, match=rf"record\.bounds.*{words}"):
-            simulate(objective, named("ring", n=4), PLAIN, AllReduce(), stop=1.0, record=Record(bounds=True))
+    ring = named("ring", n=4)
+    cases = (
+        (problem.mlp(4), Cluster()),
+        (problem.quadratic(4), Cluster()),
+        (problem.quadratic(4, noise=1.0), Cluster(faults=FAULTS)),
+    )
+    for objective, cluster in cases:
+        with pytest.raises(InvalidInput) as refused:
+            bounds_of(objective, SpanningTree().network(ring, DEMAND, cluster), seed=0)
+        assert refused.value.name == "lower bounds"

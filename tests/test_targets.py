@@ -4,8 +4,6 @@ Exact ones come from matrices read off ``flow``, ``point``, ``update``, ``messag
 (``decentral.algorithm.moments``), not from formulas typed again.
 """
 
-from pathlib import Path
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -16,9 +14,10 @@ from decentral import DADAO, A2CiD2, Gossip, Network, Poisson, Record, Time
 from decentral.algorithm.moments import second_moment_decay, stationary_consensus
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
-from decentral.experiment.figures import load_script
 from decentral.problem import Quadratic, quadratic
 from decentral.topology import named
+from paper_figures.a2cid2 import table_chi
+from paper_figures.dadao import table_communications, theorem_rate
 
 pytestmark = pytest.mark.slow
 
@@ -27,8 +26,6 @@ SGD = {
     "kind": "sgd",
     "learning_rate": 0.1,
 }
-
-SCRIPTS = Path(__file__).parents[1] / "paper_figures"
 
 
 def all_hold(checked) -> set[str]:
@@ -43,14 +40,14 @@ def all_hold(checked) -> set[str]:
 @pytest.mark.parametrize(
     ("script", "ids"),
     [
-        ("dadao_theorem_rate", {"B1"}),
-        ("dadao_table_communications", {"A9"}),
-        ("a2cid2_table_chi", {"A8"}),
+        (theorem_rate, {"B1"}),
+        (table_communications, {"A9"}),
+        (table_chi, {"A8"}),
     ],
 )
 def test_targets_without_runs(script, ids):
     """Targets B1 [RECALL high; eta CODE], A8 [CODE, RECALL], A9 [derived]: the scripts' claims, with their ranges, hold."""
-    assert all_hold(load_script(SCRIPTS / f"{script}.py").claims(None)) == ids
+    assert all_hold(script.claims(None)) == ids
 
 
 def dadao_decay(kind, exchanges=1.0):

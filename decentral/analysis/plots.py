@@ -58,17 +58,6 @@ METRICS = {
     "test_accuracy_worst": ("Test accuracy of the worst worker", "lowest accuracy"),
 }
 """Metric -> title of its panel, and what its axis shows. Another metric is drawn under its own name."""
-BOUNDS = {
-    "bound_worst_case": ("any method, hardest function", ":"),
-    "bound_synchronous": ("synchronous methods, noise alone", "--"),
-    "bound_any": ("any method, noise alone", "-"),
-}
-"""Lower bounds of the squared norm of the gradient -> their words and lines."""
-BOUNDS_NOTE = (
-    "Lower bounds after arXiv:2405.16218, for whole vectors along the graph's edges (servers and all-reduces have other links "
-    "too). Their constants are unknown, drawn as 1. Easy functions go below that of the hardest. Between the other two lies what "
-    "asynchrony can gain on this cluster."
-)
 
 # The petroff10 cycle, told apart with any colour vision (Petroff, Accessible color sequences for data visualization,
 # arXiv 2107.02270), the stronger colours first.
@@ -265,9 +254,6 @@ def plot_metric(
         row = figure.subplots(1, len(panels), sharex=one_axis, squeeze=False)[0]
         for axes, (against, metrics) in zip(row, panels, strict=True):
             _panel(axes, results, metrics, against, looks, log, notes)
-            if (against, metrics) == ("time_s", ["squared_gradient_norm"]):
-                draw_bounds(axes, next(values for values in results.values() if metrics[0] in values))
-                notes[BOUNDS_NOTE] = None
             axes.set_xlabel(AXES[against])
             if against != "time_s":
                 axes.xaxis.set_major_formatter(EngFormatter(sep=""))
@@ -301,19 +287,6 @@ def plot_metric(
                 x=0.01, ha="left", fontsize=7.5, color="#6b6b6b", linespacing=1.4,
             )  # fmt: skip
     return figure
-
-
-def draw_bounds(axes: Axes, metrics: Mapping[str, ArrayLike]) -> None:
-    """The lower bounds of a run with ``Record(bounds=True)`` against its seconds, with a legend of their own."""
-    means = {name: np.atleast_2d(metrics[name]).mean(0) for name in ("time_s", *BOUNDS) if name in metrics}
-    lines = [
-        axes.plot(means["time_s"], means[name], line, color=INK, linewidth=0.9, label=words)[0]
-        for name, (words, line) in BOUNDS.items()
-        if name in means
-    ]
-    if lines:
-        axes.set_ylim(bottom=min(axes.get_ylim()[0], 0.7 * means["bound_any"].min()))
-        axes.legend(handles=lines, title="lower bound of", alignment="left", fontsize=7, title_fontsize=7)
 
 
 def _seeds_in_words(results: Results) -> str:

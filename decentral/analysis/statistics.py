@@ -201,25 +201,6 @@ def missing_and_mean(values: ArrayLike | Sequence[float | None], sign: int = 1) 
     return values.size - known.size, sign * float(known.mean()) if known.size else math.inf
 
 
-def censored_ratio(
-    first: ArrayLike, second: ArrayLike, ends: tuple[ArrayLike, ArrayLike]
-) -> tuple[Paired, tuple[float, float]]:
-    """Compare times to a target that some seeds missed: those count as the end of their records, and would be longer still.
-
-    Args:
-        first: ``(seeds,)``, ``inf`` where the target was not reached.
-        second: the same, of the same seeds.
-        ends: when the records of the two end.
-
-    Returns:
-        The comparison, and the least and the most that its ratio can be: its interval, open towards the side that missed.
-    """
-    first, second = in_pairs(first, second)
-    pair = paired(np.minimum(first, ends[0]), np.minimum(second, ends[1]))
-    low, high = pair.ratio_interval or (0.0, math.inf)
-    return pair, (low if np.isfinite(second).all() else 0.0, high if np.isfinite(first).all() else math.inf)
-
-
 def time_to_target_summary(times: ArrayLike) -> dict[str, float | None]:
     """Sum up what :func:`time_to_target` returned for several seeds, some of which may not have reached the target.
 

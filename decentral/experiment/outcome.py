@@ -15,7 +15,6 @@ from decentral.engine.ops import EXCHANGE
 from decentral.engine.plan import assign_slots
 from decentral.engine.stream import count_events
 from decentral.engine.trace import Trace
-from decentral.experiment.bounds import Bounds
 from decentral.experiment.devices import fetched
 from decentral.experiment.divergence import HUGE, Growth, error_metrics, growth, magnitude, remedy
 from decentral.experiment.gradient_time import optimizer_costs
@@ -123,11 +122,6 @@ class Outcome:
             metrics["samples"] = metrics["gradients"] * samples[:, None]
         for key in recorded[0] if records else ():
             metrics[key] = np.stack([entry[key][self.mine] for entry in recorded], axis=1)
-        if self.run.bounds and records:
-            own = list(
-                map(Bounds.at, self.run.bounds[self.mine], metrics["time_s"], metrics["suboptimality"][:, 0])
-            )
-            metrics |= {name: np.stack([of_seed[name] for of_seed in own]) for name in own[0]}
         if "messages_sent" in metrics:  # the trace has what could have been sent
             metrics["messages"] = metrics.pop("messages_sent")
         metrics["bytes"] = metrics.pop("token_bytes", metrics["messages"] * self.run.message_bytes)

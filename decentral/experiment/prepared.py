@@ -22,7 +22,6 @@ from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
 from decentral.algorithm.optimizer import SCHEDULES, Schedule, as_optimizer, optimizers
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, InvalidInputs, attempt
-from decentral.experiment.bounds import check_setting
 from decentral.experiment.conditions import Conditions
 from decentral.experiment.entry import Decided, decide, network_of
 from decentral.experiment.imports import code_of
@@ -325,8 +324,6 @@ def _check_metrics(
 ) -> None:
     """See whether the metrics that a spec names are recorded; of pipelines and of several devices their run says it."""
     record, tune = spec.record_object(), spec.tune_object()
-    if record.bounds:
-        check_setting(problem, network)
     named_one = record.target_metric or (tune and tune.metric)
     if named_one is None or spec.devices is not None or problem.workers_per_model > 1:
         return
@@ -334,10 +331,17 @@ def _check_metrics(
 
     def names() -> tuple[str, ...]:
         nothing = Trace.from_arrays([], [], np.zeros((0, 2), int), n_workers=spec.topology.n)
-        every = Record(evaluate=record.evaluate, bounds=record.bounds)
+        every = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
         return Simulation(nothing, problem, algorithm, network=network, record=every).metric_names()
 
-    key = "metrics", id(problem), unequal, record.evaluate, record.bounds, jax.tree.structure(algorithm)
+    key = (
+        "metrics",
+        id(problem),
+        unequal,
+        record.evaluate,
+        record.gradient_norm,
+        jax.tree.structure(algorithm),
+    )
     recorded = shared.built(key, names)
     record.check_target(recorded)
     if tune is not None:

@@ -35,9 +35,8 @@ class Record:
         target_metric: ``"suboptimality"`` where the optimum is known, else ``"loss"``.
         target_direction: ``"below"`` where less of ``target_metric`` is better, ``"above"`` where more is; needed for scores of
             your own.
-        bounds: record ``squared_gradient_norm`` of the averaged model, and how small any method, and any synchronous one, could
-            have it by then on this cluster, up to unknown constants (``bound_...``); plots against time draw them. For convex
-            problems whose gradients have noise.
+        gradient_norm: also record ``squared_gradient_norm``, the squared norm of the full gradient at the averaged model.
+            It requires ``evaluate``.
         workers: how many, chosen at random, have their own model evaluated (``loss_workers``, ``loss_worst``, ...). Each costs as
             much as the averaged model does: 1 makes records cheap where only that counts.
     """
@@ -52,7 +51,7 @@ class Record:
     target: float | None = None
     target_metric: str | None = None
     target_direction: str | None = None
-    bounds: bool = False
+    gradient_norm: bool = False
     workers: int = 16
 
     def __post_init__(self) -> None:
@@ -67,9 +66,8 @@ class Record:
             )
         if self.target_direction is not None:
             check_choice("record.target_direction", self.target_direction, ("above", "below"))
-        first = self.times_s if self.events is None else self.events
-        if self.bounds and not (self.evaluate and (first is None or 0 in first)):
-            raise InvalidInput("record.bounds", True, "false where the loss at the start is not recorded")
+        if self.gradient_norm and not self.evaluate:
+            raise InvalidInput("record.gradient_norm", True, "false if record.evaluate is false")
         if self.times_s is not None and self.events is not None:
             raise InvalidInput("record", "times_s and events", "one of them")
         for name in ("times_s", "events"):

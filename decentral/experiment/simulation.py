@@ -43,7 +43,6 @@ from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunWarning
 from decentral.experiment.bars import bar
-from decentral.experiment.bounds import bounds_of
 from decentral.experiment.devices import Devices, as_devices, compiled, fetched, mesh_of, on_host, placed
 from decentral.experiment.divergence import diverged, finite
 from decentral.experiment.memory import check_banks
@@ -133,7 +132,6 @@ class Simulation:
         self.states: list[Any] = []
         self.bad = np.zeros(replicas, bool)
         seeds = [replica.seed or 0 for replica in trace.replicas]
-        self.bounds = list(map(bounds_of, self.problems, self.networks, seeds)) if self.record.bounds else []
         roots = [jax.random.key(seed) for seed in seeds]
         self._prepare(roots)
         self._begin()
@@ -412,7 +410,7 @@ class Simulation:
     @cached_property
     def _recorder(self) -> Callable:
         record = recorder(
-            self.program, self.holder, self.per_problem, self.record.evaluate, self.record.bounds
+            self.program, self.holder, self.per_problem, self.record.evaluate, self.record.gradient_norm
         )
         return record if self.mesh is None else compiled(record, self.mesh, EVERYWHERE)
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from decentral.analysis.canvas import canvas, curve
 from decentral.analysis.plots import BLUE, GREEN, INK, ORANGE, PURPLE, RED
 from decentral.analysis.tables import comparison_table
-from decentral.experiment.figures import canvas, curve
 from decentral.planning.candidates import GRAPHS, Candidate, Estimate, estimate
 from decentral.planning.question import PROXY_FEWEST_STEPS, Question
 from decentral.planning.race import Finalist, WhatIf, leaders

@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 ROOMS = {
     "experiment": (
         "Running things",
-        ["executors", "coordinates", "unroll", "figures", "live", "verification", "projected"],
+        ["executors", "coordinates", "unroll", "live", "verification", "projected"],
     ),
     "planning": ("Plans", ["command", "report"]),
     "problem": ("Problems", []),
@@ -43,13 +43,13 @@ ROOMS = {
     "engine": ("Traces", ["trace", "import_trace"]),
     "analysis": (
         "Statistics, tables, figures",
-        ["claims", "timeline", "perfetto", "pipeline", "units", "meta_loss", "coordinates", "calibration"],
+        ["canvas", "timeline", "perfetto", "pipeline", "units", "meta_loss", "coordinates", "calibration"],
     ),
     "cost": ("The cost model", ["optimizers", "optical", "moe", "scaling", "pipeline"]),
     "hardware": ("Hardware", []),
     "optical": (
         "Optical processing units",
-        ["projection", "kernels", "features", "ridge", "feedback", "newma", "maps"],
+        ["projection", "features", "ridge", "feedback", "newma", "maps"],
     ),
     "learned": ("Learned optimizers", ["optimizer", "meta_parameters", "meta_training", "pes", "tasks"]),
     "testing": ("Checks of an algorithm", []),

@@ -1,0 +1,335 @@
+"""Claims of papers that a figure checks: what was said, where it is known from, what was measured, and the verdict.
+
+A claim that fails is kept like any other. Nothing here needs JAX.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from decentral.analysis.statistics import Paired, in_pairs, mean_interval
+from decentral.errors import InvalidInput, suggest
+
+TAGS = {
+    "read": "read in the paper",
+    "code": "read in the authors' published code, or in its output",
+    "recalled": "remembered from the paper, not verified against it",
+    "derived": "follows from the equations",
+}
+"""How a claim is known."""
+TIERS = {
+    "exact": "computed without drawing anything",
+    "convex": "runs on convex problems",
+    "toy network": "runs of small neural networks: they can show a mechanism, not reproduce a result",
+    "network on GPU": "runs of neural networks of a usual size",
+}
+"""What a claim is checked with."""
+VERDICTS = ("holds", "does not hold", "undecided")
+_SHOWN = {"holds": "mechanism shown", "does not hold": "mechanism not shown"}
+RULES = ("inside", "meets")
+NOT_JUDGED = "smoke test: not judged"
+_ACROSS = "the interval lies across an edge of the accepted range"
+
+Interval = tuple[float, float]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Claim:
+    """What a paper, or whoever measured before, says, beside what was measured.
+
+    Attributes:
+        id: of the target, e.g. ``"B3"``; several claims may share one.
+        paper: e.g. ``"DADAO"``: groups the table.
+        statement: one sentence; it names the quantity that is measured.
+        source: where it stands, in words, with the confidence of what is recalled.
+        tag: how it is known, a key of :data:`TAGS`.
+        tier: what it is checked with, a key of :data:`TIERS`.
+        accepted: ``(low, high)``, inclusive; None: no bound.
+        rule: what an interval has to do: ``"inside"``: lie in the accepted range (across its edge is undecided);
+            ``"meets"``: have a value in common with it (for "the same as" claims).
+        measured: the value; one that is not finite does not hold, whatever the range.
+        interval: its 95 % interval ``(low, high)``; None where there is none.
+        undecided: why no verdict can be given (an optimum on the edge of a tuning grid, too few seeds); empty: it can.
+        note: what a reader has to know beside the number.
+        cause: where it does not hold or is undecided: is it our setting, our expectation, or the paper? One sentence.
+    """
+
+    id: str
+    paper: str
+    statement: str
+    source: str
+    tag: str
+    tier: str
+    accepted: tuple[float | None, float | None]
+    rule: str = "inside"
+    measured: float
+    interval: Interval | None = None
+    undecided: str = ""
+    note: str = ""
+    cause: str = ""
+
+    def __post_init__(self) -> None:
+        for name, allowed in (("tag", TAGS), ("tier", TIERS), ("rule", RULES)):
+            value = getattr(self, name)
+            if value not in allowed:
+                raise InvalidInput(f"claim.{name}", value, f"a {name}", suggest(str(value), allowed))
+        low, high = self._range
+        if not low <= high:
+            raise InvalidInput("claim.accepted", self.accepted, "(low, high) with low <= high")
+        if self.interval is not None and not np.isfinite(self.interval).all():  # of one seed
+            object.__setattr__(self, "interval", None)
+
+    @property
+    def _range(self) -> Interval:
+        low, high = self.accepted
+        return -math.inf if low is None else low, math.inf if high is None else high
+
+    @property
+    def verdict(self) -> str:
+        """One of :data:`VERDICTS`."""
+        if self.undecided:
+            return "undecided"
+        low, high = self._range
+        least, most = self.interval or (self.measured, self.measured)
+        if not math.isfinite(self.measured) or most < low or least > high:
+            return "does not hold"
+        return "holds" if self.rule == "meets" or low <= least <= most <= high else "undecided"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it does not hold, or is undecided."""
+        return self.verdict != "holds"
+
+    @property
+    def reason(self) -> str:
+        """Why it is undecided, or holds nothing."""
+        if self.verdict == "undecided":
+            return self.undecided or f"{_ACROSS}: more seeds are needed, {self._more_seeds}"
+        return "" if math.isfinite(self.measured) else "no finite value was measured"
+
+    @property
+    def _more_seeds(self) -> str:
+        """Until the interval is off the edges, if the value stays: it shrinks as the root of the seeds, of few faster."""
+        middle, (least, most) = self.measured, self.interval or (self.measured, self.measured)
+        with np.errstate(divide="ignore"):
+            times = max(
+                np.divide((most if edge > middle else least) - middle, edge - middle) ** 2
+                for edge in self._range
+                if least <= edge <= most
+            )
+        return f"up to {math.ceil(times)} times as many" if times < 100 else "perhaps over 100 times as many"
+
+    @property
+    def words(self) -> str:
+        """The verdict as it is printed: a toy network shows a mechanism or does not, it never reproduces."""
+        return _SHOWN.get(self.verdict, self.verdict) if self.tier == "toy network" else self.verdict
+
+    @property
+    def measured_words(self) -> str:
+        """The value with its interval."""
+        if self.interval is None:
+            return number(self.measured, 6)
+        return f"{number(self.measured)} [{number(self.interval[0])}, {number(self.interval[1])}]"
+
+    def line(self, *, judged: bool = True) -> str:
+        """The printed line; without a verdict where it is not ``judged``."""
+        verdict = self.words + (f" ({self.reason})" if self.reason else "") if judged else NOT_JUDGED
+        return (
+            f"{self.id} ({self.paper}, {self.tier}; {self.tag}: {self.source}) {self.statement}: {self.measured_words}, "
+            f"accepted {range_words(self.accepted)}: {verdict}" + (f" [{self.note}]" if self.note else "")
+        )
+
+    def as_dict(self, *, judged: bool = True) -> dict[str, Any]:
+        """Plain data for JSON, with the verdict in words and its reason."""
+        judgement = (self.verdict, self.words, self.reason) if judged else (None, NOT_JUDGED, "")
+        plain = dataclasses.asdict(self) | {
+            "accepted": list(self.accepted),
+            "measured": self.measured if math.isfinite(self.measured) else None,
+            "interval": self.interval and list(self.interval),
+        }
+        del plain["undecided"]  # the reason says it
+        ends = {"note": plain.pop("note"), "cause": plain.pop("cause") if judged and self.is_open else ""}
+        return plain | dict(zip(("verdict", "words", "reason"), judgement, strict=True)) | ends
+
+    @classmethod
+    def from_dict(cls, plain: Mapping[str, Any]) -> Claim:
+        """What :meth:`as_dict` wrote."""
+        fields = {field.name: plain[field.name] for field in dataclasses.fields(cls) if field.name in plain}
+        given = plain["verdict"] == "undecided" and not plain["reason"].startswith(_ACROSS)
+        return cls(
+            **fields
+            | {
+                "accepted": tuple(plain["accepted"]),
+                "measured": math.nan if plain["measured"] is None else plain["measured"],
+                "interval": plain["interval"] and tuple(plain["interval"]),
+                "undecided": plain["reason"] if given else "",
+            }
+        )
+
+
+class Claims(list[Claim]):
+    """Claims that are checked one after the other, with what they have in common.
+
+    Args:
+        paper: whose claims they are.
+        causes: words of an id and statement -> the ``cause`` of claims that have them; the first that fits.
+        common: other attributes of :class:`Claim` that most of them share.
+
+    Example:
+        >>> checked = Claims("DADAO", source="abstract", tag="read", tier="convex")
+        >>> exponents = [0.48, 0.50, 0.51]  # One measurement for each seed.
+        >>> checked.check("B3", "The number of gradients grows as kappa to this power.", (0.42, 0.56), exponents)
+    """
+
+    def __init__(self, paper: str, causes: Mapping[str, str] | None = None, **common: Any) -> None:
+        super().__init__()
+        self.causes = causes or {}
+        self.common = {"paper": paper, **common}
+
+    def check(
+        self,
+        id: str,
+        statement: str,
+        accepted: tuple[float | None, float | None],
+        measured: ArrayLike | tuple[float, Interval | None] | Paired,
+        **own: Any,
+    ) -> None:
+        """Check one and add it.
+
+        Args:
+            id: of the claim.
+            statement: what is measured, in a sentence.
+            accepted: ``(low, high)``, None where there is no bound.
+            measured: a number; one for each seed, whose mean has a 95 % interval; ``(value, interval)``; or two algorithms
+                that were compared, whose ratio counts.
+            own: other attributes of :class:`Claim`, such as ``note`` and ``cause``.
+        """
+        value: Any = measured
+        if isinstance(measured, Paired):
+            value = math.nan if measured.ratio is None else measured.ratio, measured.ratio_interval
+        elif not isinstance(measured, tuple):
+            value = over_seeds(measured) if np.ndim(measured) else (measured, None)
+        cause = next((why for words, why in self.causes.items() if words in f"{id} {statement}"), "")
+        claim = {"id": id, "statement": statement, "accepted": accepted, "cause": cause, **self.common, **own}
+        self.append(Claim(**claim, measured=float(value[0]), interval=value[1]))
+
+
+def number(value: float, digits: int = 4) -> str:
+    """So many significant digits; whole numbers up to a million in full."""
+    if math.isfinite(value) and float(value).is_integer() and abs(value) < 1e6:
+        return str(int(value))
+    return f"{value:.{digits}g}"
+
+
+def near(value: float, by: float = 0, *, share: float = 0) -> Interval:
+    """The accepted range around a value: so far to each side, or so large a share of a positive one."""
+    return (1 - share) * value - by, (1 + share) * value + by
+
+
+def range_words(accepted: tuple[float | None, float | None]) -> str:
+    """The accepted range in words."""
+    low, high = accepted
+    if low is None:
+        return "any value" if high is None else f"at most {high:.6g}"
+    return f"at least {low:.6g}" if high is None else f"{low:.6g} to {high:.6g}"
+
+
+def over_seeds(values: ArrayLike) -> tuple[float, Interval]:
+    """``(mean, interval)`` of one value per seed, by Student's t; the interval of one seed is NaN.
+
+    Args:
+        values: ``(seeds,)``.
+    """
+    mean, half = mean_interval(np.asarray(values, float))
+    return float(mean), (float(mean - half), float(mean + half))
+
+
+def ratio_over_seeds(above: ArrayLike, below: ArrayLike) -> tuple[float, Interval]:
+    """``(ratio of the means, interval)`` of two values per seed, paired: t on the logarithms' jackknife.
+
+    The ratio of means is what the theory's expectations ask for; the mean of ratios is biased.
+
+    Args:
+        above: ``(seeds,)``, positive.
+        below: ``(seeds,)``, positive, of the same seeds.
+
+    Raises:
+        InvalidInput: different numbers of seeds.
+    """
+    above, below = in_pairs(above, below)
+    seeds, whole = len(above), np.log(above.mean() / below.mean())
+    if seeds == 1:
+        return float(np.exp(whole)), (math.nan, math.nan)
+    without = np.log((above.sum() - above) / (below.sum() - below))
+    mean, half = mean_interval(seeds * whole - (seeds - 1) * without)
+    return float(np.exp(whole)), (float(np.exp(mean - half)), float(np.exp(mean + half)))
+
+
+def markdown_table(checked: Mapping[str, Sequence[Claim]]) -> str:
+    """How many claims hold, by paper, and those that do not, as Markdown.
+
+    Args:
+        checked: script's path -> its claims.
+    """
+    rows = [(claim, script) for script, claims in checked.items() for claim in claims]
+    papers = {
+        paper: [row for row in rows if row[0].paper == paper]
+        for paper in sorted({claim.paper for claim, _ in rows})
+    }
+    words = [word for word in (*VERDICTS, *_SHOWN.values()) if any(claim.words == word for claim, _ in rows)]
+    lines = [
+        "# Claims",
+        "",
+        "<!-- Generated by `decentral figures`. Do not edit. -->",
+        "",
+        "What the papers say, or what was measured before, against what this package measures. Here are their number and all "
+        "that did not hold; [claims.json](claims.json) has every one with its source, its accepted range and what was measured.",
+        "",
+        "Tiers: " + "; ".join(f"*{name}*: {meaning}" for name, meaning in TIERS.items()) + ".",
+        "",
+        _row("paper", "claims", *words),
+        _row("---", *["---:"] * (1 + len(words))),
+    ]
+    for paper, own in {**papers, "**all**": rows}.items():
+        found = [claim.words for claim, _ in own]
+        lines.append(_row(paper, len(found), *(found.count(word) or "" for word in words)))
+    lines += [
+        "",
+        "Brackets: 95 % intervals over seeds. A claim is undecided where its interval lies across an edge of the accepted "
+        "range, or for the reason given.",
+    ]
+    for paper, own in papers.items():
+        open_ones = [row for row in own if row[0].is_open]
+        if not open_ones:
+            continue
+        lines += [
+            "", f"## {paper}", "",
+            _row("id", "claim", "tier", "measured", "accepted", "verdict", "why", "script"), _row(*["---"] * 8),
+        ]  # fmt: skip
+        for one, script in sorted(open_ones, key=lambda row: _natural(row[0].id)):
+            extra = "; ".join(text for text in (one.reason, one.note) if text)
+            name = script.partition("/")[2]
+            lines.append(
+                _row(
+                    one.id, one.statement, one.tier, one.measured_words, range_words(one.accepted),
+                    f"**{one.words}**" + (f" ({extra})" if extra else ""), one.cause, f"[{name}](../{script})",
+                )
+            )  # fmt: skip
+    return "\n".join(lines) + "\n"
+
+
+def _row(*cells: object) -> str:
+    return "| " + " | ".join(str(cell).replace("|", "\\|") for cell in cells) + " |"
+
+
+def _natural(text: str) -> tuple[str, int, str]:
+    """B2 before B10."""
+    letters = text.rstrip("0123456789")
+    return letters, int(text[len(letters) :] or 0), text

@@ -1,0 +1,199 @@
+"""The run folders from which figures are drawn, and the rules for reusing them."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.metadata
+import re
+import shlex
+import time
+from dataclasses import dataclass
+from functools import cache
+from itertools import count
+from pathlib import Path
+
+import decentral
+from decentral.errors import InvalidInput, RunFailed
+from decentral.experiment import folder as folders
+from decentral.experiment.result import RunFolder
+
+PACKAGE = Path(decentral.__file__).resolve().parent
+NOT_HASHED = ("cli.py", "testing.py", "planning", "runtime")
+"""Files and folders of the package that take no part in a simulated run."""
+NOT_HASHED_SUFFIXES = (".css", ".js")
+DATA = ("topologies", "experiments/projections")
+"""Folders of the checkout whose files a spec can refer to by name."""
+LIBRARIES = ("jax", "jaxlib", "networkx", "numpy", "optax", "scipy")
+"""Libraries whose version can change the numbers of a run."""
+OUTDATED = "outdated"
+"""The folder, among the run folders, that keeps the runs that were replaced."""
+LONGEST_NAME = 150
+
+
+@cache
+def code_hash(package: Path) -> str:
+    """Return a hash of the code and data that can affect the numbers of a run, apart from its spec.
+
+    The hash covers the source and data files of the package, the folders in :data:`DATA`, and the versions of
+    the numerical libraries. It is computed once per process, because a process keeps running the code that it has imported.
+
+    Args:
+        package: The directory of the ``decentral`` package.
+    """
+    digest = hashlib.sha256(" ".join(map(importlib.metadata.version, LIBRARIES)).encode())
+    skipped = [package / name for name in NOT_HASHED]
+    for path in sorted(
+        [*package.rglob("*"), *(file for name in DATA for file in (package.parent / name).rglob("*"))]
+    ):
+        name = path.relative_to(package.parent)
+        generated = any(part == "__pycache__" or part.startswith(".") for part in name.parts)
+        unused = path.suffix in NOT_HASHED_SUFFIXES or any(map(path.is_relative_to, skipped))
+        if path.is_file() and not generated and not unused:
+            digest.update(name.as_posix().encode() + hashlib.sha256(path.read_bytes()).digest())
+    return digest.hexdigest()
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """A spec with overrides, and the run folder that holds its results.
+
+    Args:
+        spec: The name of a packaged experiment.
+        overrides: Overrides as on the command line, such as ``("topology.kind=star",)``.
+        folder: The name of the run folder. By default it consists of the name of the spec and the overrides.
+        may_diverge: Whether a run that ends with a non-finite state is a valid result. Its earlier records are then used.
+    """
+
+    spec: str
+    overrides: tuple[str, ...] = ()
+    folder: str = ""
+    may_diverge: bool = False
+
+    @property
+    def name(self) -> str:
+        """The name of the run folder. A hash keeps default names distinct if they must be shortened or escaped."""
+        if self.folder:
+            return self.folder
+        full = ",".join([self.spec.replace("/", "-"), *self.overrides])
+        safe = re.sub(r"[^\w.,=+-]", "_", full)[:LONGEST_NAME]
+        return safe if safe == full else f"{safe}-{hashlib.sha256(full.encode()).hexdigest()[:8]}"
+
+    def path(self, runs: Path, *, smoke: bool = False) -> Path:
+        """Return the run folder inside the directory ``runs``."""
+        return runs / (f"{self.name}-smoke" if smoke else self.name)
+
+    def command(self, runs: Path, *, smoke: bool = False) -> str:
+        """Return the equivalent ``decentral run`` command, which the manifest records."""
+        words = ["decentral", "run", self.spec, *(["--smoke"] if smoke else [])]
+        words += ["--set", *self.overrides] if self.overrides else []
+        return shlex.join([*words, "--out", str(self.path(runs, smoke=smoke))])
+
+    def load_spec(self, *, smoke: bool = False):
+        """Return the validated spec."""
+        from decentral.experiment.spec import load_spec
+
+        return load_spec(self.spec, overrides=self.overrides, smoke=smoke)
+
+    def outdated(self, runs: Path, *, smoke: bool = False) -> str:
+        """Return why the existing run folder is out of date, or an empty string if it is current or absent.
+
+        Raises:
+            InvalidInput: The spec is invalid.
+        """
+        from decentral.experiment.prepared import source_hash
+
+        path = self.path(runs, smoke=smoke)
+        if not (path / "manifest.json").is_file():
+            return ""
+        try:
+            manifest = folders.read_manifest(path)
+        except InvalidInput:
+            return "its manifest cannot be read"
+        made_by = manifest.get("code_hash")
+        if made_by is None and _marker(path).is_file():
+            made_by = _marker(path).read_text()
+        if made_by is None:
+            return "it does not record which code made it"
+        if made_by != code_hash(PACKAGE):
+            return "it was made by other code"
+        if manifest.get("source_hash") != source_hash(self.load_spec(smoke=smoke)):
+            return f"it was made from another version of {self.spec}"
+        return ""
+
+    def open(self, runs: Path, *, smoke: bool = False) -> RunFolder:
+        """Return the finished run.
+
+        Raises:
+            InvalidInput: The run is missing, unfinished or failed, or it was made by other code or from another spec.
+        """
+        path = self.path(runs, smoke=smoke)
+        command = ["decentral", "figures", "--runs", str(runs), *(["--smoke"] if smoke else [])]
+        advice = f"To make it: {shlex.join(command)}"
+        if not (path / "manifest.json").is_file():
+            raise InvalidInput("run folder", f"nothing at {path}", "a finished run", advice)
+        if reason := self.outdated(runs, smoke=smoke):
+            raise InvalidInput("run folder", f"{path} ({reason})", "a run of this spec and this code", advice)
+        run = RunFolder(path)
+        if not run.finished and not (self.may_diverge and run.diverged):
+            status = run.manifest.get("status")
+            found = f"{path}, which is not finished ({status}: {run.manifest.get('error')})"
+            raise InvalidInput("run folder", found, "a finished run", advice)
+        return run
+
+    def set_aside(self, runs: Path, *, smoke: bool = False) -> str:
+        """Move an outdated run folder into ``runs/outdated``, and return a message about it (empty if nothing moved).
+
+        Raises:
+            InvalidInput: The spec is invalid.
+        """
+        reason = self.outdated(runs, smoke=smoke)
+        if not reason:
+            return ""
+        path, kept = self.path(runs, smoke=smoke), runs / OUTDATED
+        kept.mkdir(exist_ok=True)
+        candidates = (kept / f"{path.name}-{time.strftime('%Y%m%d')}-{number}" for number in count(1))
+        target = path.rename(next(candidate for candidate in candidates if not candidate.exists()))
+        return f"{path.name} is run again because {reason}. The old folder is now {target}."
+
+    def make(self, runs: Path, *, smoke: bool = False) -> None:
+        """Run the experiment, or resume it if the same code began it. An outdated folder is set aside first.
+
+        Raises:
+            DecentralError: The run could not finish. Divergence counts as a failure unless ``may_diverge`` is set.
+        """
+        from decentral.experiment.merging import run_alone
+
+        spec, path = self.load_spec(smoke=smoke), self.path(runs, smoke=smoke)
+        self.set_aside(runs, smoke=smoke)
+        runs.mkdir(parents=True, exist_ok=True)
+        # The run rewrites its manifest until it ends, and it may be killed, so the hash waits in a file beside the folder.
+        folders.write_bytes(_marker(path), code_hash(PACKAGE).encode())
+        run_alone(spec, path, shlex.split(self.command(runs, smoke=smoke)))
+        manifest = folders.read_manifest(path) | {"code_hash": code_hash(PACKAGE)}
+        folders.write_json(path / "manifest.json", manifest)
+        _marker(path).unlink()
+        made = RunFolder(path)
+        if not made.finished and not (self.may_diverge and made.diverged):
+            raise RunFailed(made.manifest["error"])
+
+
+def _marker(folder: Path) -> Path:
+    """Return the file that holds the code hash of a run that has not ended."""
+    return folder.with_name(f"{folder.name}.started")
+
+
+class Runs:
+    """The run folders of one script: ``runs[experiment]``.
+
+    Attributes:
+        smoke: whether they are the small versions: enough to draw, too little to judge.
+    """
+
+    def __init__(self, root: Path, *, smoke: bool = False) -> None:
+        self.root, self.smoke = root, smoke
+        self._opened: dict[Experiment, RunFolder] = {}
+
+    def __getitem__(self, experiment: Experiment) -> RunFolder:
+        if experiment not in self._opened:
+            self._opened[experiment] = experiment.open(self.root, smoke=self.smoke)
+        return self._opened[experiment]

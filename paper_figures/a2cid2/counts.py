@@ -1,0 +1,50 @@
+"""A2CiD2, expected gradients and communications: counts of a run beside nT and n T rate / 2."""
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, GREY
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.runs import Experiment
+
+RING = Experiment("a2cid2/sources", ("topology.n=16",), folder="a2cid2-sources-white-16")
+EXPERIMENTS = (RING,)
+COUNTS = {  # panel -> algorithm, metric, expected per worker and unit of time, words of the claim
+    "Gradients: nT": ("gossip", "gradients", 1.0, "gradients: nT"),
+    "Communications: nT / 2": ("gossip", "exchanges", 0.5, "communications: n T rate / 2, rate 1"),
+    "Twice the rate: nT": ("gossip-x2", "exchanges", 1.0, "communications: n T rate / 2, rate 2"),
+}
+
+
+def counted(run, algorithm: str, metric: str, per_worker: float) -> tuple[np.ndarray, np.ndarray]:
+    """Counts and their expectation, both (seeds, records)."""
+    return run.metric(algorithm, metric), 16 * per_worker * run.metric(algorithm, "time_s")
+
+
+def draw(runs):
+    title = "Gradients and communications come as often as expected"
+    note = "Ring of 16. Each line is a seed: its count minus the expectation; shaded: 4 standard deviations of a Poisson count."
+    with canvas(title, columns=3, note=note) as (figure, (row,)):
+        for axes, (title, (*what, _)) in zip(row, COUNTS.items(), strict=True):
+            taken, expected = counted(runs[RING], *what)
+            band = 4 * np.sqrt(expected[0])
+            axes.fill_between(expected[0], -band, band, color=GREY, alpha=0.18, linewidth=0)
+            axes.plot(expected.T, (taken - expected).T, color=BLUE, linewidth=1)
+            axes.set(title=title, xlabel="expected")
+        row[0].set_ylabel("counted - expected")
+    return figure
+
+
+def claims(runs):
+    source = "expected numbers (recalled, high confidence; derived from the clocks)"
+    checked = Claims("A2CiD2", source=source, tag="recalled", tier="convex")
+    for *what, words in COUNTS.values():
+        total, mean = (count[:, -1].sum() for count in counted(runs[RING], *what))
+        checked.check(
+            "C10",
+            f"Expected {words}: deviation of the count of all seeds in standard deviations of a Poisson count",
+            (-4.0, 4.0),
+            (total - mean) / np.sqrt(mean),
+            note=f"{total:.0f} counted, {mean:.0f} expected",
+        )
+    return checked

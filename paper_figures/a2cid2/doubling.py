@@ -1,0 +1,100 @@
+"""A2CiD2, "the same effect as doubling the communication rate": the rate at which plain gossip equals it, ring of 64 workers."""
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import styles
+from decentral.analysis.statistics import paired, time_to_target
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import GUIDE, final
+from paper_figures._lib.runs import Experiment
+
+RATES = (1.0, 1.25, 1.5, 2.0, 3.0)
+CASES = {
+    step: Experiment(
+        "a2cid2/doubling", (f"algorithm.optimizer.learning_rate={step}",), folder=f"a2cid2-doubling-{step}"
+    )
+    for step in (0.014, 0.1)
+}
+EXPERIMENTS = tuple(CASES.values())
+MEASURES = {"consensus": "mean consensus distance over the run", "error": "test error of the averaged model"}
+
+
+def measured(run, algorithm: str, measure: str) -> np.ndarray:
+    """One of ``MEASURES``, per seed."""
+    if measure == "consensus":
+        return run.metric(algorithm, "consensus_distance")[:, 1:].mean(1)
+    return 1 - final(run, algorithm, "test_accuracy")
+
+
+def both(run, measure: str) -> tuple[np.ndarray, np.ndarray]:
+    """Gossip at each rate ``(seeds, rates)``, and A2CiD2 at rate 1 ``(seeds,)``."""
+    gossip = [measured(run, f"gossip-{rate:g}", measure) for rate in RATES]
+    return np.array(gossip).T, measured(run, "a2cid2-1", measure)
+
+
+def equal_rate(gossip: np.ndarray, a2cid2: np.ndarray) -> float:
+    """The rate at which the mean of gossip comes down to that of A2CiD2, linear in the logarithms; beyond an end, that end."""
+    falling = np.minimum.accumulate(gossip.mean(0))
+    return min(float(np.exp(time_to_target(np.log(RATES), falling, a2cid2.mean()))), RATES[-1])
+
+
+def draw(runs):
+    looks = styles(("gossip", "a2cid2"))
+    note = (
+        "Digits, 64-32-10 network, batches of 8, momentum 0.9, 842 gradients of each worker; every worker sees all training "
+        "samples. Mean of the seeds with 95 % intervals (Student's t); the vertical line is where gossip equals A2CiD2 at "
+        "rate 1. Pixels have deviation 1: a rate of 0.014 is 0.1 on pixels in [0, 1]."
+    )
+    title = "At which rate is plain gossip as good as A2CiD2 at rate 1?"
+    with canvas(title, rows=2, columns=2, note=note) as (figure, rows):
+        for row, (step, experiment) in zip(rows, CASES.items(), strict=True):
+            for axes, (measure, label) in zip(row, MEASURES.items(), strict=True):
+                gossip, a2cid2 = both(runs[experiment], measure)
+                curve(axes, RATES, gossip, "bars", label="gossip", **looks["gossip"])
+                same = np.repeat(a2cid2[:, None], 2, axis=1)
+                curve(axes, (1, 3), same, "interval", label="A2CiD2 at rate 1", **looks["a2cid2"])
+                axes.set(title=f"learning rate {step:g}", xlabel="exchanges per gradient", ylabel=label)
+                axes.set(**{"yscale": "log"} if measure == "consensus" else {"ylim": (0, None)})
+                rate = equal_rate(gossip, a2cid2)
+                if RATES[0] < rate < RATES[-1]:
+                    axes.axvline(rate, label=f"equal at {rate:.2f}", **GUIDE)
+                axes.legend()
+    return figure
+
+
+CAUSES = {
+    "rate at which gossip equals it": (
+        "Our setting: on digits the error hardly depends on how often workers talk, so no rate stands out; on ImageNet it does."
+    ),
+    "Consensus of gossip-1": "Our expectation: the accepted range is of one other setting, and ours lies on its edge.",
+}
+
+
+def claims(runs):
+    checked = Claims("A2CiD2", CAUSES, tier="toy network")
+    for step, experiment in CASES.items():
+        run, where = runs[experiment], f"learning rate {step}"
+        for measure in MEASURES:
+            gossip, a2cid2 = both(run, measure)
+            # Percentile bootstrap over the seeds, all methods resampled together.
+            resamples = np.random.default_rng(0).integers(0, a2cid2.size, (2000, a2cid2.size))
+            found = [equal_rate(gossip[drawn], a2cid2[drawn]) for drawn in resamples]
+            beyond = 100 * np.isin(found, (RATES[0], RATES[-1])).mean()
+            flat = paired(gossip[:, 0], gossip[:, -1]).sign == 0
+            checked.check(
+                "C6",
+                f"The same effect as doubling the communication rate, by {measure} ({where}): rate at which gossip equals it",
+                (1.8, 2.2),
+                (equal_rate(gossip, a2cid2), tuple(np.percentile(found, [2.5, 97.5]))),
+                source="68.0 against 68.2 % top-1, ImageNet, ring of 64 (high confidence)",
+                tag="recalled",
+                rule="meets",
+                undecided="at three times the rate gossip is not better than at one" if flat else "",
+                note=f"{beyond:.0f} % of the resamples beyond the rates that ran" if beyond else "",
+            )
+        own = {"source": "measured independently in a setting of the same kind", "tag": "derived"}
+        for *sides, accepted in (("gossip-1", "a2cid2-1", (1.6, 3.0)), ("a2cid2-1", "gossip-2", (0.8, 2.5))):
+            found = paired(*(measured(run, name, "consensus") for name in sides))
+            checked.check("C6", f"Consensus of {' over '.join(sides)} ({where})", accepted, found, **own)
+    return checked

@@ -1,0 +1,97 @@
+"""A2CiD2, acceleration of gossip: exact decay of the consensus distance on three graphs, and the same by simulation."""
+
+from functools import cache
+
+import numpy as np
+
+from decentral import A2CiD2, Gossip, Network
+from decentral.algorithm.moments import second_moment_decay
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import BLUE, GREY, RED, styles
+from decentral.analysis.statistics import decay_rate
+from decentral.topology import named
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, seeds, ticks
+from paper_figures._lib.runs import Experiment
+
+RING = Experiment("a2cid2/gossip")
+EXPERIMENTS = (RING,)
+SIZES = (8, 16, 32)
+GRAPHS = {  # colour, acceleration at each size
+    "ring": (RED, (1.343, 2.635, 5.567)),
+    "exponential": (BLUE, (1.025, 1.069, 1.159)),
+    "complete": (GREY, (1.0, 1.0, 1.0)),
+}
+ALGORITHMS = {"gossip": Gossip, "a2cid2": A2CiD2}
+
+
+@cache
+def decay(name: str, kind: str, n: int, rate: float = 1.0) -> float:
+    """Exact decay rate of E consensus by gossip alone, at so many exchanges per worker and unit of time."""
+    clocks = Network(named(kind, n=n, rate=rate))
+    unused = {"kind": "sgd", "learning_rate": 1.0}
+    return second_moment_decay(ALGORITHMS[name](optimizer=unused).resolve(None, clocks), clocks.topology).rate
+
+
+def gain(kind: str, n: int) -> float:
+    return decay("a2cid2", kind, n) / decay("gossip", kind, n)
+
+
+def simulated(run, name: str) -> np.ndarray:
+    """Decay rates from 20 to 60 s, one per tenth of the seeds: the expectation is a mean over seeds."""
+    time_s = run.metric(name, "time_s")[0]
+    means = [batch.mean(0) for batch in np.array_split(run.metric(name, "consensus_distance"), 10)]
+    return decay_rate(time_s, means, (time_s >= 20) & (time_s <= 60))
+
+
+def draw(runs):
+    run = runs[RING]
+    note = (
+        "One exchange per worker and unit of time, no gradients. Left: exact second moments of the algorithms' own maps. "
+        f"Right: mean of {seeds(run)} seeds; dashed: the exact decay."
+    )
+    title = "Gossip and A2CiD2: how fast consensus comes"
+    with canvas(title, columns=2, note=note) as (figure, ((left, right),)):
+        for kind, (colour, _) in GRAPHS.items():
+            values = [gain(kind, n) for n in SIZES]
+            left.plot(SIZES, values, marker="o", color=colour, label=f"{kind}: {values[-1]:.2f} at 32")
+        left.set(title="Acceleration", xscale="log", yscale="log")
+        left.set(xlabel="workers n", ylabel="decay rate, A2CiD2 / gossip")
+        ticks(left, SIZES, (1, 2, 3, 5))
+        left.legend()
+        for name, look in styles(ALGORITHMS).items():
+            time_s, consensus = run.metric(name, "time_s")[0], run.metric(name, "consensus_distance")
+            start, middle = consensus[:, 0].mean(), len(time_s) // 2
+            curve(right, time_s, consensus / start, None, label=ALGORITHMS[name].__name__, **look)
+            exact = np.exp(-decay(name, "ring", 16) * (time_s - time_s[middle]))
+            exact *= consensus[:, middle].mean() / start
+            right.plot(time_s[exact <= 1], exact[exact <= 1], **GUIDE)
+        right.set(title="Ring of 16", yscale="log")
+        right.set(xlabel="time (units of one gradient)", ylabel="consensus distance / start")
+        right.legend()
+    return figure
+
+
+def claims(runs):
+    theorem = "chi_1 against sqrt(chi_1 chi_2) (recalled, high confidence); value computed independently"
+    checked = Claims("A2CiD2", source=theorem, tag="recalled", tier="exact")
+    for kind, (_, listed) in GRAPHS.items():
+        for n, value in zip(SIZES, listed, strict=True):
+            what = "Decay of E consensus by gossip alone, A2CiD2 over baseline"
+            checked.check("C1", f"{what}, {kind} of {n}, is {value:.3f}", near(value, 1e-3), gain(kind, n))
+    for name in ALGORITHMS:
+        words = f"Twice the exchanges, twice the decay ({name}, ring of 8): relative error"
+        error = abs(decay(name, "ring", 8, rate=2.0) / decay(name, "ring", 8) / 2 - 1)
+        checked.check("C2", words, (None, 1e-6), error, source="the equations", tag="derived")
+    table = "CIFAR-10 table (recalled, medium confidence)"
+    small = "On the exponential graph of 16 the gain is small"
+    checked.check("C8", small, (1.0, 1.3), gain("exponential", 16), source=table)
+    rates = {name: simulated(runs[RING], name) for name in ALGORITHMS}
+    for name, found in rates.items():
+        words = f"Simulated decay of E consensus over the exact one, {name}, ring of 16"
+        own = {"source": "exact second moments", "tag": "derived", "tier": "convex"}
+        checked.check("C1", words, (0.9, 1.1), found / decay(name, "ring", 16), **own)
+    words = "Simulated decay, A2CiD2 over baseline, ring of 16, is 2.635 within 10 %"
+    ratio = rates["a2cid2"] / rates["gossip"]
+    checked.check("C1", words, near(2.635, share=0.1), ratio, tier="convex")
+    return checked

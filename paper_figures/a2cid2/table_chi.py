@@ -1,0 +1,62 @@
+"""A2CiD2, topology figure: chi_1, chi_2 and their geometric mean on the complete, exponential and ring graphs."""
+
+import math
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, GREY, RED
+from decentral.topology import named
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import ticks
+
+EXPERIMENTS = ()
+SIZES = (4, 8, 16, 32, 64, 128)
+GRAPHS = {  # colour; chi_1 and chi_2 of 16 workers, as computed and as the paper rounds them
+    "complete": (GREY, {"chi_1": (0.9375, 1), "chi_2": (0.9375, 1)}),
+    "exponential": (BLUE, {"chi_1": (2.0, 2), "chi_2": (1.00966, 1)}),
+    "ring": (RED, {"chi_1": (13.1371, 13), "chi_2": (0.9375, 1)}),
+}
+FORMULAS = {
+    "complete": {"chi_1": lambda n: (n - 1) / n, "chi_2": lambda n: (n - 1) / n},
+    "ring": {"chi_1": lambda n: 1 / (1 - math.cos(2 * math.pi / n)), "chi_2": lambda n: (n - 1) / n},
+    "exponential": {"chi_1": lambda n: math.log2(n) / 2},
+}
+
+
+def draw(runs):
+    note = (
+        "One exchange per worker and unit of time. Gossip pays chi_1, A2CiD2 sqrt(chi_1 chi_2). Exponential graph with its n/2 "
+        "neighbour counted twice, as in the code. chi_2 of the ring is that of the complete graph."
+    )
+    panels = {
+        r"$\chi_1$: inverse spectral gap": lambda graph: graph.chi_1,
+        r"$\chi_2$: half the largest resistance": lambda graph: graph.chi_2,
+        r"$\sqrt{\chi_1 \chi_2}$": lambda graph: math.sqrt(graph.chi_1 * graph.chi_2),
+    }
+    with canvas("The constants of three graphs", columns=3, note=note) as (figure, (row,)):
+        for axes, (title, constant) in zip(row, panels.items(), strict=True):
+            for kind, (colour, _) in GRAPHS.items():
+                values = [constant(named(kind, n=n)) for n in SIZES]
+                axes.plot(SIZES, values, marker="o", markersize=4, color=colour, label=kind)
+            axes.set(title=title, xlabel="workers n", xscale="log", yscale="log", ylim=(0.5, 2000))
+            ticks(axes, SIZES)
+        row[1].set(yscale="linear", ylim=(0, 1.2))
+        row[0].set_ylabel("units of time (one gradient)")
+        row[0].legend(loc="upper left")
+    return figure
+
+
+def claims(runs):
+    checked = Claims("A2CiD2", tier="exact")
+    for kind, (_, constants) in GRAPHS.items():
+        for name, (listed, rounded) in constants.items():
+            value, words = getattr(named(kind, n=16), name), f"{name} of the {kind} graph of 16"
+            accepted, code = near(listed, 5e-5), {"source": "the authors' code", "tag": "code"}
+            checked.check("A8", f"{words} is {listed:g}", accepted, value, **code)
+            paper = {"source": "topology figure (recalled, high confidence)", "tag": "recalled"}
+            checked.check("A8", f"{words}, rounded, is {rounded}", (rounded, rounded), round(value), **paper)
+    for kind, formulas in FORMULAS.items():
+        errors = [getattr(named(kind, n=n), name) / f(n) - 1 for n in SIZES for name, f in formulas.items()]
+        words = f"Closed form of {' and '.join(formulas)} on the {kind} graph, n = 4 to 128: largest relative error"
+        closed = {"source": "closed form", "tag": "derived"}
+        checked.check("A8", words, (None, 1e-8), max(map(abs, errors)), **closed)
+    return checked

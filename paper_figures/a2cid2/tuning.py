@@ -1,0 +1,135 @@
+"""A2CiD2, step sizes by gradient through the events: how far the theory's eta and alpha_tilde are from the best there are."""
+
+import dataclasses
+from functools import cache
+
+import jax
+import numpy as np
+from scipy.optimize import minimize
+
+import decentral
+from decentral import A2CiD2, Network, Poisson, Record
+from decentral.algorithm.moments import second_moment_decay
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, INK, RED
+from decentral.problem import quadratic
+from decentral.topology import named
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, ticks
+
+EXPERIMENTS = ()
+RINGS = {  # workers -> colour, how much faster the best decay is (measured in a prototype), horizon for a decay of e^-7 (s)
+    8: (BLUE, 0.014, 20.0),
+    16: (RED, 0.039, 40.0),
+}
+WRONG = 4.0
+"""Tuning starts from so many times the theory's eta, and as small a part of its alpha_tilde."""
+
+
+@cache
+def theory(n: int) -> A2CiD2:
+    unused = {"kind": "sgd", "learning_rate": 1.0}
+    return A2CiD2(optimizer=unused).resolve(None, Network(named("ring", n=n)))
+
+
+@cache
+def decay(n: int, **values: float) -> float:
+    """Exact decay rate of E consensus by gossip alone, with the theory's eta and alpha_tilde or others."""
+    algorithm = dataclasses.replace(theory(n), **values)
+    return second_moment_decay(algorithm, Network(named("ring", n=n)).topology).rate
+
+
+@cache
+def best(n: int) -> dict[str, float]:
+    """Eta and alpha_tilde of the fastest exact decay."""
+
+    def values(logs):
+        eta, alpha_tilde = np.exp(logs)
+        return {"eta": float(theory(n).eta * eta), "alpha_tilde": float(theory(n).alpha_tilde * alpha_tilde)}
+
+    precision = {"xatol": 1e-4, "fatol": 1e-8}
+    found = minimize(lambda logs: -decay(n, **values(logs)), [0, 0], method="Nelder-Mead", options=precision)
+    return values(found.x)
+
+
+@cache
+def tuned(n: int, smoke: bool) -> list[dict[str, float]]:
+    """Eta and alpha_tilde at each step, and those chosen: by gradient, on sampled events, for consensus at the end."""
+    own = theory(n)
+    found = decentral.tune_by_gradient(
+        quadratic(n=n, d=20, structure="scalar", heterogeneity=0.0, initial="per_worker", seed=0, dtype="float32"),
+        named("ring", n=n), dataclasses.replace(own, eta=WRONG * own.eta, alpha_tilde=own.alpha_tilde / WRONG),
+        Poisson(gradients_per_s=0.0), tune=("eta", "alpha_tilde"), stop=RINGS[n][-1], seeds=2 if smoke else 32,
+        steps=5 if smoke else 200, record=Record(count=1, evaluate=False), metric="consensus_distance",
+    )  # fmt: skip
+    steps = zip(*(found.history[name].tolist() for name in ("eta", "alpha_tilde")), strict=True)
+    return [*({"eta": eta, "alpha_tilde": alpha_tilde} for eta, alpha_tilde in steps), dict(found.values)]
+
+
+def draw(runs):
+    note = (
+        "Gossip alone on a ring, no gradients. Tuning descends along the exact gradient of the consensus distance through all "
+        "events of 32 seeds; what the values it passes are worth is computed exactly. Dashed: the best there is."
+    )
+    title = "A2CiD2: step sizes of theory, and those that a gradient through the events finds"
+    with canvas(title, columns=2, panel=(4.2, 3.5), note=note) as (figure, ((worth, way),)):
+        for n, (colour, *_) in RINGS.items():
+            steps = tuned(n, runs.smoke)
+            rates = [decay(n, **values) / decay(n) for values in steps[:-1:10]]
+            worth.plot(10 * np.arange(len(rates)), rates, color=colour, label=f"ring of {n}")
+            worth.axhline(decay(n, **best(n)) / decay(n), **GUIDE | {"color": colour})
+            for values, line in ((steps[:-1], "-"), (steps[:1], "."), (steps[-1:], "o"), ([best(n)], "x")):
+                over = [[value / getattr(theory(n), name) for name, value in one.items()] for one in values]
+                way.plot(*np.transpose(over), line, color=colour)
+        worth.axhline(1, **GUIDE)
+        worth.set(title="Worth", xlabel="hyper-step", ylabel="exact decay rate / theory's")
+        worth.legend(loc="lower right")
+        way.plot(1, 1, "+", color="black")
+        way.set(title="Way there", xscale="log", yscale="log")
+        way.set(xlabel="eta / theory's", ylabel="alpha_tilde / theory's")
+        ticks(way, (0.5, 1, 2, 4, 8), (0.25, 0.5, 1))
+        for marker, label in {".": "start", "o": "found", "x": "exact best", "+": "theory"}.items():
+            way.plot([], [], marker, color=INK, label=label)
+        way.legend(loc="lower left")
+    return figure
+
+
+def claims(runs):
+    checked = Claims("A2CiD2", tag="derived")
+    for n, (_, listed, _) in RINGS.items():
+        checked.check(
+            "C11",
+            f"The best eta and alpha_tilde make E consensus decay {listed:.1%} faster than the theory's, ring of {n}: share",
+            near(listed, 1e-3),
+            decay(n, **best(n)) / decay(n) - 1,
+            source="measured in a prototype; the theory's values are recalled (Prop. 3.6)",
+            tier="exact",
+        )
+        start, *_, chosen = tuned(n, runs.smoke)
+        checked.check(
+            "C12",
+            f"From {WRONG:g} times eta and a {WRONG:g}th of alpha_tilde, a gradient through the events of 32 seeds comes to "
+            f"an exact decay of at least 95 % of the theory's, ring of {n}: ratio",
+            (0.95, None),
+            decay(n, **chosen) / decay(n),
+            source="the equations: the gradient is exact, the events are a sample",
+            tier="convex",
+            note=f"at the start {decay(n, **start) / decay(n):.2f}",
+        )
+    with jax.enable_x64(True):
+        slope = decentral.tune_by_gradient(
+            quadratic(n=16, d=10, heterogeneity=1.0, dtype="float64"), named("ring", n=16), A2CiD2(),
+            tune=("optimizer.learning_rate", "eta", "alpha_tilde"), stop=20.0 if runs.smoke else 200.0, steps=1,
+            record=Record(count=1, evaluate=False), metric="distance_to_optimum",
+        )  # fmt: skip
+    checked.check(
+        "C13",
+        "The gradient through a run on a ring of 16 in its learning rate, eta and alpha_tilde against a finite difference of "
+        "fourth order, in float64: relative difference",
+        (None, 1e-8),
+        slope.gradient_error,
+        source="nine digits in a prototype over 4,812 events",
+        tier="convex",
+        note=f"{slope.events} events",
+    )
+    return checked

@@ -1,0 +1,74 @@
+"""ACCO, table 1: memory of a replica of 7.5e9 parameters in eight data-parallel methods, and what the number of workers does."""
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, BROWN, GREY, INK, ORANGE, PURPLE, SKY
+from decentral.cost.algorithms import Algorithm
+from decentral.cost.cluster import of_device
+from decentral.cost.layout import Layout
+from decentral.cost.memory import memory
+from decentral.cost.workload import Measured
+from decentral.hardware import device
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, bars, ticks
+
+EXPERIMENTS = ()
+PARAMETERS, WORKERS = 7.5e9, 64
+METHODS = {  # GB in the paper; algorithm and sharding of the cost model, which has neither SlowMo (150) nor CO2 (180)
+    "ZeRO-3": (2, "fsdp", "zero_3"),
+    "ZeRO-2": (16, "fsdp", "zero_2"),
+    "ZeRO-1": (31, "fsdp", "zero_1"),
+    "ACCO": (46, "acco", "none"),
+    "DPU": (46, "dpu", "none"),
+    "WP": (46, "wp", "none"),
+    "DDP": (120, "ddp", "none"),
+    "DiLoCo": (150, "diloco", "none"),
+}
+SHOWN = {"DDP": GREY, "ACCO": ORANGE, "ZeRO-1": BLUE, "ZeRO-2": PURPLE, "ZeRO-3": BROWN}
+
+
+def gigabytes(method: str, n=WORKERS):
+    """By the cost model, without what the table leaves out. Devices that shard among them are one worker there."""
+    _, kind, sharding = METHODS[method]
+    layout = Layout(dp=n, workers=n if sharding == "none" else 1, global_batch=n, sharding=sharding)
+    cluster = of_device(device("A100-SXM4-80GB"), n, 1, 1e9)
+    found = memory(Measured(PARAMETERS, 2 * PARAMETERS), layout, cluster, Algorithm(kind))
+    return (found.total_bytes - found.parts["reserved"]) / 1e9
+
+
+def draw(runs):
+    note = (
+        "Bars and lines: the cost model. 7.5e9 parameters; bf16 parameters and gradients, 12 bytes of optimizer for each (Adam's "
+        "moments and a copy, in float32); no activations. ACCO, DPU and WP keep a buffer for the collective beside ZeRO-1's "
+        "2 + 2 + 12 / n bytes; DiLoCo two vectors, here in float32. "
+        "Pale: cut among the workers. Diamonds: the paper's table 1. Dashed: 80 GB, an A100."
+    )
+    title = "What each worker keeps in memory"
+    with canvas(title, columns=2, panel=(4.9, 3.5), note=note) as (figure, ((left, right),)):
+        names, total = [*METHODS], [gigabytes(method) for method in METHODS]
+        bars(left, names, total, [SKY], [f"  {value:.1f}" for value in total], room=0.15)
+        left.barh(names, [gigabytes(method, 2**30) for method in METHODS], 0.7, color=BLUE)
+        left.plot([listed for listed, *_ in METHODS.values()], names, "D", color=INK, markersize=4)
+        left.set(xlabel="GB per worker", title=f"{WORKERS} workers")
+        n = np.unique(np.geomspace(1, 1024, 200).astype(int))
+        for method, colour in SHOWN.items():
+            right.plot(n, [gigabytes(method, k) for k in n], color=colour, label=method)
+        right.axhline(80, **GUIDE)
+        right.set(xscale="log", xlabel="workers n", ylabel="GB per worker", title="More workers")
+        ticks(right, (1, 8, 64, 512))
+        right.legend(ncols=2, loc="right", bbox_to_anchor=(1, 0.73))
+    return figure
+
+
+CAUSES = {
+    "DiLoCo": "Our setting: the cost model keeps the common parameters and the outer momentum in 4 bytes each, the table in 2."
+}
+
+
+def claims(runs):
+    checked = Claims("ACCO", CAUSES, source="table 1", tag="read", tier="exact")
+    for method, (listed, *_) in METHODS.items():
+        statement = f"Memory of a worker, {method}, 64 workers, 7.5e9 parameters, is {listed} GB"
+        checked.check("A7", statement, near(listed, 1), gigabytes(method), note="GB")
+    return checked

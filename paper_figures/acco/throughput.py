@@ -1,0 +1,226 @@
+"""ACCO, throughput: samples and updates per second against the time of an all-reduce, and against bandwidth on A100 nodes.
+
+Two figures, without a gradient computed: the timelines alone. More samples per second are not more updates per second.
+"""
+
+from functools import cache
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, BROWN, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, RED
+from decentral.analysis.timeline import throughput
+from decentral.hardware import HARDWARE, device
+from decentral.protocol import AllReduce, Gradients, Overlapped, Time
+from decentral.timing import Cluster, NodeLinks
+from decentral.timing.compute import Constant, LogNormal
+from decentral.topology import load_network
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, all_reduce_trace, legend_above, series, ticks
+
+EXPERIMENTS = ()
+LISTED = {  # T / micro-batch -> gradients per worker and micro-batch time of DDP, gradients per update of ACCO
+    0.0: (1.0, 16), 0.5: (0.8, 16), 1.0: (0.67, None), 2.0: (0.5, 32), 4.0: (0.33, 64), 8.0: (0.2, 129), 16.0: (0.11, 258),
+}  # fmt: skip
+STEPS = np.arange(1.0, 16.0)  # where ACCO takes a micro-batch more
+TIMES = np.unique(np.round([*np.geomspace(0.125, 16, 99), *STEPS, *(STEPS + 1e-6)], 9))
+METHODS = {  # look, and how DDP reduces
+    "acco": (series("ACCO", ORANGE), None),
+    "ddp": (series("DDP, no_sync", GREY), {}),
+    "overlap": (series("DDP, overlapping the last backward", BLUE, "--"), {"overlap": 2 / 3}),
+    "released": (series("DDP as released: all-reduce per micro-batch", BROWN, ":"), {"no_sync": False}),
+}
+MODEL_PARAMETERS, BYTES, FLOPS = 7e9, 2, 6  # bf16; FLOPs for each parameter and token, forward and backward
+A100, EFFICIENCY = device("A100-SXM4-80GB"), load_network("jean_zay_a100").hardware["efficiency"]
+INTER_BYTES_PER_S = HARDWARE["links"]["nics_Gbps"]["OmniPath100"] / 8 * 1e9
+GPUS, TOKENS = 32, 2048
+
+
+class Rates(NamedTuple):
+    """In the steady state: gradients (micro-batches) and updates per second, gradients in an update."""
+
+    gradients: float
+    updates: float
+    per_update: float
+
+
+def timeline(name: str, cluster: Cluster, n: int, stop, collective_s=None, accumulate=2, model_bytes=0.0):
+    """The trace of a method; its all-reduce takes ``collective_s``, or what the links need for ``model_bytes``."""
+    _, how = METHODS[name]
+    kind, how = (Overlapped, {}) if how is None else (AllReduce, {"accumulate": accumulate, **how})
+    return all_reduce_trace(kind(collective_s=collective_s, **how), n, stop, cluster, model_bytes)
+
+
+def rates(name: str, cluster: Cluster, n: int, collective_s: float) -> Rates:
+    stop = Time(100 * max(cluster.compute.mean_s, collective_s))
+    gradients, collectives = throughput(timeline(name, cluster, n, stop, collective_s))
+    updates = collectives / (2 if name == "acco" else 1)
+    return Rates(gradients, updates, gradients / updates)
+
+
+@cache
+def at(name: str, collective_s: float, sigma: float = 0.0) -> Rates:
+    """8 workers, micro-batches of a second."""
+    return rates(name, Cluster(LogNormal(1.0, sigma) if sigma else Constant(1.0)), 8, collective_s)
+
+
+def micro_batch_s(tokens: int = TOKENS) -> float:
+    """Seconds of forward and backward on an A100."""
+    return FLOPS * MODEL_PARAMETERS * tokens / (A100.peak_flops("bf16") * EFFICIENCY)
+
+
+@cache
+def all_reduce_s(gpus: int, between: float = INTER_BYTES_PER_S) -> float:
+    """Seconds of an all-reduce of the model's gradient among nodes of eight, with so many bytes/s between them."""
+    links = NodeLinks(node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, nic_bytes_per_s=between)
+    cluster, model_bytes = Cluster(Constant(micro_batch_s()), links), BYTES * MODEL_PARAMETERS
+    trace = timeline("ddp", cluster, gpus, Gradients(gpus), accumulate=1, model_bytes=model_bytes)
+    return float(trace.duration_s[-1])
+
+
+def wait(gpus: int, tokens: int = TOKENS) -> float:
+    """Seconds of an all-reduce over those of forward and backward."""
+    return all_reduce_s(gpus) / micro_batch_s(tokens)
+
+
+@cache
+def swept(name: str) -> Rates:
+    """Arrays over ``TIMES``."""
+    return Rates(*np.transpose([at(name, T) for T in TIMES]))
+
+
+def draw(runs):
+    return {"acco_throughput": _against_collective(), "acco_bandwidth": _against_bandwidth()}
+
+
+def _against_collective():
+    note = (
+        "8 workers, micro-batches of a second, steady state; DDP takes two micro-batches per worker and update, ACCO at "
+        "least one in each of its two collectives per update. Dots: measured before. Bottom right: beyond T = 1 ACCO's "
+        "batch grows, so its gain in samples per second has no bound, and it makes fewer updates than DDP. At a fixed "
+        "batch of c micro-batches overlap gains at most (c + T) / max(c, T) <= 2, and with two collectives per update "
+        "at most 1.5."
+    )
+    with canvas("", rows=2, columns=2, panel=(4.5, 3.1), note=note) as (figure, panels):
+        (samples, updates), (batch, gain) = panels
+        for name, (look, _) in METHODS.items():
+            found = swept(name)
+            samples.plot(TIMES, found.gradients / 8, **look)
+            updates.plot(TIMES, found.updates, **look)
+            if name in ("acco", "ddp"):
+                batch.plot(TIMES, found.per_update, **look)
+        T, ddp, per_update = np.array([(T, *each) for T, each in LISTED.items() if T], float).T
+        samples.plot(T, ddp, "o", color=GREY, markersize=4)
+        batch.plot(T, per_update, "o", color=ORANGE, markersize=4)
+        over_ddp = Rates(*np.divide(swept("acco"), swept("ddp")))
+        gain.plot(TIMES, over_ddp.gradients, color=ORANGE, label="samples per second")
+        gain.plot(TIMES, over_ddp.updates, "--", color=ORANGE, label="updates per second")
+        # What overlap can gain with two micro-batches in every update.
+        gain.plot(TIMES, (2 + TIMES) / np.maximum(2, TIMES), **GUIDE, label="bound of overlap, fixed batch")
+        gain.axhline(1, color=INK, linewidth=0.8)
+        for axes, title, label in (
+            (samples, "Samples", "micro-batches/s of a worker"),
+            (updates, "Updates", "updates per second"),
+            (batch, "Batch", "micro-batches per update"),
+            (gain, "ACCO over DDP with no_sync", "ratio of rates"),
+        ):
+            axes.set(xscale="log", title=title, ylabel=label, xlabel="all-reduce T (micro-batches)")
+            ticks(axes, (0.125, 0.5, 1, 2, 4, 8, 16))
+        samples.set_ylim(0)
+        updates.set_ylim(0)
+        for axes, values in ((batch, (16, 32, 64, 128, 256)), (gain, (0.5, 1, 2, 4, 8))):
+            axes.set_yscale("log")
+            ticks(axes, y=values)
+            axes.legend(loc="upper left", fontsize=8)
+        legend_above(samples, "More samples per second are not more updates per second")
+    return figure
+
+
+def _against_bandwidth():
+    flops, nvlink = A100.peak_flops("bf16") / 1e12, A100.scaleup_bytes_per_s / 1e9
+    there = INTER_BYTES_PER_S * 8 / 1e9
+    note = (
+        f"Llama-2-7B's 7e9 parameters in bf16, {FLOPS} FLOPs for each parameter and token, A100-SXM4-80GB at "
+        f"{100 * EFFICIENCY:.0f} % of {flops:g} TFLOP/s; nodes of 8 on NVLink ({nvlink:g} GB/s), {there:g} Gb/s between nodes "
+        "(left; dashed on the right), a ring all-reduce without latency. Left, dashed: figure 4 has more than 4. Middle and "
+        f"right: {GPUS} GPUs, micro-batches of {TOKENS} tokens, DDP with two of them per update. Device, efficiency and link: "
+        "read, see devices.json and jean_zay_a100.toml; the micro-batch is assumed."
+    )
+    with canvas("", columns=3, panel=(4.0, 3.4), note=note) as (figure, ((ratio, samples, updates),)):
+        gpus = (2, 4, 8, 16, 32, 64, 128)
+        for tokens, colour in {1024: PURPLE, 2048: RED, 4096: GREEN, 8192: KHAKI}.items():
+            values = [wait(n, tokens) for n in gpus]
+            ratio.plot(gpus, values, "o-", markersize=4, color=colour, label=f"{tokens} tokens")
+        ratio.axhline(4, **GUIDE)
+        ratio.set(xscale="log", yscale="log", xlabel="GPUs", ylabel="all-reduce / (forward + backward)")
+        ratio.set_title("How long to wait")
+        ratio.legend(fontsize=8, title="micro-batch", title_fontsize=8)
+        ticks(ratio, gpus, (0.1, 1, 10))
+        gigabits, cluster = np.geomspace(10, 3200, 80), Cluster(Constant(micro_batch_s()))
+        for name, (look, _) in METHODS.items():
+            found = [rates(name, cluster, GPUS, all_reduce_s(GPUS, speed)) for speed in gigabits / 8 * 1e9]
+            samples.plot(gigabits, [each.gradients * TOKENS / GPUS / 1e3 for each in found], **look)
+            updates.plot(gigabits, [each.updates for each in found], **look)
+        for axes in (samples, updates):
+            axes.axvline(there, **GUIDE)
+            axes.set(xscale="log", ylim=(0, None), xlabel="bandwidth between nodes (Gb/s)")
+            ticks(axes, (10, 100, 1000))
+        samples.set(title="Samples", ylabel="1000 tokens per second and GPU")
+        updates.set(title="Updates", ylabel="updates per second")
+        title = f"7e9 parameters on A100 nodes, and {GPUS} GPUs against the bandwidth between nodes"
+        legend_above(samples, title)
+    return figure
+
+
+def claims(runs):
+    before = "measured before with another implementation"
+    checked = Claims("ACCO", source=before, tag="derived", tier="exact")
+    unit = [at("acco", T).gradients / 8 for T in LISTED]
+    words = "ACCO's gradients per worker and micro-batch time, T from 0 to 16: the furthest from 1"
+    checked.check("A5", words, (0.99, 1.01), max(unit, key=lambda value: abs(value - 1)))
+    away = max(abs(at("ddp", T).gradients / 8 - listed) for T, (listed, _) in LISTED.items())
+    words = "DDP's are 1, .8, .67, .5, .33, .2, .11 at T = 0, .5, 1, 2, 4, 8, 16: largest deviation"
+    checked.check("A5", words, (None, 0.005), away)
+    for T, (_, listed) in LISTED.items():
+        if listed:
+            words = f"ACCO's gradients per update of 8 workers at T = {T:g} are {listed}"
+            checked.check("A5", words, near(listed, share=0.01), at("acco", T).per_update)
+    note = f"at exactly 1: {at('acco', 1.0).per_update:.4g}, an end of a collective before an end of a micro-batch"
+    words = "ACCO's gradients per update at T = 1, compute times with 1 % of spread, are about 30"
+    checked.check("A5", words, (27.0, 32.0), at("acco", 1.0, 0.01).per_update, note=note)
+    for name, formula, rate in (
+        ("acco", "1 / (2 max(1, ceil T))", 1 / (2 * np.maximum(1, np.ceil(TIMES)))),
+        ("ddp", "1 / (2 + T)", 1 / (2 + TIMES)),
+        ("released", "1 / (2 (1 + T))", 1 / (2 + 2 * TIMES)),
+    ):
+        away = max(abs(swept(name).updates / rate - 1))
+        words = f"{METHODS[name][0]['label']}: updates per second are {formula}: largest relative error"
+        checked.check("A5", words, (None, 0.01), away, source="the released code", tag="code")
+
+    def seconds(name):
+        return timeline(name, Cluster(), 8, Gradients(8000), 2.0, accumulate=4).horizon_s
+
+    for name, listed in (("ddp", 1.5), ("released", 3.0)):
+        words = f"Time to 8000 gradients, T = 2, over ACCO's: {METHODS[name][0]['label']}, 4 micro-batches per update"
+        checked.check("A5", words, near(listed, share=0.01), seconds(name) / seconds("acco"))
+    samples, updates, _ = np.divide(swept("acco"), swept("ddp"))
+    same = abs(swept("acco").per_update / 16 - 1) < 0.01
+    excess = (updates - (2 + TIMES) / np.maximum(2, 2 * TIMES))[same].max()
+    for words, accepted, value in (
+        ("equal batch (T <= 1): largest gain", (None, 2.0), updates[same].max()),
+        ("equal batch: largest excess over (c + T) / max(c, 2 T)", (None, 0.005), excess),
+        ("T = 16: gain in samples per second", (2.0, None), samples[-1]),
+        ("T = 16: gain in updates per second", (None, 1.0), updates[-1]),
+    ):
+        text = f"ACCO over DDP with no_sync and two micro-batches per update, {words}"
+        checked.check("A5", text, accepted, value, source="the timing rule")
+    beyond = (24, 32, 64, 128)
+    figure_4 = {"source": f"figure 4; micro-batch of {TOKENS} tokens assumed", "tag": "read"}
+    words = "7e9 parameters, A100, 100 Gb/s: all-reduce over forward and backward, smallest beyond 24 GPUs"
+    note = f"4096 tokens: {min(wait(n, 4096) for n in beyond):.3g}"
+    checked.check("A8", words, (4.0, None), min(map(wait, beyond)), note=note, **figure_4)
+    idle = min(wait(n) / (1 + wait(n)) for n in beyond)
+    text = "The same: share of the time that a GPU is idle in DDP without overlap, one micro-batch per update"
+    checked.check("A8", text, (0.5, None), idle, **figure_4)
+    return checked

@@ -1,0 +1,441 @@
+"""Cost, co-design of sparse training: what sparsity, placement and 8 bits cost and save, projected; and in loss, on a toy.
+
+The first figure is computed, without a run: a family of mixtures of experts with as many active parameters at every sparsity,
+on 256 B200. The second sets the loss that a tiny mixture of experts pays for its precision (emulated) beside the time that
+the projected family saves with it. They share experts and top_k, and nothing else.
+"""
+
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+import numpy as np
+from scipy.special import betainc
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, SKY
+from decentral.analysis.statistics import mean_interval
+from decentral.cost import kernels
+from decentral.cost.algorithms import Algorithm
+from decentral.cost.cluster import of_device
+from decentral.cost.layout import Layout
+from decentral.cost.moe import routing_shares
+from decentral.cost.projection import project
+from decentral.cost.step import CONSTANTS
+from decentral.cost.trust import trust
+from decentral.cost.workload import MoE, Transformer
+from decentral.hardware import DEVICES
+from paper_figures._lib.claims import Claims, over_seeds
+from paper_figures._lib.helpers import dots, final, legend_above, seeds, series, ticks
+from paper_figures._lib.runs import Experiment
+from paper_figures.cost._expert_placement import packed_imbalance, scattered_imbalance
+
+# -- the projected family ----------------------------------------------------------------------------------------------
+
+DEVICE, GPUS, NODE, NIC = DEVICES["B200-SXM"], 256, 8, 50e9
+TOKENS, MICRO, ACCUMULATED = 4096, 2, 4  # of a sequence; sequences of a micro-batch; micro-batches of a step
+TOP_K, WIDTH = 8, 1024
+EXPERTS = 2 ** np.arange(3, 10)
+SKEW = 0.3  # of the router where it is not the abscissa: Zipf's exponent
+PLACED, SKEWS = 256, np.linspace(0, 1.2, 13)  # experts (4 to a rank) and exponents where placement is tried
+GRAINS = 2 ** np.arange(0, 6)  # top_k, at 16 times as many experts and a width of 8192 / top_k
+REGIMES = {  # words -> most ranks that share the experts, whether a token is limited to half of the nodes and sent once to each
+    "experts in a node (ep = 8)": (8, False),
+    "across nodes (ep = 64)": (64, False),
+    "across, limited to half the nodes": (64, True),
+}
+INSIDE, ACROSS, LIMITED = REGIMES
+PER_TOKEN = "GPU-µs for a token"
+GROUPS = {  # words -> parts of a step, colour
+    "compute": (("peak", "ceiling", "shape", "attention"), BLUE),
+    "memory-bound, launches": (("memory-bound", "launches", "optimizer"), KHAKI),
+    "quantization": (("quantization",), GREEN),
+    "routing: uneven experts, host": (("routing",), PURPLE),
+    "all-to-all": (("expert parallel",), ORANGE),
+    "gradients": (("data parallel",), SKY),
+}
+
+
+@cache
+def scattered(experts: int, top_k: int, over: int, skew: float = SKEW) -> float:
+    return scattered_imbalance(routing_shares(int(experts), int(top_k), skew), int(over))
+
+
+def projected(
+    experts, precision: str, regime: str = INSIDE, *, top_k: Any = TOP_K, width: Any = WIDTH, overlap=False, uneven=None,
+    device=DEVICE,
+):  # fmt: skip
+    """The family's projection, arrays over ``experts`` (and ``top_k``, ``uneven``)."""
+    most, limited = REGIMES[regime]
+    over = np.minimum(experts, most)  # expert-parallel ranks
+    if uneven is None:
+        uneven = np.vectorize(scattered, otypes=[float])(experts, top_k, over)
+    limit = np.maximum(over / NODE / 2, 1) if limited else None
+    moe = MoE(np.asarray(experts), np.asarray(top_k), width, imbalance=uneven, node_limit=limit)
+    model = Transformer(
+        layers=32, hidden=4096, heads=32, kv_heads=8, ffn=8192, vocab=131072, sequence=TOKENS, gated=True, moe=moe
+    )  # fmt: skip
+    layout = Layout(
+        dp=GPUS, ep=over, workers=1, global_batch=GPUS * MICRO * ACCUMULATED, micro_batch=MICRO, sharding="zero_1",
+        precision=precision, overlap=overlap, exchange_overlap=overlap, dispatcher="deepep" if limited else "alltoall",
+    )  # fmt: skip
+    cluster = of_device(device, GPUS, NODE, NODE * NIC, precision=precision)
+    return project(model, layout, cluster, Algorithm("fsdp"))
+
+
+def per_token(seconds):
+    """Microseconds of a GPU for a token."""
+    return 1e6 * np.asarray(seconds) / (ACCUMULATED * MICRO * TOKENS)
+
+
+def total(projection):
+    return per_token(projection.step_s)
+
+
+def experts_products(one, tokens=MICRO * TOKENS):
+    """Seconds of a step that the experts' 8-bit products take, and that they wait for memory beyond the product in its shape.
+
+    ``tokens``: of a device's micro-batch.
+    """
+    model, layout, cluster = one.model, one.layout, one.cluster
+    count = np.asarray(model.moe.experts, float) / layout.ep
+    rows = tokens * np.asarray(model.moe.top_k, float) / count
+    taken = waited = 0.0
+    for linear in (each for each in model.sparse_linears() if each.name.startswith("expert")):
+        into, out = linear.inputs, linear.outputs
+        for shape in ((rows, into, out), (rows, out, into), (into, rows, out)):
+            work = kernels.product(*shape, cluster, CONSTANTS, low=True, count=count)
+            shaped = work.ceiling_s / kernels.shape_efficiency(*shape, cluster, CONSTANTS.epilogue, count)
+            taken = taken + work.products_s
+            waited = waited + work.products_s - shaped
+    return taken * model.layers * ACCUMULATED, waited * model.layers * ACCUMULATED
+
+
+def linears(one):
+    """Seconds of all products but those that stay in 16 bits: router, logits, and between tokens."""
+    model, cluster = one.model, replace(one.cluster, low_peak_flops=None, low_ceiling_flops=None)
+    rows = MICRO * TOKENS
+    router = next(linear for linear in model.sparse_linears() if linear.name == "router")
+    attention = kernels.attention(model, MICRO, 1, 1, cluster, CONSTANTS)
+    core = sum(w.products_s for w in (*attention, *kernels.linear(router, rows, 1, cluster, CONSTANTS)))
+    ends = sum(w.products_s for w in kernels.loss(model, rows, 1, True, cluster, CONSTANTS))
+    products = sum(np.asarray(one.parts[part]) for part in ("peak", "ceiling", "shape"))
+    return products - ACCUMULATED * (model.layers * core + ends)
+
+
+def weight_casts(one):
+    """Seconds of quantization that go to weights: the only part that sparsity changes."""
+    dense = (one.model.layer_parameters - one.model.expert_parameters) / one.model.layers
+    numbers = one.model.layers * dense + one.model.expert_parameters / one.layout.ep
+    return ACCUMULATED * kernels.quantise_s(numbers, one.layout.payload_bytes, one.cluster)
+
+
+def padding_error(assignments: int, shares: np.ndarray) -> float:
+    """Relative error of the efficiency with half a tile more for each expert, against whole tiles of binomial loads."""
+    most = shares.max() * assignments
+    end = min(assignments, most + 12 * np.sqrt(most) + 40)  # beyond, less than 1e-16
+    edges = np.arange(0, end, kernels.TILE)
+    more = betainc(edges + 1, assignments - edges, shares[:, None])  # P(more rows than so many tiles have)
+    return float(kernels.TILE * more.sum() / (assignments + shares.size * kernels.TILE / 2) - 1)
+
+
+@cache
+def placements(ranks: int = 64):
+    """Imbalance at all ``SKEWS``: scattered, packed, packed with one more slot on each rank."""
+    loads = [routing_shares(PLACED, TOP_K, skew) for skew in SKEWS]
+    found = [[packed_imbalance(each, ranks, PLACED // ranks + more) for each in loads] for more in (0, 1)]
+    return np.array([[scattered(PLACED, TOP_K, ranks, skew) for skew in SKEWS], *found])
+
+
+# -- the toy -----------------------------------------------------------------------------------------------------------
+
+PAIRS = {(4, 1): "^", (8, 1): "s", (8, 2): "o", (16, 1): "D"}  # experts, experts of a token
+PRECISIONS = {  # of the toy -> words, colour, the projected one
+    "bfloat16": ("bfloat16", GREY, "bf16"),
+    "fp8_tensor": ("fp8, a scale for each matrix", ORANGE, "fp8"),
+    "mxfp8": ("mxfp8, a scale for 32 numbers", BLUE, "mxfp8"),
+}
+RUNS = {
+    ((experts, top_k), precision): Experiment(
+        "cost/moe_precision",
+        (f"problem.precision={precision}", f"problem.experts={experts}", f"problem.top_k={top_k}", "seeds=6"),
+        f"cost-moe-{experts}-{top_k}-{precision}",
+    )
+    for experts, top_k in PAIRS
+    for precision in ("float32", *PRECISIONS)
+}
+EXPERIMENTS = tuple(RUNS.values())
+SMOKE_EXPERIMENTS = EXPERIMENTS[: 1 + len(PRECISIONS)]
+
+
+def pairs(runs):
+    """Those of which there are runs: for a look, the first."""
+    return [*PAIRS][: 1 if runs.smoke else None]
+
+
+def penalty(runs, pair, precision):
+    """Thousandths of a nat of final test loss over float32's, ``(seeds,)``: same data, start and mini-batches."""
+    low, full = (final(runs[RUNS[pair, p]], "sgd", "test_prediction_loss") for p in (precision, "float32"))
+    return 1e3 * (low - full)
+
+
+@cache
+def saved(pair, precision, *, overlap=False):
+    """Per cent of the bf16 step that the projected family saves, with as many experts and as many of a token."""
+    experts, top_k = pair
+    shape = {"top_k": top_k, "width": TOP_K * WIDTH // top_k, "overlap": overlap, "uneven": 1.0}
+    wide, low = (projected(experts, p, **shape).step_s.item() for p in ("bf16", PRECISIONS[precision][2]))
+    return 100 * (1 - low / wide)
+
+
+# -- figures -----------------------------------------------------------------------------------------------------------
+
+
+def stacked(axes, x, one) -> None:
+    """Where the time for a token goes."""
+    parts = [sum(np.asarray(one.parts[part]) for part in of) for of, _ in GROUPS.values()]
+    areas = [np.broadcast_to(per_token(seconds), x.shape) for seconds in parts]
+    colours = [colour for _, colour in GROUPS.values()]
+    axes.stackplot(x, areas, colors=colours, labels=GROUPS, linewidth=0)
+    axes.set(xscale="log", ylim=(0, 240), ylabel=PER_TOKEN)
+    ticks(axes, x)
+    axes.set_xlim(x[0], x[-1])
+
+
+def draw(runs):
+    return {"cost_sparsity": draw_projected(), "cost_sparsity_toy": draw_toy(runs)}
+
+
+def draw_projected():
+    x, model, known = EXPERTS / TOP_K, projected(EXPERTS, "bf16").model, trust("sparse")
+    active, whole = np.asarray(model.active_parameters) / 1e9, np.asarray(model.parameters) / 1e9
+    note = (
+        f"Projected, not measured. Decoder of 32 layers of 4,096, {active.min():.1f} to {active.max():.1f} billion parameters "
+        f"for a token at every sparsity, {whole[0]:.0f} to {whole[-1]:.0f} in all; {GPUS} {DEVICE.name} in nodes of {NODE}, "
+        f"{8 * NIC / 1e9:.0f} Gb/s each; {MICRO * ACCUMULATED} sequences of {TOKENS:,} tokens a step and GPU in {ACCUMULATED} "
+        "micro-batches, ZeRO-1, dropless. Across nodes ep is the number of experts up to 64: left of the dotted line, where it "
+        "still grows, sparsity is not all that changes; without a limit each copy of a token is sent for itself. Areas: nothing "
+        "overlaps; hatched: does not fit into memory. Attention, logits and router stay in 16 bits; in 8 bits one of the four "
+        f"all-to-alls (the dispatch, forward) is in 8 bits too, and the host launches three times the kernels for each expert. "
+        f"Router (areas): Zipf's law, exponent {SKEW} (assumed), experts "
+        "on ranks in no order; it delays products alone, but for the dashed lines at the bottom right, where the all-to-alls "
+        "last until the busiest rank has its tokens, too (an upper bound). Compute: padding included. "
+        f"Placement knows the loads; traffic for copies is not counted. 80 % of {known.rows} published trainings of such models "
+        f"had {known.low:.2f} to {known.high:.2f} times the throughput that is projected for them."
+    )
+    with canvas("", rows=3, columns=3, panel=(4.15, 2.85), note=note) as (figure, axes):
+        for row, precision in zip(axes, ("bf16", "mxfp8"), strict=False):
+            for panel, (words, (most, _)) in zip(row, REGIMES.items(), strict=True):
+                one = projected(EXPERTS, precision, words)
+                stacked(panel, x, one)
+                hidden = total(projected(EXPERTS, precision, words, overlap=True))
+                panel.plot(x, hidden, color=INK, label="total, if collectives overlap")
+                if not one.memory.fits.all():
+                    first = int(np.argmin(one.memory.fits))
+                    edge = np.sqrt(x[first - 1] * x[first])
+                    panel.axvspan(edge, x[-1], facecolor="none", edgecolor="white", hatch="///", linewidth=0)
+                if most > NODE:
+                    panel.axvline(most / TOP_K, color=INK, linewidth=0.9, linestyle=":")
+                panel.set(title=f"{precision}: {words}", xlabel="sparsity E / k  (k = 8 experts of a token)")
+        grain, uneven, time = axes[2]
+        finer = {"top_k": GRAINS, "width": 8192 // GRAINS}
+        stacked(grain, GRAINS, projected(16 * GRAINS, "mxfp8", **finer))
+        for regime, line in ((ACROSS, ":"), (LIMITED, "--")):
+            over = total(projected(16 * GRAINS, "mxfp8", regime, **finer))
+            grain.plot(GRAINS, over, line, color=INK, linewidth=1.4, label=f"total, {regime}")
+        grain.set(xlabel="experts of a token k  (E = 16 k, width 8192 / k)", ylim=(0, 400))
+        grain.set_title("Finer experts at sparsity 16: ep = 8, mxfp8")
+        grain.legend(handles=[*grain.lines], loc="upper left", fontsize=7)
+        looks = {"in no order": GREY, "packed": BLUE, "packed, with copies (25 % more)": ORANGE}
+        for after, (words, colour) in zip(placements(), looks.items(), strict=True):
+            uneven.plot(SKEWS, after, "o-", color=colour, label=words, markersize=3)
+            one = projected(PLACED, "mxfp8", LIMITED, uneven=after)
+            time.plot(SKEWS, total(one), "o-", color=colour, markersize=3)
+            later = per_token(one.parts["expert parallel"] * (after - 1))
+            time.plot(SKEWS, total(one) + later, "--", color=colour, linewidth=1.2)
+        for panel in (uneven, time):
+            panel.set_xlabel("router's skew: Zipf's exponent")
+        uneven.set(title=f"Placement of {PLACED} experts on 64 ranks", ylabel="busiest rank's load / mean")
+        uneven.set(yscale="log", ylim=(0.9, 30))
+        ticks(uneven, y=(1, 2, 4, 8))
+        uneven.legend(loc="upper left", fontsize=7.5)
+        time.set(title="The step with it: limited, mxfp8", ylabel=PER_TOKEN, ylim=(0, 420))
+        title = "Sparse layers: inside a node they pay in gradients and routing, across nodes in tokens; "
+        title += "8 bits help with compute and little else"
+        legend_above(axes[0, 0], title, columns=7)
+    return figure
+
+
+def draw_toy(runs):
+    count = seeds(runs[EXPERIMENTS[0]])
+    note = (
+        "Loss: TOY. A mixture of experts with one block of width 32, experts of width 32, on an order-2 Markov language of 8 "
+        "tokens; 4 workers, 800 updates of Adam; operands of the products with the weights of attention and experts rounded "
+        "as hardware of few bits would, summed in float32; router, logits and attention itself are not. "
+        f"Final test loss less float32's, paired by seed; means of {count} seeds with 95 % intervals (Student's t), each for "
+        f"itself: of {len(pairs(runs)) * len(PRECISIONS)} intervals one may miss its mean by chance. Small marks: seeds. Time: "
+        "PROJECTED, of another model: the family of the other figure with as many experts and as many of a token (5.6 billion "
+        "parameters for a token), experts inside a node, router balanced; symbol: nothing overlaps, end of the line: "
+        "collectives do."
+    )
+    eights = [(pair, precision) for pair in pairs(runs) for precision in ("mxfp8", "fp8_tensor")]
+    unclear = sum(low <= 0 <= high for low, high in (over_seeds(penalty(runs, *one))[1] for one in eights))
+    times = [saved(*one) for one in eights]
+    title = (
+        f"Toy: in {unclear} of {len(eights)} cases {count} seeds cannot tell the loss that 8 bits cost from none; projected: "
+        f"{min(times):.0f} to {max(times):.0f} % of the time saved"
+    )
+    with canvas(title, columns=2, panel=(5.4, 4.1), note=note) as (figure, ((losses, trade),)):
+        for index, (precision, (words, colour, _)) in enumerate(PRECISIONS.items()):
+            for number, pair in enumerate(pairs(runs)):
+                each, at = penalty(runs, pair, precision), number + 0.24 * (index - 1)
+                mean, half = mean_interval(each)
+                dots(losses, at, each, color=colour, label="" if number else words)
+                losses.errorbar(at, mean, half, color=colour, capsize=3)
+                start, end = (saved(pair, precision, overlap=overlap) for overlap in (False, True))
+                trade.plot([start, end], [mean, mean], color=colour, linewidth=1, alpha=0.5)
+                look = series("" if index else "E = {}, k = {}".format(*pair), colour, marker=PAIRS[pair])
+                trade.errorbar(start, mean, half, capsize=2, linewidth=0.9, **look)
+        losses.set_xticks(range(len(pairs(runs))), [f"{e} experts,\n{k} of a token" for e, k in pairs(runs)])
+        losses.set(ylabel="test loss over float32's (0.001 nats)", title="Toy: the loss each precision costs")
+        trade.set_xlabel("projected time saved, per cent of the bf16 step")
+        trade.set_title("Against the time it would save elsewhere")
+        for axes in (losses, trade):
+            axes.axhline(0, color=INK, linewidth=0.8)
+            axes.margins(x=0.06)
+            axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=2, fontsize=8)
+    return figure
+
+
+# -- claims ------------------------------------------------------------------------------------------------------------
+
+
+PAPER = "Co-design of sparse training"
+CAUSES = {
+    "8 bits halve the time of a step": (
+        "Our expectation: only products get faster; and in 8 bits the host launches three times the kernels for each expert, so "
+        "that with many experts on a GPU the step is slower."
+    ),
+    "1.5 to 1.7 times": "Our expectation: small experts gain less, because a cast costs the same for each number.",
+    "casts take back": "Our expectation: it holds for dense layers; with many experts more weights are cast than used.",
+    "sparsity is free": "Our expectation: every expert costs gradients to send and kernels to launch, however rarely used.",
+    "memory-bound": "Our expectation: a GPU has thousands of tokens here, which is enough rows for each expert.",
+    "dispatch in 8 bits": "Our expectation: one exchange of four is in 8 bits, the others stay in 16.",
+    "packing alone": "Our expectation: a rank holds four experts, and three light ones do not make up for the most popular.",
+    "Toy,": "Our setting: rounding costs thousandths of a nat, seeds differ by ten times as much.",
+}
+
+
+def claims(runs):
+    return projected_claims() + toy_claims(runs)
+
+
+def projected_claims():
+    formulas = "closed forms of decentral/cost"
+    checked = Claims(PAPER, CAUSES, source=formulas, tag="derived", tier="exact")
+    peaks, bytes_alone, halved = "peaks alone", "bytes alone", (None, 0.55)
+    sixteen, eight = ({r: projected(EXPERTS, p, r, uneven=1.0) for r in REGIMES} for p in ("bf16", "mxfp8"))
+    wide, narrow = ({r: of[r].parts["expert parallel"] for r in REGIMES} for of in (sixteen, eight))
+    one, low, large = sixteen[INSIDE], eight[INSIDE], slice(3, None)  # from 64 experts on
+
+    # 8 bits
+    ratio = {r: total(eight[r]) / total(sixteen[r]) for r in REGIMES}
+    text = "Projected: 8 bits halve the time of a step as they double the peak (within a tenth): mxfp8 over bf16, "
+    text += "best of 3 regimes x 7 sparsities"
+    h100 = DEVICES["H100-SXM5-80GB"]
+    older = np.divide(*(total(projected(EXPERTS, p, uneven=1.0, device=h100)) for p in ("fp8", "bf16")))
+    note = "; ".join(f"{words}: {r.min():.2f} to {r.max():.2f}" for words, r in ratio.items())
+    note += f"; on H100 (as many GPUs, whether it fits or not) fp8 in a node {older.min():.2f} at best"
+    checked.check("S2", text, halved, min(r.min() for r in ratio.values()), source=peaks, note=note)
+    cast = np.asarray(low.parts["quantization"])
+    gain, won = linears(one) / (linears(low) + cast), linears(one) - linears(low)
+    text = "Projected: layers' products with casts are 1.5 to 1.7 times as fast in 8 bits end to end, experts in a node:"
+    checked.check("S2", f"{text} least of 7 sparsities", (1.5, 1.7), gain.min())
+    checked.check("S2", f"{text} most of 7 sparsities", (1.5, 1.7), gain.max())
+    fresh = cast - weight_casts(low) * (1 - 1 / ACCUMULATED)
+    text = "Projected: casts take back less than a quarter of what 8-bit products gain, at every sparsity, "
+    text += "experts in a node: largest share"
+    note = f"{(cast / won)[0]:.2f} at E = 8 (dense); with weights cast once a step instead of in each of {ACCUMULATED} "
+    note += f"micro-batches at most {(fresh / won).max():.2f}"
+    checked.check("S2", text, (None, 0.25), (cast / won).max(), source="a guess", note=note)
+
+    # sparsity
+    for regime, first in ((INSIDE, 0), (ACROSS, 3), (LIMITED, 3)):
+        grown = total(eight[regime])
+        hidden = total(projected(EXPERTS, "mxfp8", regime, uneven=1.0, overlap=True))
+        text = f"Projected: at fixed active parameters, sparsity is free (within 5 %; {regime}): time for a token, "
+        text += f"mxfp8, E = 512 over E = {EXPERTS[first]}"
+        gradients = per_token(eight[regime].parts["data parallel"])
+        note = f"gradients {gradients[first]:.1f} -> {gradients[-1]:.1f} microseconds; "
+        note += f"if collectives overlap {hidden[-1] / hidden[first]:.2f}"
+        note += "" if eight[regime].memory.fits[-1] else "; E = 512 does not fit into memory"
+        checked.check("S2", text, (None, 1.05), grown[-1] / grown[first], source="FLOPs alone", note=note)
+    taken, waited = experts_products(low)
+    fewer = {tokens: experts_products(low, tokens) for tokens in (4096, 1024, 512, 256)}
+    text = "Projected: sparse experts become memory-bound: largest share of the experts' product time that waits for memory, "
+    text += "E = 8 to 512, ep = 8, mxfp8"
+    note = f"{MICRO * TOKENS:,} tokens of a GPU give an expert {MICRO * TOKENS * TOP_K * 8 // 512:,} rows at E = 512; "
+    note += "with fewer tokens, at E = 512: "
+    note += "; ".join(f"{tokens:,}: {(idle / whole)[-1]:.2f}" for tokens, (whole, idle) in fewer.items())
+    source = f"{formulas}, after SonicMoE"
+    checked.check("S2", text, (0.1, None), np.max(waited / taken), source=source, note=note)
+
+    # all-to-alls
+    share = {r: (wide[r] / sixteen[r].step_s)[large] for r in REGIMES}
+    text = "Projected: across nodes without a limit more than half of the time is all-to-all, bf16, E = 64 to 512: least share"
+    note = f"in a node {share[INSIDE].max():.2f} at most, limited {share[LIMITED].max():.2f}"
+    note += "; nothing overlaps"
+    checked.check("S2", text, (0.5, None), share[ACROSS].min(), source="a guess", note=note)
+    less = wide[ACROSS] - narrow[ACROSS]
+    spared = (less / (eight[ACROSS].step_s + less))[large]
+    text = "Projected: dispatch in 8 bits halves the time of the all-to-alls (within a tenth), E = 64 to 512: ratio"
+    note = f"one of four exchanges is in 8 bits; of the step it saves {100 * spared.max():.0f} % at most"
+    bits = (narrow[ACROSS] / wide[ACROSS])[large].max()
+    checked.check("S2", text, halved, bits, source=bytes_alone, note=note)
+    limited = (total(eight[LIMITED]) / total(eight[ACROSS]))[large]
+    text = "Projected: limiting a token to half of the nodes halves the time of the all-to-alls (within a tenth), mxfp8, "
+    text += "E = 64 to 512: ratio"
+    note = f"of the step {limited.min():.2f} to {limited.max():.2f}"
+    fewer = (narrow[LIMITED] / narrow[ACROSS])[large].max()
+    checked.check("S2", text, halved, fewer, source=bytes_alone, note=note)
+
+    # placement and padding
+    scatter, alone, copied = placements()
+    for words, after in (("packing alone", alone), ("packing with 25 % more slots for copies", copied)):
+        most = SKEWS[np.maximum.accumulate(after) < 1.05].max()
+        text = f"Projected: {words} keeps 256 experts on 64 ranks within 5 % of balance up to Zipf's exponent"
+        first, last, before, then = (np.interp(s, SKEWS, f) for f in (after, scatter) for s in (SKEW, 1))
+        note = f"at exponents {SKEW} and 1: {first:.2f} and {last:.2f}, in no order {before:.2f} and {then:.2f}; loads are known"
+        checked.check("S2", text, (1.0, None), most, source="what placement is for", note=note)
+
+    worst = max(  # tokens of all ranks for an expert are rows of one product
+        abs(padding_error(MICRO * TOKENS * TOP_K * min(experts, ranks), routing_shares(experts, TOP_K, SKEW)))
+        for experts in EXPERTS.tolist()
+        for ranks in (8, 64)
+    )
+    few = {rows: padding_error(64 * rows, routing_shares(64, TOP_K)) for rows in (16, 32, 64, 128, 256)}
+    text = "The half tile of rows in every product's shape is the padding of grouped products (expected over binomial loads, "
+    text += f"Zipf {SKEW}): largest relative difference, all configurations above"
+    note = "of fewer rows for each of 64 experts of a uniform router: "
+    note += "; ".join(f"{rows}: {100 * difference:+.0f} %" for rows, difference in few.items())
+    checked.check("S2", text, (None, 0.02), worst, note=note)
+    return checked
+
+
+def toy_claims(runs):
+    source = "what rounding does; measured before on this problem with 24 seeds"
+    checked = Claims(PAPER, CAUSES, source=source, tag="derived", tier="toy network")
+    before = {((8, 1), "mxfp8"): "+1.9 ± 1.8", ((8, 2), "mxfp8"): "+1.2 ± 1.3"}
+    for precision in ("fp8_tensor", "mxfp8"):
+        for pair in pairs(runs):
+            text = f"Toy, {pair[0]} experts, {pair[1]} of a token: {precision} costs test loss: over float32's, in 0.001 nats"
+            note = f"bfloat16 {penalty(runs, pair, 'bfloat16').mean():+.1f}; projected, it saves {saved(pair, precision):.0f} % "
+            note += "of the bf16 step"
+            if (pair, precision) in before:
+                note += f"; before, with 24 seeds, {before[pair, precision]}"
+            checked.check("S3", text, (0.0, None), penalty(runs, pair, precision), note=note)
+    for precision in ("mxfp8", "fp8_tensor"):
+        each = np.mean([penalty(runs, pair, precision) for pair in pairs(runs)], axis=0)
+        text = f"Toy, mean of {len(pairs(runs))} sparsities: {precision} costs less than 0.005 nats of test loss: in 0.001 nats"
+        checked.check("S3", text, (None, 5.0), each)
+    return checked

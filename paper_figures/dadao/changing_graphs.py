@@ -1,0 +1,49 @@
+"""DADAO on graphs that change: 50 random geometric graphs in turn, at the speed of one that does not change."""
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import PURPLE, YELLOW
+from decentral.analysis.statistics import decay_rate, paired
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import curves, relative
+from paper_figures._lib.runs import Experiment
+
+CHANGING = Experiment("dadao/changing_graphs")
+EXPERIMENTS = (CHANGING,)
+GRAPHS = {
+    "changing": {"label": "50 random geometric graphs in turn", "color": PURPLE},
+    "complete": {"label": "complete graph", "color": YELLOW, "linestyle": "--"},
+}
+
+
+def tail_rate(run, name: str):
+    """Slope of minus the logarithm of the distance over the second half of the run, per seed."""
+    time_s, distance = run.metric(name, "time_s"), run.metric(name, "distance_to_optimum")
+    return decay_rate(time_s, distance, time_s >= time_s[:, -1:] / 2)
+
+
+def draw(runs):
+    run = runs[CHANGING]
+    note = (
+        "n = 10, radius 0.4, condition number 10, d = 20; each curve has the exchanges per unit of time that the theory asks "
+        "for, for the worst of the graphs. Geometric mean and range of the seeds."
+    )
+    panels = {"time_s": "time (gradients per worker)", "exchanges": "communications"}
+    with canvas("DADAO on graphs that change", columns=2, note=note) as (figure, (row,)):
+        for axes, (x, label) in zip(row, panels.items(), strict=True):
+            curves(axes, run, relative, GRAPHS, against=x, geometric=True)
+            axes.set(yscale="log", xlabel=label)
+        row[0].set_ylabel(r"mean of $\|x_i - x^{*}\|^2$ / start")
+        row[0].legend(loc="lower left")
+    return figure
+
+
+def claims(runs):
+    source = "v1 of the paper; no number there, the range is ours"
+    checked = Claims("DADAO", source=source, tag="read", tier="convex")
+    checked.check(
+        "B11",
+        "Graphs that change converge at the same speed: decay rate on 50 geometric graphs in turn over the complete graph's",
+        (0.8, 1.25),
+        paired(*(tail_rate(runs[CHANGING], name) for name in GRAPHS)),
+    )
+    return checked

@@ -1,0 +1,74 @@
+"""DADAO, gradient complexity and rate: quadratics of condition number 4 to 256 on a complete graph of 10 workers."""
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import styles
+from decentral.analysis.statistics import decay_rate, slopes
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import GUIDE, relative, ticks, to_target
+from paper_figures._lib.runs import Experiment
+
+CASES = {
+    kappa: Experiment("dadao/kappa", (f"problem.condition_number={kappa}.0",)) for kappa in (4, 16, 64, 256)
+}
+EXPERIMENTS = tuple(CASES.values())
+
+
+def gradients(runs) -> np.ndarray:
+    """Gradients of all workers until the target, (kappas, seeds)."""
+    return np.array([to_target(runs[experiment], "dadao", "gradients") for experiment in EXPERIMENTS])
+
+
+def tail_rate(run, kappa: int) -> np.ndarray:
+    """Slope of -log distance over time, in units of the theorem's s/8, per seed: after the transient, above rounding."""
+    distance = relative(run, "dadao")
+    least = np.minimum.accumulate(distance, axis=1)
+    rates = decay_rate(run.metric("dadao", "time_s"), distance, (least < 1e-3) & (least >= 1e-13))
+    return rates / (np.sqrt(1 / (2 * kappa)) / 8)
+
+
+def draw(runs):
+    look, kappas = styles(("dadao",))["dadao"], list(CASES)
+    note = (
+        "Mean of the seeds; bars: 95 % intervals of the mean (Student's t). Distances relative to the start; target "
+        "1e-06. L = 1, d = 20, all curvatures between L and L/kappa on every worker."
+    )
+    title = "DADAO: gradients grow as the square root of the condition number"
+    with canvas(title, columns=3, note=note) as (figure, ((distances, count, rate),)):
+        for shade, (kappa, experiment) in zip((0.35, 0.55, 0.8, 1.0), CASES.items(), strict=True):
+            run, label = runs[experiment], rf"$\kappa$ = {kappa}"
+            x, y = run.metric("dadao", "gradients"), relative(run, "dadao")
+            curve(distances, x, y, None, geometric=True, alpha=shade, label=label, **look)
+        distances.axhline(1e-6, **GUIDE)
+        distances.set(title="Distance to the optimum", yscale="log", ylim=(1e-16, None))
+        distances.set(xlabel="gradients of all workers", ylabel=r"mean of $\|x_i - x^{*}\|^2$ / start")
+        distances.legend(loc="upper right")
+        found = gradients(runs)
+        curve(count, kappas, found.T, "bars", **look | {"linestyle": ""})
+        root = np.sqrt(kappas)
+        middle = root * np.exp(np.log(found / root[:, None]).mean())
+        count.plot(kappas, middle, label=r"$\propto \sqrt{\kappa}$", **GUIDE)
+        count.set(title="Gradients to the target", ylabel="gradients to 1e-06", yscale="log")
+        count.legend(loc="upper left")
+        rates = [tail_rate(runs[experiment], kappa) for kappa, experiment in CASES.items()]
+        curve(rate, kappas, np.transpose(rates), "bars", **look | {"linestyle": ""})
+        rate.axhline(1.0, label="the theorem", **GUIDE)
+        rate.set(title="Rate of the tail", ylabel="rate / theorem's rate", ylim=(0.9, None))
+        rate.legend(loc="center right")
+        for axes in (count, rate):
+            axes.set(xlabel=r"condition number $\kappa$", xscale="log")
+            ticks(axes, kappas)
+    return figure
+
+
+def claims(runs):
+    checked = Claims("DADAO", tier="convex")
+    statement = "Gradients to 1e-6 grow as sqrt(kappa): slope of log gradients over log kappa"
+    found = slopes(list(CASES), gradients(runs))
+    checked.check("B3", statement, (0.42, 0.56), found, source="ICML abstract", tag="read")
+    theorem = {"source": "convergence theorem (recalled, high confidence)", "tag": "recalled"}
+    for kappa, experiment in CASES.items():
+        statement = f"Simulated decay of ||X - X*||² over the theorem's s/8, kappa = {kappa}"
+        checked.check("B2", statement, (1.3, 2.2), tail_rate(runs[experiment], kappa), **theorem)
+    return checked

@@ -1,0 +1,107 @@
+"""DADAO, how many communications it needs: the theory's rate scaled by c, exactly and in runs that diverge below 1."""
+
+from functools import cache
+
+import numpy as np
+from scipy.optimize import brentq
+
+from decentral import DADAO, Network
+from decentral.algorithm.moments import second_moment_decay
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, INK, PURPLE, RED, YELLOW
+from decentral.topology import named
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import curves, relative, series
+from paper_figures._lib.runs import Experiment
+
+SCALES = {"half": (0.5, RED, "-"), "theory": (1.0, PURPLE, "-"), "double": (2.0, BLUE, "--")}
+GRAPHS = {
+    "complete": (YELLOW, "-"),
+    "path": (RED, "--"),
+    "star": (BLUE, ":"),
+    "ring": (PURPLE, "-."),
+}
+
+
+def experiment(kind: str) -> Experiment:
+    rate = 2 * named(kind, n=10).dadao_rate / 10
+    rates = [
+        f"algorithm.{name}.protocol.exchanges_per_s={SCALES[name][0] * rate!r}" for name in ("double", "half")
+    ]
+    overrides = (f"topology.kind={kind}", *rates)
+    return Experiment("dadao/rate", overrides, folder=f"dadao-rate-{kind}", may_diverge=True)
+
+
+CASES = {kind: experiment(kind) for kind in ("path", "complete")}
+EXPERIMENTS = tuple(CASES.values())
+
+
+@cache
+def decay(kind: str, scale: float) -> float:
+    """Exact decay rate of the second moment with the theory's rate times ``scale``: n = 6, kappa = 10, curvatures spread."""
+    topology = named(kind, n=6)
+    rated = topology.with_total_rate(scale * Network(topology).dadao_rate)
+    algorithm = DADAO(mu=1.0, L=10.0, chi_1=rated.chi_1).resolve(None, None)
+    return second_moment_decay(algorithm, rated, np.linspace(1.0, 10.0, 6)).rate
+
+
+@cache
+def critical(kind: str) -> float:
+    """The scale below which the second moment grows."""
+    return brentq(lambda scale: decay(kind, scale), 0.7, 1.0, xtol=1e-4)
+
+
+def draw(runs):
+    note = (
+        "Left and middle: n = 10, condition number 10, d = 20; geometric mean and range of the seeds. Right: exact second "
+        "moments of the algorithm's own maps, n = 6, d = 1. The theory asks for sqrt(2 chi_1 chi_2) exchanges per unit of time."
+    )
+    title = "DADAO: the theory's communication rate is nearly necessary"
+    with canvas(title, columns=3, note=note) as (figure, (row,)):
+        looks = {
+            name: series(f"{scale:g} × the theory's rate", *look) for name, (scale, *look) in SCALES.items()
+        }
+        for axes, (kind, experiment) in zip(row, CASES.items(), strict=False):
+            curves(
+                axes, runs[experiment], lambda *of: np.clip(relative(*of), 1e-30, 1e30), looks, geometric=True
+            )
+            axes.set(title=f"{kind.capitalize()} graph of 10", yscale="log", ylim=(1e-12, 1e9))
+            axes.set(xlabel="time (gradients per worker)", ylabel=r"mean of $\|x_i - x^{*}\|^2$ / start")
+        row[0].legend(loc="upper right")
+        scales = [*np.linspace(0.5, 1.1, 25).tolist(), 2.0]
+        for kind, (colour, line) in GRAPHS.items():
+            rates, label = [decay(kind, scale) for scale in scales], f"{kind}, zero at {critical(kind):.2f}"
+            row[2].plot(scales, rates, line, color=colour, label=label)
+        row[2].axhline(0.0, color=INK, linewidth=0.8)
+        row[2].set(title="Second moment, n = 6", xlabel="c: share of the theory's rate", ylim=(-0.25, 0.1))
+        row[2].set_ylabel(r"exact decay rate of $E\|X - X^{*}\|^2$")
+        row[2].legend(loc="lower right")
+    return figure
+
+
+def claims(runs):
+    checked = Claims("DADAO", source='"sufficient minimal rate" in the abstract', tag="read")
+    for scale, accepted, words, nearest in (
+        (0.5, (None, 0.0), "diverges", max),
+        (1.0, (0.0, None), "converges", min),
+        (2.0, (0.0, None), "converges", min),
+    ):
+        statement = (
+            f"At {scale:g} times the rate sqrt(2 chi_1 chi_2) the second moment {words} on complete, path, star "
+            "and ring (n = 6): exact decay rate, the one nearest to the contrary"
+        )
+        checked.check("B9", statement, accepted, nearest(decay(kind, scale) for kind in GRAPHS), tier="exact")
+    own = {"source": "computed independently", "tag": "derived", "tier": "exact"}
+    for words, extreme in (("Smallest", min), ("Largest", max)):
+        statement = f"{words} critical share of the rate on these graphs"
+        checked.check("B9", statement, (0.81, 0.92), extreme(map(critical, GRAPHS)), **own)
+    for kind, experiment in CASES.items():
+        for name, (scale, *_) in SCALES.items():
+            accepted, words = ((2.0, None), "diverges") if scale < 1 else ((None, -6.0), "converges")
+            statement = (
+                f"At {scale:g} times the rate it {words} on a {kind} graph of 10: log10 of the distance to the "
+                "optimum at the end over the start"
+            )
+            grown = np.log10(relative(runs[experiment], name)[:, -1])
+            checked.check("B9", statement, accepted, grown, tier="convex")
+    return checked

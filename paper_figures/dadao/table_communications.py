@@ -1,0 +1,81 @@
+"""DADAO, table of communication rates on standard graphs: communications per round of n gradients, in closed form."""
+
+import math
+from functools import cache
+
+from decentral import Network
+from decentral.algorithm import ADOM, MSDA
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import ORANGE, PURPLE, YELLOW
+from decentral.analysis.statistics import slopes
+from decentral.topology import named
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import legend_above, ticks
+
+EXPERIMENTS = ()
+SIZES = (64, 144, 256)
+GRAPHS = ("star", "path", "grid", "complete", "ring", "barbell")
+METHODS = {  # look; slope in log-log on each graph
+    "DADAO": ({"color": PURPLE}, (1.01, 2.01, 1.55, 1.01, 2.00, 2.50)),
+    "MSDA": ({"color": ORANGE, "linestyle": "--"}, (1.51, 2.02, 1.56, 2.01, 2.01, 3.01)),
+    "ADOM+ multi-consensus": ({"color": YELLOW, "linestyle": ":"}, (2.00, 3.01, 2.05, 2.01, 3.00, 3.95)),
+}
+
+
+@cache
+def communications(kind: str, n: int) -> dict[str, float]:
+    """Communications per round: DADAO sqrt(2 chi_1 chi_2), MSDA |E| floor(1/sqrt gamma), ADOM+ |E| ceil(chi ln 2)."""
+    topology = named(kind, n=n)
+    network, edges = Network(topology), len(topology.edges)
+    return {
+        "DADAO": topology.dadao_rate,
+        "MSDA": edges * MSDA().demand(network).mixings,
+        "ADOM+ multi-consensus": edges * ADOM(multi_consensus=True).demand(network).mixings,
+    }
+
+
+def slope(method: str, kind: str) -> float:
+    return float(slopes(SIZES, [communications(kind, n)[method] for n in SIZES]))
+
+
+def draw(runs):
+    note = (
+        "Uniform rates. Exact values; the number beside a line is its slope in log-log, least squares over the sizes marked. On "
+        "the complete graph MSDA and ADOM+ coincide."
+    )
+    with canvas("", rows=2, columns=3, panel=(3.2, 2.7), note=note) as (figure, grid):
+        for axes, kind in zip(grid.flat, GRAPHS, strict=True):
+            for method, (look, _) in METHODS.items():
+                values = [communications(kind, n)[method] for n in SIZES]
+                axes.plot(SIZES, values, marker="o", markersize=4, label=method, **look)
+                text = {"va": "top" if method == "DADAO" else "center", "fontsize": 8, "color": look["color"]}
+                axes.text(275, values[-1], f"{slope(method, kind):.2f}", **text)
+            axes.set(title=kind, xlabel="workers n", ylabel="communications")
+            axes.set(xscale="log", xlim=(55, 380), yscale="log", ylim=(30, 3e8))
+            ticks(axes, SIZES)
+            axes.label_outer()
+        legend_above(grid[0, 0], "Communications per round of n gradients")
+    return figure
+
+
+def claims(runs):
+    code = "rates in the code; slopes computed independently; orders in the table recalled, medium confidence"
+    checked = Claims("DADAO", source=code, tag="code", tier="exact")
+    what = "slope of log communications per round over log n, n = 64 to 256"
+    for method, (_, listed) in METHODS.items():
+        for kind, value in zip(GRAPHS, listed, strict=True):
+            checked.check("A9", f"{method} on a {kind} graph: {what}", near(value, 0.05), slope(method, kind))
+
+    own = {"source": "closed form", "tag": "derived"}
+    for kind, formula, words in (
+        ("star", lambda n: n - 1, "n - 1"),
+        ("complete", lambda n: (n - 1) / math.sqrt(2), "(n - 1)/sqrt 2"),
+    ):
+        error = max(abs(named(kind, n=n).dadao_rate / formula(n) - 1) for n in (4, 9, 64, 300))
+        statement = f"sqrt(2 chi_1 chi_2) is {words} on a {kind} graph: largest relative error"
+        checked.check("A9", statement, (None, 1e-9), error, **own)
+    graphs = [named(kind, n=64).with_total_rate(1.0) for kind in GRAPHS]
+    error = max(abs(graph.edge_rates @ graph.effective_resistances() / 63 - 1) for graph in graphs)
+    statement = "The sum over edges of rate times resistance is n - 1: largest relative error"
+    checked.check("A9", statement, (None, 1e-9), error, source="Foster's theorem", tag="derived")
+    return checked

@@ -1,0 +1,141 @@
+"""DADAO, table of complexities: gradients and communications to a precision on four graphs, alone and beside three baselines."""
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import BLUE, PURPLE, RED, YELLOW, styles
+from decentral.analysis.statistics import slopes
+from paper_figures._lib.claims import Claims, near, ratio_over_seeds
+from paper_figures._lib.helpers import GUIDE, legend_above, ticks, to_target
+from paper_figures._lib.runs import Experiment
+
+SIZES = (9, 16, 36)
+GRAPHS = {  # power of n with which communications grow, its words, slopes accepted, mark, colour
+    "star": (1.0, "n", (0.9, 1.25), "o", BLUE),
+    "complete": (1.0, "n", (0.9, 1.25), "D", YELLOW),
+    "grid": (1.5, "n^1.5", (1.4, 1.85), "s", PURPLE),
+    "path": (2.0, "n^2", (1.85, 2.3), "^", RED),
+}
+METHODS = {"dadao": "DADAO", "msda": "MSDA", "adom-mc": "ADOM+ M.-C.", "continuized": "Continuized"}
+ORDERS = {  # how communications grow on each graph, with the independent measurement of the slope
+    "msda": (("n^1.5", 1.61), ("n^2", 2.06), ("n^1.5", 1.76), ("n^2", 2.07)),
+    "adom-mc": (("n^2", 1.98), ("n^2", 2.07), ("n^2", 2.16), ("n^3", 3.06)),
+}
+CASES = {
+    (spec, kind, n): Experiment(f"dadao/{spec}", (f"topology.kind={kind}", f"topology.n={n}"))
+    for spec in ("complexity", "baselines")
+    for kind in GRAPHS
+    for n in SIZES
+}
+EXPERIMENTS = tuple(CASES.values())
+SMOKE_EXPERIMENTS = tuple(run for (_, _, n), run in CASES.items() if n in SIZES[:2])
+
+
+def sizes(runs) -> np.ndarray:
+    """A look takes the first two."""
+    return np.array(SIZES[:2] if runs.smoke else SIZES)
+
+
+def over_sizes(runs, axis: str, kind: str, method: str = "dadao") -> np.ndarray:
+    """Time, gradients or communications (uses of an edge) until the distance is 1e-6 of its start, (sizes, seeds)."""
+    spec = "complexity" if method == "dadao" else "baselines"
+    metric, senders = ("messages", 2) if axis == "communications" else (axis, 1)
+    return np.array([to_target(runs[CASES[spec, kind, n]], method, metric) for n in sizes(runs)]) / senders
+
+
+def draw(runs):
+    note = (
+        "Until the mean squared distance to the optimum is 1e-06 of its start; quadratics of condition number 10, d = 20. Mean "
+        "of the seeds with 95 % intervals (Student's t). A communication is one use of an edge, in both directions."
+    )
+    return {"dadao_table_complexity": alone(runs, note), "dadao_table_baselines": with_baselines(runs, note)}
+
+
+def alone(runs, note: str):
+    note += " Dashed: the orders n sqrt(chi_1 chi_2)."
+    title, n = "DADAO: gradients do not depend on the graph, communications do", sizes(runs)
+    with canvas(title, columns=2, panel=(4.2, 3.5), note=note) as (figure, ((gradients, exchanges),)):
+        for place, (kind, (power, order, _, marker, colour)) in enumerate(GRAPHS.items()):
+            look = {"marker": marker, "color": colour, "linestyle": "", "label": f"{kind}, {order}"}
+            per_worker = over_sizes(runs, "gradients", kind) / n[:, None]
+            curve(gradients, n * 1.03 ** (place - 1.5), per_worker.T, "bars", **look)
+            found = over_sizes(runs, "communications", kind)
+            curve(exchanges, n, found.T, "bars", **look)
+            middle = np.exp(np.log(found.mean(1) / n**power).mean())
+            exchanges.plot(n, middle * n**power, **GUIDE | {"color": colour})
+        gradients.set(title="Gradients of each worker", ylabel="gradients per worker", ylim=(0, None))
+        exchanges.set(title="Communications", ylabel="communications", yscale="log")
+        exchanges.legend(loc="upper left")
+        for axes in (gradients, exchanges):
+            axes.set(xlabel="workers n", xscale="log")
+            ticks(axes, n)
+    return figure
+
+
+def with_baselines(runs, note: str):
+    looks = styles(name.removesuffix("-mc") for name in METHODS)
+    with canvas("", rows=2, columns=4, panel=(2.6, 2.7), note=note) as (figure, rows):
+        for row, axis in zip(rows, ("gradients", "communications"), strict=True):
+            for axes, kind in zip(row, GRAPHS, strict=True):
+                axes.sharey(row[0])
+                for name, label in METHODS.items():
+                    found = over_sizes(runs, axis, kind, name).T
+                    curve(axes, sizes(runs), found, "bars", label=label, **looks[name.removesuffix("-mc")])
+                axes.set(title=kind, xlabel="workers n", xscale="log", yscale="log")
+                ticks(axes, sizes(runs))
+                axes.label_outer()
+            row[0].set_ylabel(axis)
+        legend_above(rows[0, 0], "Gradients and communications to one precision, four graphs")
+    return figure
+
+
+CAUSES = {
+    "Continuized uses fewer gradients": (
+        "Our setting: on this problem the two need as many gradients; the other measurement had another one."
+    ),
+}
+
+
+def claims(runs):
+    checked = Claims("DADAO", CAUSES, source="ICML abstract", tag="read", tier="convex")
+    times = np.concatenate([over_sizes(runs, "time_s", kind) for kind in GRAPHS]).mean(1)
+    statement = "Gradients do not depend on the graph: largest over smallest time to 1e-6, 12 graphs"
+    found = times.max() / times.min() if np.isfinite(times).all() else np.nan
+    checked.check("B4", statement, (1.0, 1.3), found, note="of means over the seeds")
+    source = "ICML abstract: n sqrt(chi_1 chi_2); the order in n derived"
+    for kind, (_, order, accepted, *_) in GRAPHS.items():
+        statement = f"Communications on a {kind} graph grow as {order}: slope of log communications over log n, 9 to 36"
+        found = slopes(sizes(runs), over_sizes(runs, "communications", kind))
+        checked.check("B5", statement, accepted, found, source=source)
+    table = {"source": "Table 1 (medium confidence); the slope measured independently", "tag": "recalled"}
+    for name, orders in ORDERS.items():
+        for kind, (order, slope) in zip(GRAPHS, orders, strict=True):
+            words = f"communications on a {kind} graph grow as {order}; slope over log n, 9 to 36, is {slope}"
+            found = over_sizes(runs, "communications", kind, name)
+            checked.check(
+                "B6", f"{METHODS[name]}: {words}", near(slope, 0.3), slopes(sizes(runs), found), **table
+            )
+
+    def of_dadao(name, axis, kind, n):
+        return ratio_over_seeds(
+            *(over_sizes(runs, axis, kind, who)[SIZES.index(n)] for who in (name, "dadao"))
+        )
+
+    source = "abstract: improves on the state of the art; figure of the authors' notebook"
+    for kind in ("path", "star", "complete"):
+        words = f"ADOM+ M.-C. needs far more communications than DADAO: their ratio on a {kind} graph of 36"
+        ratio = of_dadao("adom-mc", "communications", kind, sizes(runs)[-1])
+        checked.check("B8", words, (10.0, None), ratio, source=source, tag="code")
+    for axis, name, share in (
+        ("gradients", "msda", 352 / 4386),
+        ("gradients", "continuized", 3778 / 4386),
+        ("communications", "msda", 3300 / 21167),
+        ("communications", "continuized", 1889 / 21167),
+    ):
+        words = (
+            f"On small graphs DADAO is not the best: {METHODS[name]} uses fewer {axis} on a path of 16 "
+            f"(its share of DADAO's, {share:.2g} measured independently)"
+        )
+        ratio = of_dadao(name, axis, "path", 16)
+        checked.check("B10", words, (None, 1.0), ratio, source="from the authors' classes", tag="code")
+    return checked

@@ -1,0 +1,62 @@
+"""DADAO with a wrong strong convexity or smoothness: what a factor of 1/4 to 4 costs."""
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE, RED
+from decentral.analysis.statistics import paired
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import GUIDE, curves, relative, seeds, series, ticks, to_target
+from paper_figures._lib.runs import Experiment
+
+RING = Experiment("dadao/wrong_constants", may_diverge=True)
+EXPERIMENTS = (RING,)
+FACTORS = {0.25: RED, 0.5: ORANGE, 1.0: PURPLE, 2.0: BLUE, 4.0: GREY}
+CONSTANTS = {"mu": ("strong convexity µ", BLUE, "o"), "L": ("smoothness L", RED, "s")}
+
+
+def name_of(constant: str, factor: float) -> str:
+    return "right" if factor == 1 else f"{constant}-x{factor}"
+
+
+def times(run, name: str) -> np.ndarray:
+    """Time to the target per seed; inf where it is not reached."""
+    if name not in run.algorithms:
+        return np.full(seeds(run), np.inf)
+    return to_target(run, name, "time_s")
+
+
+def draw(runs):
+    run = runs[RING]
+    note = (
+        "Ring of 16, quadratics of condition number 10, d = 20. Curves: geometric mean of the seeds. Right: time until the "
+        "distance is 1e-06 of its start, mean and 95 % interval (Student's t); missing: not reached on every seed."
+    )
+    with canvas("DADAO told wrong constants", columns=3, note=note) as (figure, (row,)):
+        for axes, (constant, (words, colour, marker)) in zip(row, CONSTANTS.items(), strict=False):
+            looks = {
+                name_of(constant, factor): series(f"× {factor:g}", shade) for factor, shade in FACTORS.items()
+            }
+            curves(axes, run, lambda *of: np.maximum(relative(*of), 1e-30), looks, band=None, geometric=True)
+            axes.axhline(1e-6, **GUIDE)
+            axes.set(title=f"Wrong {words}", yscale="log", ylim=(1e-14, 1e4))
+            axes.set_xlabel("time (gradients per worker)")
+            found = np.transpose([times(run, name_of(constant, factor)) for factor in FACTORS])
+            curve(row[2], list(FACTORS), found, "bars", color=colour, marker=marker, label=words)
+        row[0].set_ylabel(r"mean of $\|x_i - x^{*}\|^2$ / start")
+        row[0].legend(loc="upper right", ncols=2)
+        row[2].set(title="What it costs", xscale="log", ylim=(0, None))
+        row[2].set(xlabel="factor of the constant", ylabel="time to the target")
+        ticks(row[2], [*FACTORS])
+        row[2].legend(loc="lower right")
+    return figure
+
+
+def claims(runs):
+    run = runs[RING]
+    checked = Claims("DADAO", source="rate proportional to sqrt(µ/L)", tag="derived", tier="convex")
+    for constant, factor in (("mu", 0.25), ("L", 4.0)):
+        words = f"time to 1e-6 with {constant} x {factor:g} over that with the right constants"
+        ratio = paired(times(run, name_of(constant, factor)), times(run, "right"))
+        checked.check("W1", f"The safe way costs the root of the factor: {words}", (1.6, 2.4), ratio)
+    return checked

@@ -1,0 +1,69 @@
+"""Stragglers: time to target of eight ways to train on one cluster, on data sorted by label and on shuffled data.
+
+Two figures: 64 workers, and the 37 sites of a European network. Where a synchronous method wins, the figure shows it.
+"""
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import colours
+from paper_figures._lib.helpers import GUIDE, bars, curves, legend_above, seeds
+from paper_figures._lib.runs import Experiment
+
+PARTITIONS = {
+    "label": "sorted by label: each worker sees one or two digits",
+    "iid": "shuffled: all workers see the same",
+}
+TITLES = {
+    "stragglers": "64 workers, 4 of them four times slower",
+    "geant": "37 sites of the GÉANT network, 3 of them four times slower",
+}
+CASES = {
+    name: {partition: Experiment(name, (f"problem.partition={partition}",)) for partition in PARTITIONS}
+    for name in TITLES
+}
+EXPERIMENTS = tuple(experiment for cases in CASES.values() for experiment in cases.values())
+SMOKE_EXPERIMENTS = tuple(cases["label"] for cases in CASES.values())
+
+
+def draw(runs):
+    return {f"methods_{name}": compare(runs, name) for name in CASES}
+
+
+def target(run) -> float:
+    return run.summary["algorithms"][run.algorithms[0]]["to_target"]["target"]
+
+
+def times_to_target(axes, run) -> None:
+    """Bars, the first at the target on top."""
+    rows = {name: run.summary["algorithms"][name]["to_target"]["time_s"] for name in run.algorithms}
+    order = sorted(rows, key=lambda name: rows[name]["mean"] or np.inf)
+    means, errors = ([rows[name][key] or 0 for name in order] for key in ("mean", "half_width"))
+    notes = [
+        f"{row['mean']:.2g} s"
+        if row["mean"]
+        else f"{row['seeds'] - row['reached']} of {row['seeds']} seeds not there"
+        for row in (rows[name] for name in order)
+    ]
+    bars(axes, order, means, [colours(order)[name] for name in order], notes, errors=errors, room=0.2)
+    axes.set(title=f"Time to suboptimality {target(run):g}", xlabel="simulated time (s)")
+
+
+def compare(runs, name: str):
+    """A row of two panels per partition."""
+    cases = {
+        partition: runs[e] for partition, e in CASES[name].items() if not runs.smoke or partition == "label"
+    }
+    note = (
+        f"Averaged model; mean of {seeds(cases['label'])} seeds; bands: all of them; bars: 95 % intervals. "
+        "One learning rate per method, the same in both rows. All run on one cluster with the same compute times, gradient by "
+        "gradient."
+    )
+    with canvas("", rows=len(cases), columns=2, panel=(4.7, 3.4), note=note) as (figure, grid):
+        for (left, right), (partition, run) in zip(grid, cases.items(), strict=True):
+            curves(left, run, "suboptimality")
+            left.axhline(target(run), **GUIDE)
+            left.set(title=f"Digits {PARTITIONS[partition]}", yscale="log", ylabel=r"$f(\bar{x}) - f(x^{*})$")
+            times_to_target(right, run)
+        legend_above(grid[0, 0], TITLES[name], 8)
+    return figure

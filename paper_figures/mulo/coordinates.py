@@ -1,0 +1,61 @@
+"""MuLO (µLO), figure 2: how far the outputs of each layer move in ten steps, against the width, in µP and in the standard way.
+
+Computed here, without run folders.
+"""
+
+import dataclasses
+from functools import cache
+
+from decentral import Optimizer, problem
+from decentral.analysis.coordinates import coordinate_figure
+from decentral.experiment.coordinates import coordinate_check
+from paper_figures._lib.claims import Claims
+
+EXPERIMENTS = ()
+WIDTHS, STEPS, SEEDS = (16, 64, 128, 256, 512, 1024), 10, 3
+HAND_MADE = {"meta_parameters": "hand_made"}
+CASES = {  # words: parametrization, optimizer and its arguments
+    "µLO": ("mup", "learned", {"meta_parameters": "mulo_small"}),
+    "hand-made, µP": ("mup", "learned", HAND_MADE | {"step_multiplier": 0.1}),
+    "µAdam, rate 0.03": ("mup", "adam", {"learning_rate": 0.03}),
+    "LO, standard": ("standard", "learned", {"meta_parameters": "lo_small"}),
+    "hand-made, standard": ("standard", "learned", HAND_MADE | {"step_multiplier": 0.003}),
+    "Adam, rate 0.01": ("standard", "adam", {"learning_rate": 0.01}),
+}
+
+
+@cache
+def check(case: str, smoke: bool):
+    """The coordinate check of one optimizer; for a look, of two widths and one seed."""
+    parametrization, kind, arguments = CASES[case]
+
+    def build(width: int):
+        return problem.mlp(
+            1, data="teacher", hidden=(width,) * 3, batch_size=64, partition="shared", parametrization=parametrization
+        )  # fmt: skip
+
+    widths, seeds = (WIDTHS[:2], 1) if smoke else (WIDTHS, SEEDS)
+    optimizer = Optimizer(kind, parametrization=parametrization, **arguments)
+    return coordinate_check(build, widths, optimizer, steps=(STEPS,), seeds=seeds)
+
+
+def draw(runs):
+    cases = [*CASES][::3] if runs.smoke else CASES
+    title = "In µP the layers move alike at every width; elsewhere wider networks move further"
+    return coordinate_figure({case: check(case, runs.smoke) for case in cases}, title=title)
+
+
+def claims(runs):
+    source = "reference study (measured with an independent implementation)"
+    checked = Claims("µLO", source=source, tag="derived", tier="toy network")
+    where = f"three hidden layers, standard deviation of the change after {STEPS} steps: slope of its log over log width"
+    flat, grows = "does not depend on the width (16 to 1024)", "grows with the width (64 to 1024; 0.55 there)"
+    for case, words, layer, narrowest, accepted in (
+        *[("µLO", f"µLO, {{}}: {flat}", layer, 0, (-0.1, 0.1)) for layer in ("layer 1", "layer 2", "layer 3", "logits")],
+        ("LO, standard", f"a learned optimizer in the standard parametrization, {{}}: {grows}", "layer 2", 1, (0.4, 0.7)),
+    ):  # fmt: skip
+        found = check(case, runs.smoke)
+        wide = dataclasses.replace(found, widths=found.widths[narrowest:], change=found.change[narrowest:])
+        mean, half = wide.slopes()[layer]
+        checked.check("U6", f"{words.format(layer)}, {where}", accepted, (mean, (mean - half, mean + half)))
+    return checked

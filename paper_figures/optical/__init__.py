@@ -1,0 +1,1 @@
+"""Figures about optical processing units."""

@@ -1,0 +1,194 @@
+"""Optical: direct feedback alignment, what of the error is sent and how, four families of models, a ring of workers."""
+
+from functools import partial
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, RED
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import above, dots, final, seeds, series, ticks
+from paper_figures._lib.runs import Experiment
+
+DIGITS, PARITY = Experiment("optical/dfa_digits"), Experiment("optical/dfa_parity")
+FAMILIES = {  # run, metric, words, factor
+    "transformer": (Experiment("optical/dfa_transformer"), "test_loss", "test loss (nats)", 1),
+    "graph network": (Experiment("optical/dfa_graph"), "test_accuracy", "test accuracy (%)", 100),
+    "coordinates": (Experiment("optical/dfa_coordinates"), "test_psnr", "PSNR between the points (dB)", 1),
+    "recommender": (Experiment("optical/dfa_recommender"), "test_accuracy", "test accuracy (%)", 100),
+}
+RINGS = {kind: Experiment("optical/dfa_ring", (f"problem.partition={kind}",)) for kind in ("iid", "label")}
+EXPERIMENTS = (DIGITS, PARITY, *(family[0] for family in FAMILIES.values()), *RINGS.values())
+SMOKE_EXPERIMENTS = (DIGITS, PARITY, FAMILIES["graph network"][0], RINGS["label"])
+FEEDBACK = {  # words, colour
+    "backprop": ("backpropagation", INK),
+    "dfa": ("DFA, Gaussian matrices", BLUE),
+    "shared-slice": ("one slice for all layers", BLUE),
+    "uniform": ("uniform (TinyDFA's)", BLUE),
+    "top-3": ("3 largest errors", BLUE),
+    "top-1": ("largest error", BLUE),
+    "ternary-0.2": ("ternary, threshold 0.2", BLUE),
+    "ternary-0.5": ("ternary, threshold 0.5", BLUE),
+    "snr-1": ("noise, amplitude SNR 1", ORANGE),
+    "snr-0.3": ("noise, SNR 0.3", ORANGE),
+    "snr-0.1": ("noise, SNR 0.1", ORANGE),
+    "optical": ("optical unit, ternary 0.2", RED),
+    "shallow": ("shallow: last layer only", GREY),
+    "intensity": ("raw intensity |Be|²", GREY),
+}
+METHODS = {  # words, colour, marker
+    "backprop": ("backprop", INK, "o"),
+    "dfa": ("DFA", BLUE, "D"),
+    "shallow": ("shallow", GREY, "s"),
+    "intensity": ("|Be|²", ORANGE, "^"),
+}
+RING = {
+    "backprop": series("backpropagation", INK, marker="o"),
+    "dfa-shared": series("DFA, one unit for all", BLUE, marker="D"),
+    "dfa-private": series("DFA, a unit each", RED, marker="^"),
+    "shallow": series("shallow", GREY, marker="s"),
+}
+accuracy = partial(final, metric="test_accuracy")
+
+
+def shown(runs, table: dict) -> dict:
+    """A look takes one family and one ring: each algorithm compiles for seconds."""
+    return {name: row for name, row in table.items() if not runs.smoke or name in ("graph network", "label")}
+
+
+def compare(axes, run, names, metric: str = "test_accuracy", factor: float = 100) -> None:
+    """What methods reach at the end of a run."""
+    for place, name in enumerate(names):
+        _, colour, marker = METHODS[name]
+        dots(axes, place, factor * final(run, name, metric), marker, color=colour)
+    axes.set_xticks(range(len(names)), [METHODS[name][0] for name in names])
+    axes.margins(x=0.15)
+
+
+def draw(runs):
+    return {
+        "optical_dfa": _digits(runs),
+        "optical_dfa_families": _families(runs),
+        "optical_dfa_ring": _ring(runs),
+    }
+
+
+def _digits(runs):
+    run = runs[DIGITS]
+    note = (
+        f"Digits: 64-32-32-10 tanh, SGD 0.05 with momentum 0.9, 40 epochs of 39 batches of 32, {seeds(run)} "
+        "seeds (small marks; large ones: mean). The unit is a simulated one: four frames of light for a ternary error (two "
+        "planes, anchor mode), 8-bit. The shallow control trains the last layer on random ones: what is above it is what "
+        "feedback teaches. Alignment: cosine of DFA's slopes and the gradient, on 256 training samples; 95 % intervals. "
+        "Parity of 3 of 20 signs, 128 tanh units: chance is 50 %."
+    )
+    title = "Fixed random matrices teach, as long as the error keeps its sign"
+    with canvas(title, columns=3, panel=(4.3, 4.6), note=note) as (figure, ((left, middle, right),)):
+        rows = [name for name in FEEDBACK if name in run.algorithms]  # a look has a few of them
+        for place, name in enumerate(rows):
+            errors, look = 100 * (1 - accuracy(run, name)), {"color": FEEDBACK[name][1]}
+            left.plot(errors, np.full(errors.size, place), "o", markersize=3.5, alpha=0.45, **look)
+            left.plot(errors.mean(), place, "o", markersize=7, **look)
+        left.set_yticks(range(len(rows)), [FEEDBACK[name][0] for name in rows])
+        left.invert_yaxis()
+        left.set(xscale="log", xlabel="test error (%)", title="Digits")
+        ticks(left, (1, 2, 5, 10, 20, 50, 90))
+        for name, colour in (("dfa", BLUE), ("snr-1", ORANGE), ("snr-0.1", RED)):
+            for layer, line in enumerate(("-", "--") if name in run.algorithms else ()):
+                epochs, cosine = run.metric(name, "gradients") / 78, run.metric(name, f"alignment_{layer}")
+                label = f"{FEEDBACK[name][0]}, layer {layer + 1}"
+                curve(middle, epochs, cosine, "interval", linestyle=line, color=colour, label=label)
+        middle.set(
+            xlabel="epochs", ylabel="cosine to the gradient", title="Alignment, digits", ylim=(-0.4, 1.3)
+        )
+        ticks(middle, y=(0, 0.5, 1))
+        middle.legend(loc="upper left", fontsize=7.5)
+        compare(right, runs[PARITY], METHODS)
+        right.set(ylabel="test accuracy (%)", title="Parity")
+    return figure
+
+
+def _families(runs):
+    note = (
+        "Small models, Adam, one rate for the three of a panel; small: seeds. Transformer: two blocks, next token of a Markov "
+        "language, a feedback for each token at the end of each block; lower is better. Graph: 160 nodes in four groups, half of "
+        "the classes known. Coordinates: a picture of 48 x 48, asked between its points. Recommender: 60 users, 40 items, tastes "
+        "of rank 2."
+    )
+    families = shown(runs, FAMILIES)
+    title = "Four families of models, each with its shallow control"
+    with canvas(title, columns=len(families), panel=(2.9, 3.3), note=note) as (figure, (row,)):
+        for axes, (family, (experiment, metric, words, factor)) in zip(row, families.items(), strict=True):
+            compare(axes, runs[experiment], ("backprop", "dfa", "shallow"), metric, factor)
+            axes.set(title=family.capitalize(), ylabel=words)
+    return figure
+
+
+def _ring(runs):
+    note = (
+        "Ring of 8, D-PSGD with Metropolis weights; digits, 64-32-32-10 tanh, SGD 0.05 with momentum 0.9, batches of 16, 390 "
+        f"rounds, {seeds(runs[RINGS['label']])} seeds: mean and range. The averaged model. By label: each worker "
+        "has one or two classes."
+    )
+    title = "On a ring: one unit for all is nearly backpropagation, a unit each costs accuracy"
+    rings = shown(runs, RINGS)
+    with canvas(title, columns=len(rings), panel=(4.4, 3.6), note=note) as (figure, (row,)):
+        for axes, (kind, experiment) in zip(row, rings.items(), strict=True):
+            for name, look in RING.items():
+                rounds = runs[experiment].metric(name, "gradients") / 8
+                curve(axes, rounds, 100 * runs[experiment].metric(name, "test_accuracy"), **look)
+            title = {"iid": "Samples dealt at random", "label": "Samples dealt by label"}[kind]
+            axes.set(xlabel="rounds", ylabel="test accuracy of the mean (%)", title=title, ylim=(60, 100))
+        axes.legend(loc="lower right")
+    return figure
+
+
+CAUSES = {
+    "label: test accuracy of DFA with private units minus one": (
+        "Our expectation: the range is of one reference study; with one or two classes each, workers with matrices of their own "
+        "lose three times as much here."
+    ),
+}
+
+
+def claims(runs):
+    run, parity = runs[DIGITS], runs[PARITY]
+    source = "reference study (measured with an independent implementation)"
+    checked = Claims("Optical", CAUSES, source=source, tag="derived", tier="toy network")
+    digits = {name: accuracy(run, name) for name in run.algorithms}
+    statement = "digits: test accuracy of DFA minus backpropagation's (-0.009 there)"
+    checked.check("T11", statement, (-0.025, None), digits["dfa"] - digits["backprop"])
+    statement = "digits: test accuracy of DFA minus the shallow control's (0.100 there)"
+    checked.check("T11", statement, (0.05, None), digits["dfa"] - digits["shallow"])
+    if not runs.smoke:
+        statement = "digits: test accuracy with |Be|² as feedback is chance"
+        checked.check("T11", statement, (0.05, 0.15), digits["intensity"])
+    for name, accepted in (("dfa", (0.97, 1.0)), ("shallow", (0.45, 0.65)), ("intensity", (0.45, 0.6))):
+        statement = f"parity of 3 of 20 signs: test accuracy of {name}"
+        checked.check("T11", statement, accepted, accuracy(parity, name))
+    for name, words, accepted in (
+        ("ternary-0.2", "ternary error, threshold 0.2 (0.953 there)", (0.93, 0.98)),
+        ("snr-1", "noise of amplitude SNR 1 (0.961 there)", (0.94, 0.98)),
+        ("snr-0.3", "noise of amplitude SNR 0.3 (0.951 there)", (0.93, 0.98)),
+        ("optical", "ternary error through the simulated optical unit", (0.93, 0.98)),
+    ):
+        if name in digits:
+            checked.check("T12", f"digits: test accuracy of DFA, {words}", accepted, digits[name])
+    statement = "digits: with noise of SNR 0.1 DFA is below the shallow control: test accuracy minus the control's (0.177 there)"
+    checked.check("T12", statement, (None, 0.0), digits["snr-0.1"] - digits["shallow"])
+    for layer in (0, 1):
+        statement = f"digits: cosine of DFA's slopes and the gradient at the end, layer {layer + 1} (0.65 and 0.77 there)"
+        checked.check("T13", statement, (0.3, 1.0), final(run, "dfa", f"alignment_{layer}"))
+    for kind, experiment in shown(runs, RINGS).items():
+        ring = {name: accuracy(runs[experiment], name) for name in RING}
+        for other, words, accepted in (
+            ("dfa-shared", "one for all (-0.014 and -0.012 there)", (-0.03, None)),
+            ("shallow", "the shallow control (0.095 and 0.084 there)", (0.05, None)),
+        ):
+            statement = f"ring of 8, {kind}: test accuracy of DFA with private units minus {words}"
+            checked.check("T19", statement, accepted, ring["dfa-private"] - ring[other])
+    for family, (experiment, metric, _, _) in shown(runs, FAMILIES).items():
+        better = above(runs[experiment], "dfa", "shallow", metric)
+        statement = f"{family}: DFA is better than its shallow control: by how much, in {metric}"
+        checked.check("DFA", statement, (0.0, None), -better if metric.endswith("loss") else better)
+    return checked

@@ -1,0 +1,142 @@
+"""Optical, NEWMA at every worker of decentralized training: does it find data that drift, and a sender that breaks?
+
+Computed here, without run folders. The optical unit is a simulated one.
+"""
+
+from functools import cache, partial
+
+import numpy as np
+
+import decentral
+from decentral import ADPSGD, Poisson, Record, Time
+from decentral.algorithm import Faulty, Monitored
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, ORANGE, RED, SILVER
+from decentral.optical.newma import Newma
+from decentral.problem import digits, drifting
+from decentral.topology import named
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import GUIDE
+
+EXPERIMENTS = ()
+# Workers, gradients or messages before the drift or fault, the detectors' window, seeds.
+WORKERS, CHANGE, WINDOW, SEEDS = 8, 800, 50, 8
+BAD = 3  # the worker whose data drift, or whose sender breaks
+EVERY = 10  # seconds between records
+WHAT = {  # words, and who should notice
+    "drift": ("A worker whose labels are permuted is found by its own gradients' directions", (BAD,)),
+    "fault": ("A worker that sends zeros is found by its two neighbours", (BAD - 1, BAD + 1)),
+}
+MONITORS = {"fourier": ("random Fourier", BLUE), "optical": ("optical", ORANGE)}
+
+
+@cache
+def watched(what: str, features: str) -> dict[str, np.ndarray]:
+    """``alarms`` so far, sample of the ``last`` one, ``statistic`` and ``count``, each ``(seeds, records, workers)``."""
+    problem = digits(WORKERS, batch_size=8, l2=1e-2, dtype="float32")
+    detector = Newma(WINDOW, quantile=0.999, warmup=4 * WINDOW)
+    monitored = partial(Monitored, ADPSGD(optimizer={"learning_rate": 0.05}), detector)
+    recipe = {"kind": features, "rows": detector.factors.features}
+    if what == "drift":
+        algorithm, problem = monitored("gradient", recipe), drifting(problem, worker=BAD, after=CHANGE)
+    else:
+        algorithm = Faulty(monitored("consensus", recipe), worker=BAD, after=CHANGE, fault="zeros")
+    end = CHANGE + 8.0 * WINDOW
+    result = decentral.simulate(
+        problem, named("ring", n=WORKERS), algorithm, Poisson(), stop=Time(end), seeds=SEEDS,
+        record=Record(count=int(end) // EVERY + 1, evaluate=False, states=True),
+    )  # fmt: skip
+    own = [state.own if what == "drift" else state.inner.own for state in result.states]
+    columns = {
+        "alarms": [part.alarms for part in own],
+        "last": [part.last for part in own],
+        "statistic": [part.statistic / np.maximum(part.threshold, 1e-30) for part in own],
+        "count": [part.detector.count for part in own],
+    }
+    return {
+        name: np.asarray(values).reshape(len(own), SEEDS, WORKERS).swapaxes(0, 1)
+        for name, values in columns.items()
+    }
+
+
+def noticed(what: str, features: str) -> tuple[np.ndarray, float]:
+    """Samples from the change to the first alarm, of each seed and worker that should notice, and false alarms.
+
+    NaN where it takes more than four windows. False alarms are those of everybody before the change and, of a drift, of the other
+    workers after it, per 1,000 samples after the warm-up.
+    """
+    seen = watched(what, features)
+    delays, false, samples = [], 0, 0
+    for alarms, last, count in zip(seen["alarms"], seen["last"], seen["count"], strict=True):
+        # By the clock of the worker that it happens to. Its messages are as many as those it receives.
+        before = int((count[:, BAD] <= CHANGE).sum()) - 1
+        for worker in WHAT[what][1]:
+            new = np.flatnonzero(alarms[:, worker] > alarms[before, worker])
+            start = CHANGE if what == "drift" else count[before, worker]
+            delay = last[new[0], worker] - start if new.size else np.nan
+            delays.append(delay if delay <= 4 * WINDOW else np.nan)
+        false += alarms[before].sum()
+        samples += (count[before] - 4 * WINDOW).sum()
+        if what == "drift":
+            others = np.arange(WORKERS) != BAD
+            false += (alarms[-1] - alarms[before])[others].sum()
+            samples += (count[-1] - count[before])[others].sum()
+    return np.array(delays, float), 1000 * false / samples
+
+
+def draw(runs):
+    found = {(what, features): noticed(what, features) for what in WHAT for features in MONITORS}
+    rates = (f"{what}, {MONITORS[features][0]} {rate:.2g}" for (what, features), (_, rate) in found.items())
+    note = (
+        f"Softmax regression on digits, {WORKERS} workers on a ring, AD-PSGD at Poisson clocks, batches of 8, rate 0.05, {SEEDS} "
+        f"seeds. Drift: worker {BAD}'s labels are permuted after {CHANGE} gradients; every worker's detector looks at its own "
+        f"gradients. Fault: worker {BAD} sends zeros after {CHANGE} messages; a detector looks at what a worker receives minus "
+        f"what it sent. Samples are coded as directions: 32 numbers, for the optical map 128 bits. NEWMA, window {WINDOW}, "
+        f"adaptive threshold of quantile 0.999 after {4 * WINDOW} samples, {Newma(WINDOW).factors.features} rows. False alarms "
+        f"per 1,000 samples of a worker: {'; '.join(rates)}. Late: no alarm within four windows."
+    )
+    title = "A detector at every worker tells whose data changed, and mostly who sits beside a broken sender"
+    with canvas(title, columns=2, panel=(4.9, 3.5), note=note) as (figure, ((left, right),)):
+        seen = watched("drift", "fourier")
+        count, statistic = seen["count"][0], seen["statistic"][0]
+        left.plot(count, statistic, color=SILVER, linewidth=1)[0].set_label("the others")
+        left.plot(count[:, BAD], statistic[:, BAD], color=RED, label=f"worker {BAD}")
+        left.axvline(CHANGE, **GUIDE)
+        left.axhline(1, **GUIDE)
+        left.set(xlabel="gradients of the worker", ylabel="statistic / threshold", xlim=(4 * WINDOW, None))
+        left.set_title("One seed, random Fourier")
+        left.legend(loc="upper left")
+        labels = []
+        for place, ((what, features), (delays, _)) in enumerate(found.items()):
+            words, colour = MONITORS[features]
+            x = place + np.linspace(-0.22, 0.22, len(delays))
+            right.plot(x, np.sort(delays), "o", color=colour, markersize=4.5)
+            late = np.isnan(delays).sum()
+            labels.append(f"{what}\n{words}" + f"\n{late} of {len(delays)} late" * bool(late))
+        right.axhline(WINDOW, **GUIDE)
+        right.set_xticks(range(len(labels)), labels)
+        right.set(title="Samples until the first alarm", ylabel="samples (dashed: window)", ylim=(0, None))
+        right.margins(x=0.1)
+    return figure
+
+
+CAUSES = {
+    "N8": (
+        "Our expectation: what a neighbour receives differs from worker to worker anyway, and some learn nothing from zeros in "
+        "time."
+    ),
+}
+
+
+def claims(runs):
+    source = "NEWMA finds changes within about its window"
+    checked = Claims("NEWMA", CAUSES, source=source, tag="derived", tier="convex")
+    for number, (what, (statement, _)) in zip(("N7", "N8"), WHAT.items(), strict=True):
+        for features, (name, _) in MONITORS.items():
+            delays, false = noticed(what, features)
+            found = np.isfinite(delays)
+            note = f"median delay {np.median(delays[found]):.0f} samples, {found.sum()} of {len(delays)}; {false:.2g} false "
+            note += "alarms per 1,000"
+            text = f"{statement} (NEWMA, window {WINDOW}, {name}, digits, ring of {WORKERS}): share found within 4 windows"
+            checked.check(number, text, (0.9, None), found.mean(), note=note)
+    return checked

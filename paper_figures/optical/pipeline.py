@@ -1,0 +1,199 @@
+"""Optical, pipelines: what a pipeline gains without a backward pass, and where a unit that projects its errors is the bottleneck.
+
+Everything is read off timelines: no network is trained, no optical unit is run.
+"""
+
+from functools import cache
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.pipeline import batch_ends_s
+from decentral.analysis.plots import BLUE, GREY, INK, PURPLE, RED
+from decentral.analysis.timeline import activity, throughput
+from decentral.cost.pipeline import bubble_s, dfa_times
+from decentral.hardware import optical_unit
+from decentral.protocol import Gradients, Pipeline, Time
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks
+
+EXPERIMENTS = ()
+STAGES, MICRO_BATCHES = (2, 4, 8, 16, 32), (1, 4, 8, 32)
+COLOURS = dict(zip(MICRO_BATCHES, (GREY, BLUE, RED, PURPLE), strict=True))
+TABLE = {4: 1.74, 8: 1.96, 16: 2.23, 32: 2.49}
+"""Speed-up with 8 micro-batches in so many stages."""
+UNIT = optical_unit("LightOn OPU Gen-3")
+FRAMES_PER_S = next(rate.frames_per_s for rate in UNIT.rates if rate.max_outputs >= 326_000)
+"""Of a million inputs on 326,000 outputs."""
+FLOPS_PER_S, DEVICES = 10e12, 8
+TOKENS = 1000
+"""Of a micro-batch; each is a frame."""
+
+
+@cache
+def step_ends(schedule: str, stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0):
+    """Seconds until the last update of any stage, in the first step and in the second, read off a timeline."""
+    backward_s = pass_s * (1 if schedule == "dfa" else 2)
+    protocol = Pipeline(
+        schedule, micro_batches=micro_batches, forward=pass_s, backward=backward_s, feedback_s=feedback_s
+    )
+    long_enough = Time(6.5 * pass_s * (micro_batches + stages) + 2 * micro_batches * feedback_s)
+    ends_s = batch_ends_s(pipeline_trace(protocol, stages, long_enough))[0]
+    return ends_s[: 2 * micro_batches].reshape(2, micro_batches).max(1)
+
+
+def makespan(*step, **seconds) -> float:
+    return step_ends(*step, **seconds)[0]
+
+
+def period(*step) -> float:
+    return np.ptp(step_ends(*step))
+
+
+def speed_up(stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0) -> float:
+    """Makespan of 1F1B over that with feedback."""
+    ours = makespan("dfa", stages, micro_batches, pass_s, feedback_s)
+    return makespan("1f1b", stages, micro_batches, pass_s) / ours
+
+
+def closed(stages: int, micro_batches: int, of="makespan", pass_s=1.0, feedback_s=0.0) -> float:
+    """The same in closed form."""
+    step = dfa_times(micro_batches, stages, pass_s, pass_s, feedback_s)
+    flushed = 3 * micro_batches * pass_s + bubble_s("1f1b", micro_batches, stages, pass_s, 2 * pass_s)
+    return float(flushed) / getattr(step, of)
+
+
+def break_even_parameters(frames: int, flops_per_s):
+    """Parameters a token passes from which leaving out a pass of 2 FLOP for each saves more time than its frames take."""
+    return frames * flops_per_s / (2 * FRAMES_PER_S)
+
+
+def times(parameters: float) -> dict[str, float]:
+    """Seconds of a pass of a micro-batch at a stage (2 FLOP a parameter and token), and of its errors on the unit."""
+    return {"pass_s": 2 * parameters / DEVICES * TOKENS / FLOPS_PER_S, "feedback_s": TOKENS / FRAMES_PER_S}
+
+
+def without_flush(parameters: float) -> float:
+    """The same speed-up of pipelines that never flush, long after the beginning: both have all their stages busy."""
+    pass_s, feedback_s = times(parameters).values()
+
+    def rate(protocol: Pipeline) -> float:
+        return throughput(pipeline_trace(protocol, DEVICES, Gradients(140)), 2 * DEVICES - 1).gradients_per_s
+
+    broadcast = Pipeline("dfa", forward=pass_s, backward=pass_s, feedback_s=feedback_s)
+    backward = Pipeline(forward=pass_s, backward=2 * pass_s, reconstruct=0.0, streams=1)
+    return rate(broadcast) / rate(backward)
+
+
+def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches: int = 8) -> None:
+    """The passes of one step."""
+    trace = pipeline_trace(Pipeline(schedule, micro_batches=micro_batches), stages, Time(34))
+    done, look = activity(trace).compute, {"edgecolor": "white", "linewidth": 0.5}
+    forward = np.array([op.computes == "after" for op in trace.ops])[trace.op[done.event]]
+    widths = done.end_s - done.start_s
+    for stage in range(stages):
+        for way, colour in ((forward, BLUE), (~forward, PURPLE)):
+            one = np.flatnonzero((done.worker == stage) & way)[:micro_batches]
+            axes.barh(stage + 1, widths[one], 0.82, done.start_s[one], color=colour, **look)
+    if schedule == "1f1b":  # the last stage goes forward and backward at once
+        axes.barh(stages, np.ones(one.size), 0.82, done.start_s[one], color=BLUE, **look)
+    last = makespan(schedule, stages, micro_batches)
+    axes.axvline(last, **GUIDE)
+    axes.set(xlim=(0, 34), yticks=range(1, stages + 1), xlabel=f"time (forward passes); a step: {last:g}")
+    axes.set(ylabel="stage", title=title)
+    axes.invert_yaxis()
+    axes.grid(visible=False)
+
+
+def draw(runs):
+    note = (
+        "A pass: forward, gradients of the inputs, gradients of the weights, one unit of time each; messages take none. Top: 8 "
+        "micro-batches in 4 stages; blue forward, purple backward (left: both gradients; right: of the weights alone, when the "
+        "error has come from the last stage). Markers are read off timelines, lines are closed forms. A schedule without a "
+        "bubble (zero-bubble) takes 3 M: against it 1.5 is all that is gained, at whatever accuracy direct feedback alignment "
+        f"has. Unit: {UNIT.name}, {FRAMES_PER_S:g} frames/s, one frame a token, one unit for {DEVICES} stages on "
+        f"devices of {FLOPS_PER_S / 1e12:g} TFLOP/s (achieved); dashed: break-even, nothing overlapped and without a flush; with "
+        "linear readout or more bits a token takes several frames. A simulation: no unit was run."
+    )
+    title = "Pipelines without a backward pass"
+    with canvas(title, rows=2, columns=3, panel=(4.1, 3.1), note=note) as (figure, grid):
+        (before, after, steps), (following, unit, even) = grid
+        draw_passes(before, "1f1b", "Backpropagation, 1F1B: 3 (M + P - 1)")
+        draw_passes(after, "dfa", "Feedback, broadcast: (P - 1) + 2 M")
+
+        for m, colour in COLOURS.items():
+            steps.plot(range(2, 33), [closed(p, m) for p in range(2, 33)], color=colour, label=f"M = {m}")
+            steps.plot(STAGES, [speed_up(p, m) for p in STAGES], "o", color=colour, markersize=3.5)
+        steps.set(xscale="log", xlabel="stages P", ylabel="1F1B / feedback", title="Makespan of one step")
+        ticks(steps, STAGES)
+
+        chosen = (1, 2, 4, 8, 16, 32, 64)
+        for p, colour in ((4, BLUE), (8, RED), (16, PURPLE)):
+            values = [closed(p, m, "period") for m in range(1, 65)]
+            following.plot(range(1, 65), values, color=colour, label=f"P = {p}")
+            values = [period("1f1b", p, m) / period("dfa", p, m) for m in chosen]
+            following.plot(chosen, values, "o", color=colour, markersize=3.5)
+        following.set(xscale="log", xlabel="micro-batches of a step, M", ylabel="1F1B / feedback")
+        following.set_title("Steps one after the other")
+        ticks(following, chosen)
+
+        alone = break_even_parameters(1, FLOPS_PER_S)
+        sizes, marked = np.geomspace(2e8, 1e11, 80), np.geomspace(2e8, 1e11, 10)
+        for m, colour in ((1, GREY), (8, RED), (32, PURPLE)):
+            unit.plot(sizes, [closed(DEVICES, m, **times(n)) for n in sizes], color=colour, label=f"M = {m}")
+            values = [speed_up(DEVICES, m, **times(n)) for n in marked]
+            unit.plot(marked, values, "o", color=colour, markersize=3.5)
+        pass_s, feedback_s = times(sizes).values()
+        unit.plot(sizes, np.minimum(1.5, 3 * pass_s / feedback_s), "--", color=INK, label="no flush")
+        unit.plot(marked, [without_flush(n) for n in marked], "s", color=INK, markersize=3)
+        for where in (alone, DEVICES / 3 * alone):
+            unit.axvline(where, **GUIDE)
+        unit.set(xlabel="parameters that a token passes", ylabel="1F1B / feedback with unit")
+        unit.set(xscale="log", yscale="log", title=f"One unit for {DEVICES} stages")
+        ticks(unit, y=(0.03, 0.1, 0.3, 1, 3))
+
+        speeds = np.geomspace(1e12, 1e15, 50)
+        for k, colour in ((1, BLUE), (2, RED), (4, PURPLE), (12, GREY)):
+            values = break_even_parameters(k, speeds)
+            even.plot(speeds / 1e12, values, color=colour, label=f"{k} frame{'s' * (k > 1)} a token")
+        even.set(xlabel="TFLOP/s that one unit serves", ylabel="parameters that a token passes")
+        even.set(xscale="log", yscale="log", title="Break-even, nothing overlapped")
+        for axes in (steps, following, unit, even):
+            axes.legend(fontsize=7.5)
+    return figure
+
+
+def claims(runs):
+    targets = "targets (event-simulated with an independent implementation)"
+    hand = "targets: k F / 2 f, skipping one pass against the frames of a token"
+    own = "closed form of decentral.cost.pipeline"
+    checked = Claims("Optical", source=targets, tag="derived", tier="exact")
+    every = [(p, m) for p in STAGES for m in MICRO_BATCHES]
+    for words, schedule, right in (
+        ("of 1F1B is 3 (M + P - 1)", "1f1b", lambda p, m: 3 * (m + p - 1)),
+        ("of GPipe is 3 (M + P - 1)", "gpipe", lambda p, m: 3 * (m + p - 1)),
+        ("with broadcast errors is (P - 1) + 2 M", "dfa", lambda p, m: p - 1 + 2 * m),
+    ):
+        away = max(abs(makespan(schedule, p, m) - right(p, m)) for p, m in every)
+        checked.check("T21", f"Makespan {words}: largest error over all P, M", (0, 0), away)
+    for p, listed in TABLE.items():
+        checked.check("T21", f"Speed-up of a step, M = 8, P = {p}", near(listed, 0.005), speed_up(p, 8))
+
+    bubbles = max(abs(period("dfa", p, m) - 2 * m) for p, m in every if m >= p)
+    shared = without_flush(DEVICES / 3 * break_even_parameters(1, FLOPS_PER_S))
+    for words, accepted, measured, source in (
+        ("Speed-up of a step, M = 1, P = 8", (2.665, 2.67), speed_up(8, 1), targets),
+        ("Speed-up of a step, P = 2, M = 256: towards 1.5", (1.5, 1.51), speed_up(2, 256), targets),
+        ("Speed-up of a step, P = 256, M = 1: towards 3", (2.98, 3), speed_up(256, 1), targets),
+        ("Steps one after the other have no bubble where M >= P: largest error of the period 2 M", (0, 0), bubbles, own),
+        ("A unit that takes 2 - 2/M passes for an error is hidden: makespan, P = M = 8", (23, 23),
+         makespan("dfa", 8, 8, feedback_s=1.75), own),
+        ("A unit that takes 4.5 passes makes a step as slow as 1F1B: ratio, P = M = 8", (1, 1), speed_up(8, 8, 1.0, 4.5), own),
+        ("Break-even parameters, 10 TFLOP/s, 1 frame a token", (2.55e9, 2.65e9), break_even_parameters(1, 10e12), hand),
+        ("Break-even parameters, 100 TFLOP/s, 2 frames a token", (4.5e10, 5.5e10), break_even_parameters(2, 100e12), hand),
+        ("Break-even parameters, 400 TFLOP/s, 2 frames a token", (1.5e11, 2.5e11), break_even_parameters(2, 400e12), hand),
+        ("One unit for 8 stages that never flush breaks even at P/3 as many parameters: ratio of rates there",
+         (1 - 1e-6, 1 + 1e-6), shared, own),
+    ):  # fmt: skip
+        checked.check("T21", words, accepted, measured, source=source)
+    return checked

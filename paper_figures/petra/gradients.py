@@ -1,0 +1,163 @@
+"""PETRA, appendix B: how far its gradients point where backpropagation's do, by stage, learning rate and accumulation."""
+
+import dataclasses
+from functools import cache, partial
+
+import jax
+import numpy as np
+
+import decentral
+from decentral.algorithm import PETRA
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import BLUE, PURPLE, RED, YELLOW
+from decentral.problem import StagedProblem, mlp
+from decentral.topology import named
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, LOCKSTEP
+
+EXPERIMENTS = ()
+J, MOMENTUM = 10, 0.9
+SETTINGS = {(1, 0.0025): BLUE, (1, 0.005): PURPLE, (1, 0.01): RED, (4, 0.01): YELLOW}
+"""Backward passes to an update, and learning rate."""
+STARTS = {False: (300, 700, 1100), True: (40,)}
+"""First batches of the blocks of batches that are looked at; small run or not."""
+BATCHES, SEEDS = 20, {False: 6, True: 1}
+
+
+class SameBatches(StagedProblem):
+    """Batch ``count`` is the same whatever the key: the exact gradients below are of the batches of the run."""
+
+    def batch(self, shards, shard, key, count):
+        return super().batch(shards, shard, jax.random.key(1), count)
+
+
+@cache
+def problem(seed: int) -> SameBatches:
+    drawn = mlp(
+        J, data="clusters", hidden=(32,), activation="tanh", blocks=J - 2, reversible=True, pipeline=True,
+        initialisation="lecun_normal", batch_size=32, seed=seed,
+    )  # fmt: skip
+    fields = [field.name for field in dataclasses.fields(drawn) if field.init]
+    return SameBatches(**{name: getattr(drawn, name) for name in fields})
+
+
+@partial(jax.jit, static_argnums=0)
+def exact(problem, params, count):
+    """Gradients of batches ``count`` at ``params``, both with a leading axis."""
+    key = jax.random.key(0)
+    return jax.lax.map(lambda one: problem.gradient(one[0], problem.shards, 0, key, one[1]), (params, count))
+
+
+def by_stage(tree) -> list[np.ndarray]:
+    """Of {kind: leaves ``(rows, stages, ...)``} an array ``(rows, numbers)`` for each stage."""
+    places = [("stem", 0), *(("block", j) for j in range(J - 2)), ("head", 0)]
+    stages = [[np.asarray(leaf)[:, place] for leaf in jax.tree.leaves(tree[kind])] for kind, place in places]
+    return [np.concatenate([leaf.reshape(len(leaf), -1) for leaf in stage], axis=1) for stage in stages]
+
+
+def cosine(u: np.ndarray, v: np.ndarray) -> float:
+    """Mean over the rows."""
+    u, v = u.astype(float), v.astype(float)
+    return float(np.mean((u * v).sum(1) / np.linalg.norm(u, axis=1) / np.linalg.norm(v, axis=1)))
+
+
+@cache
+def cosines(k: int, learning_rate: float, seed: int, smoke: bool) -> np.ndarray:
+    """``(3, J)``: PETRA with the exact gradient at weights of now, with that at weights of forward passes, and of those two.
+
+    Lock-step: batch b passes stage j (from 0) forward in tick b + j and backward in tick b + 2 (J - 1) - j. A record in the
+    middle of a tick has the parameters of all its passes, the next one what its backward passes made of them.
+    """
+    length, batch = BATCHES + 2 * (J - 1) + 1, np.arange(BATCHES)
+    ticks = np.concatenate([start + np.arange(length) for start in STARTS[smoke]])
+    optimizer = decentral.Optimizer(kind="sgd", learning_rate=learning_rate, momentum=MOMENTUM)
+    states = decentral.simulate(
+        problem(seed),
+        named("pipelines", n=J, stages=J),
+        PETRA(optimizer=optimizer, accumulate=k, variant="petra"),
+        LOCKSTEP,
+        stop=float(ticks[-1] + 1),
+        record=decentral.Record(times_s=tuple(ticks + 0.5), evaluate=False, states=True),
+        seeds=[seed],
+    ).states
+
+    def going_forward(kind, leaf):
+        first = {"stem": 0, "block": 1, "head": J - 1}[kind]
+        return np.stack([leaf[batch + first + i, i] for i in range(leaf.shape[1])], axis=1)
+
+    found = []
+    for block, start in enumerate(STARTS[smoke]):
+        counts = (start + batch).astype(np.uint32)
+        records = states[block * length : (block + 1) * length]
+        of = jax.tree.map(lambda *leaves: np.concatenate(leaves), *records)
+        params = {kind: state.x for kind, state in of.items()}
+        buffers = by_stage({kind: state.optimizer[0].trace for kind, state in of.items()})
+        seen = {kind: jax.tree.map(partial(going_forward, kind), tree) for kind, tree in params.items()}
+        at_forward = by_stage(exact(problem(seed), seen, counts))
+        for j in range(J):
+            tick = batch + 2 * (J - 1) - j
+            now = jax.tree.map(lambda leaf, tick=tick: leaf[tick], params)
+            at_now = by_stage(exact(problem(seed), now, counts))[j]
+            emitted = buffers[j][tick + 1] - MOMENTUM * buffers[j][tick]
+            if k > 1:  # an update takes the whole sum and empties it
+                total = by_stage({kind: state.total for kind, state in of.items()})[j]
+                update = ((counts + 1) % k == 0)[:, None]
+                emitted = np.where(update, emitted, total[tick + 1]) - total[tick]
+            pairs = (emitted, at_now), (emitted, at_forward[j]), (at_forward[j], at_now)
+            found.append([cosine(*pair) for pair in pairs])
+    return np.reshape(found, (-1, J, 3)).mean(0).T
+
+
+def all_seeds(setting: tuple[int, float], smoke: bool) -> np.ndarray:
+    """``(seeds, 3, J)``."""
+    return np.array([cosines(*setting, seed, smoke) for seed in range(SEEDS[smoke])])
+
+
+def draw(runs):
+    blocks = ", ".join(f"{start + 1:,}" for start in STARTS[runs.smoke])
+    note = (
+        f"Reversible tanh network of {J} stages in lock-step, momentum {MOMENTUM}. Mean over the {BATCHES} batches from "
+        f"each of {blocks} on, and over {SEEDS[runs.smoke]} seeds; bands: all. PETRA's gradients are differences of momentum "
+        "buffers; exact gradients are backpropagation of the same batch, with all stages' weights at the time of the update, or "
+        "each stage's at the time of its forward pass. Dashed: the latter against the former, on PETRA's way: what a method that "
+        "stores weights and activations would apply."
+    )
+    with canvas("Where PETRA's gradients point", columns=2, panel=(4.9, 3.4), note=note) as (figure, (row,)):
+        for setting, colour in SETTINGS.items():
+            found, label = all_seeds(setting, runs.smoke), "k = {}, rate {:g}".format(*setting)
+            for axes, values in zip(row, (found[:, 0], found[:, 1]), strict=True):
+                curve(axes, range(J), values, color=colour, marker="o", markersize=3.5, label=label)
+            row[0].plot(found[:, 2].mean(0), **GUIDE | {"color": colour})
+        row[0].set(title="With the gradient at the weights of now", ylabel="cosine", ylim=(None, 1.01))
+        row[1].set(title="With the gradient at forward-time weights", ylabel="cosine")
+        for axes in row:
+            axes.set(xlabel="stage", xticks=range(J), xticklabels=["stem", *range(2, J), "head"])
+        row[1].legend(loc="lower right")
+    return figure
+
+
+def claims(runs):
+    source = "targets (measured with an independent implementation, other data)"
+    checked = Claims("PETRA", source=source, tag="derived", tier="toy network")
+    found = {setting: all_seeds(setting, runs.smoke) for setting in SETTINGS}
+    now = "cosine with the gradient at weights of now"
+    forward = "cosine with the gradient at forward-time weights"
+    inner = slice(1, J - 1)
+    for rate, first, last in ((0.0025, 0.95, 0.99), (0.005, 0.90, 0.95), (0.01, 0.75, 0.92)):
+        for block, listed in ((1, first), (J - 2, last)):
+            statement = f"k = 1, rate {rate:g}: {now}, block {block} of {J - 2} ({listed:g} measured before)"
+            accepted = near(listed, 0.08) if listed < 0.92 else (listed - 0.08, None)
+            checked.check("P7", statement, accepted, found[1, rate][:, 0, block], rule="meets")
+    statement = f"k = 4, rate 0.01: {now}, smallest of the blocks"
+    checked.check("P7", statement, (0.98, None), found[4, 0.01][:, 0, inner].min(1))
+    for (k, rate), values in found.items():
+        statement = f"k = {k}, rate {rate:g}: {forward}, smallest of the blocks"
+        checked.check("P7", statement, (0.97 if rate <= 0.005 else 0.94, None), values[:, 1, inner].min(1))
+    closer = found[1, 0.01][:, 0, inner].mean(1) - found[1, 0.01][:, 2, inner].mean(1)
+    known = {"source": "appendix B of the camera-ready version (secondary source)", "tag": "recalled"}
+    statement = (
+        "k = 1, rate 0.01: PETRA is closer to the gradient at weights of now than delayed gradients that store all: "
+        "difference of cosines, mean of the blocks"
+    )
+    checked.check("P7", statement, (0, None), closer, **known)
+    return checked

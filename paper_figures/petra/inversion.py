@@ -1,0 +1,100 @@
+"""PETRA, inversion: how much of its input a chain of reversible blocks gets back in float32, by depth."""
+
+from functools import cache
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.analysis.canvas import canvas, curve
+from decentral.analysis.plots import BLUE, GREY, PURPLE, RED
+from decentral.problem import residual
+from decentral.problem.layers import dense, layers
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, series, ticks
+
+EXPERIMENTS = ()
+WIDTH, BATCH, DRAWS = 32, 32, 5
+DEPTHS = (1, 2, 4, 8, 16, 32, 64, 128)
+COLOURS = {(0.5, "float32"): BLUE, (1.0, "float32"): RED, (2.0, "float32"): PURPLE, (1.0, "float64"): GREY}
+LISTED = {(8, 1.0): 3e-7, (32, 1.0): 2e-6, (128, 1.0): 1e-4, (128, 2.0): 7e-3}
+"""Depth and gain -> error that was measured before."""
+
+
+@cache
+def chain(precision: str):
+    """(depth, gain) -> ``(draws,)`` errors; one program for all depths, which are short to run and slow to compile."""
+    layer = layers("lecun_normal")
+    block = residual(
+        lambda key: layer(key, (WIDTH, WIDTH)), lambda p, x: jnp.tanh(dense(p, x)), reversible=True
+    )
+
+    def missed(depth, gain, key):
+        keys = jax.random.split(key, DEPTHS[-1] + 2)
+        params = jax.tree.map(lambda leaf: (gain * leaf).astype(precision), jax.vmap(block.init)(keys[2:]))
+        x = tuple(jax.random.normal(k, (BATCH, WIDTH), "float32").astype(precision) for k in keys[:2])
+
+        def own(j):
+            return jax.tree.map(lambda leaf: leaf[j], params)
+
+        y = jax.lax.fori_loop(0, depth, lambda j, x: block.apply(own(j), x), x)
+        back = jax.lax.fori_loop(0, depth, lambda j, y: block.inverse(own(depth - 1 - j), y), y)
+        x, back = jnp.stack(x), jnp.stack(back)
+        return jnp.max(jnp.abs(back - x)), jnp.max(jnp.abs(x))
+
+    return jax.jit(jax.vmap(missed, (None, None, 0)))
+
+
+@cache
+def largest(depth: int, gain: float, precision: str = "float32") -> np.ndarray:
+    """``(2, draws)`` largest |x - inverse(apply(x))| and largest |x|, of normal inputs."""
+    with jax.enable_x64(precision == "float64"):
+        keys = jax.vmap(jax.random.key)(np.arange(DRAWS, dtype=np.uint32))
+        return np.array(chain(precision)(depth, np.float32(gain), keys), float)
+
+
+def errors(depth: int, gain: float, precision: str = "float32") -> np.ndarray:
+    """``(draws,)`` the ratio of the two: the package tries out inverses by the same measure."""
+    return np.divide(*largest(depth, gain, precision))
+
+
+def draw(runs):
+    note = (
+        f"Blocks (x, xt) -> (xt + tanh(x W), x) of width {WIDTH}, W normal with deviation gain / sqrt({WIDTH}); forward through "
+        f"all of them, then back by the inverses. Largest error of {BATCH} normal inputs over the largest input: geometric mean "
+        f"and range of {DRAWS} draws. Crosses: what was measured before, with other draws. Dashed: float32 stays below it up to "
+        "32 blocks, gain at most 1."
+    )
+    with canvas("Reversible blocks in float32", panel=(5.4, 3.5), note=note) as (figure, ((axes,),)):
+        for (gain, precision), colour in COLOURS.items():
+            found = np.transpose([errors(depth, gain, precision) for depth in DEPTHS])
+            look = series(f"{precision}, gain {gain:g}", colour, marker="o", markersize=4)
+            curve(axes, DEPTHS, found, geometric=True, **look)
+        for (depth, gain), listed in LISTED.items():
+            axes.plot(depth, listed, "x", color=COLOURS[gain, "float32"], markersize=8, markeredgewidth=1.8)
+        axes.plot([1, 32], [1e-5, 1e-5], **GUIDE)
+        axes.set(xscale="log", yscale="log", xlabel="blocks", ylabel="error of the inputs (relative)")
+        ticks(axes, DEPTHS)
+        axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5))
+    return figure
+
+
+def claims(runs):
+    checked = Claims("PETRA", source="targets", tag="derived", tier="exact")
+    mild = [(depth, gain) for depth in DEPTHS if depth <= 32 for gain in (0.5, 1.0)]
+    statement = "float32, up to 32 blocks, gain at most 1: largest error over the largest input"
+    note = (
+        f"the largest error itself, of normal inputs, is {max(largest(*case)[0].max() for case in mild):.2g}"
+    )
+    checked.check("P8", statement, (0, 1e-5), max(errors(*case).max() for case in mild), note=note)
+    source = "targets (measured with other draws): within a factor of five"
+    for (depth, gain), listed in LISTED.items():
+        found, accepted = np.log10(errors(depth, gain)), near(np.log10(listed), 0.7)
+        statement = (
+            f"float32, {depth} blocks, gain {gain:g}: inversion error ({listed:.0e} measured before), log10"
+        )
+        checked.check("P8", statement, accepted, found, source=source, note=f"{10 ** found.mean():.1e}")
+    growth = np.log10(errors(128, 1.0).mean() / errors(8, 1.0).mean())
+    statement = "float32, gain 1: the error grows with depth: log10 of that of 128 blocks over that of 8"
+    checked.check("P8", statement, (1, None), growth)
+    return checked

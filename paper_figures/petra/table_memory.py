@@ -1,0 +1,162 @@
+"""PETRA, tables 1 and 3: what methods cost in theory, and the bytes of a RevNet's stages."""
+
+from functools import cache
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.analysis import pipeline
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, GREY, INK, RED, SILVER, YELLOW
+from decentral.protocol import Time
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import LOCKSTEP, bars, pipeline_trace
+
+EXPERIMENTS = ()
+BATCH = 64
+KEPT = {  # (inputs, parameters): name, colour; GB of RevNet50 by table 3, and by the analytic function of the authors' code
+    (True, True): ("inputs and parameters", GREY, 44.5, 44.45),
+    (True, False): ("inputs", BLUE, 43.6, 43.58),
+    (False, True): ("parameters", YELLOW, 21.2, 21.20),
+    (False, False): ("none: PETRA", RED, 20.3, 20.33),
+}
+TABLE = {  # activations, parameters, sent, FLOPs, time
+    "backprop": ("FG", "1", "1", "3 J", "3 J"),
+    "reversible backprop": ("0", "1", "4", "4 J", "4 J"),
+    "delayed gradients": ("2(J-j) FG", "2(J-j)/k", "1", "3 J", "2"),
+    "the same, checkpoints": ("2(J-j)", "1", "1", "4 J", "3"),
+    "PETRA": ("0", "1", "4", "4 J; code: 5 J", "3"),
+}
+
+
+class StageSize(NamedTuple):
+    """One stage of a network, in numbers."""
+
+    parameters: int
+    statistics: int  # running means and variances of its batch norms
+    inputs: int  # of one sample: one stream of a reversible stage, both of one that changes the shape
+    reversible: bool  # False where inputs have to be remembered (the stem's are the samples, which are not)
+
+
+def revnet_sizes(depth: int) -> list[StageSize]:
+    """The stages of RevNet18 and 50 on ImageNet as in the authors' code (read): stem, residual blocks, head.
+
+    Two streams of a ResNet's channels, one residual function for each block. Where it changes the shape, a block of two
+    convolutions (18) projects one stream, and a bottleneck (50) both. RevNet18: 12.2 M parameters, 50: 30.4.
+    """
+    blocks = {18: (2, 2, 2, 2), 50: (3, 4, 6, 3)}
+    norm = 2  # of a channel: scale and shift, or mean and variance
+    sizes = [StageSize(3 * 128 * 49 + 128 * norm, 128 * norm, 3 * 224 * 224, True)]
+    channels, side = 64, 56
+    for group, count in enumerate(blocks[depth]):
+        hidden = 64 << group
+        out = 4 * hidden if depth == 50 else hidden
+        for _ in range(count):
+            changes = channels != out
+            if depth == 50:
+                weights, norms = channels * hidden + 9 * hidden * hidden + hidden * out, 2 * hidden + out
+            else:
+                weights, norms = 9 * channels * out + 9 * out * out, 2 * out
+            projections = changes * (2 if depth == 50 else 1)
+            weights, norms = weights + projections * channels * out, norms + projections * out
+            inputs = (1 + changes) * channels * side * side
+            sizes.append(StageSize(weights + norm * norms, norm * norms, inputs, not changes))
+            side = side // 2 if changes and group else side
+            channels = out
+    sizes.append(StageSize(2 * channels * 1000 + 1000, 0, channels * side * side, True))
+    return sizes
+
+
+def gigabytes(depth: int, kept: tuple[bool, bool]) -> float:
+    """Of all stages by the formula of the authors' code (read), with k = 1 and 4 bytes to a number: table 3.
+
+    It counts no optimizer, and nothing that is remembered inside a stage; the figure's note says what it does count.
+    """
+    keep_inputs, keep_parameters = kept
+    numbers = 0
+    for behind, size in enumerate(reversed(revnet_sizes(depth))):  # J - j
+        numbers += size.parameters + size.statistics + BATCH * size.inputs
+        numbers += 2 * behind * BATCH * size.inputs * (keep_inputs or not size.reversible)
+        numbers += 2 * behind * size.parameters * keep_parameters
+    return 4.0 * numbers / 1e9
+
+
+def saved(depth: int, kept: tuple[bool, bool]) -> float:
+    """Per cent of what both buffers take."""
+    return 100 * (1 - gigabytes(depth, kept) / gigabytes(depth, (True, True)))
+
+
+@cache
+def of_stages() -> dict[str, np.ndarray]:
+    """GB at each stage of RevNet50 with batches in flight as a lock-step timeline has them: label -> ``(stages,)``."""
+    sizes = revnet_sizes(50)
+    flying = pipeline.in_flight(pipeline_trace(LOCKSTEP, len(sizes), Time(6.0 * len(sizes))))
+    model = 4.0 * np.array([size.parameters + size.statistics for size in sizes])
+    inputs = 4.0 * BATCH * np.array([size.inputs for size in sizes])
+    kept = np.array([not size.reversible for size in sizes])
+    petra = pipeline.stage_bytes(flying, model, np.where(kept, inputs, 0))[0] + np.where(kept, 0, inputs)
+    return {"all inputs kept": pipeline.stage_bytes(flying, model, inputs)[0] / 1e9, "PETRA": petra / 1e9}
+
+
+def draw(runs):
+    note = (
+        "Batch 64, float32, k = 1. Table 3 (strokes) is a formula of the authors' code, no measurement: parameters, a batch of "
+        "inputs, 2(J - j) batches more where inputs are kept, 2(J - j) copies of the parameters where these are. It counts one "
+        "of a reversible stage's two streams. By stage: the same sizes with the batches in flight of a lock-step timeline. "
+        "Table 1, of stage j of J: a backward pass is two forward passes, in units of which FLOPs and mean time for a batch are; "
+        "FG is what a pass keeps for going backward, in units of a stage's input; FLOPs of PETRA's code from the code."
+    )
+    with canvas("What PETRA keeps", rows=2, columns=2, panel=(5.6, 2.9), note=note) as (figure, grid):
+        (fifty, stages), (eighteen, table) = grid
+        names, colours, listed, _ = zip(*KEPT.values(), strict=True)
+        for axes, depth in ((fifty, 50), (eighteen, 18)):
+            notes = [f"{gigabytes(depth, kept):.2f} GB ({saved(depth, kept):.1f} % less)" for kept in KEPT]
+            bars(axes, names, [gigabytes(depth, kept) for kept in KEPT], colours, notes)
+            axes.set(title=f"RevNet{depth}, by what is kept", xlabel="GB in all stages")
+        fifty.plot(listed, names, "|", color=INK, markersize=16)
+        j = np.arange(1, 19)
+        for label, colour, x in (("all inputs kept", BLUE, j - 0.2), ("PETRA", RED, j + 0.2)):
+            stages.bar(x, of_stages()[label], width=0.4, color=colour, label=label)
+        stages.set(title="RevNet50, by stage", xlabel="stage j", ylabel="GB", yscale="log", ylim=(0.004, 30))
+        stages.set_xticks(j)
+        stages.legend(loc="upper right", ncols=2)
+        table.axis("off")
+        table.set_title("Table 1: costs of a stage")
+        drawn = table.table(
+            [(name, *cells) for name, cells in TABLE.items()],
+            edges="horizontal", cellLoc="left", colLoc="left",
+            colLabels=("", "activations", "parameters", "sent", "FLOPs", "time"),
+            colWidths=(0.37, 0.16, 0.15, 0.07, 0.18, 0.08), bbox=(-0.04, 0.05, 1.06, 0.95),
+        )  # fmt: skip
+        drawn.auto_set_font_size(False)
+        drawn.set_fontsize(7.5)
+        for cell in drawn.get_celld().values():
+            cell.set(edgecolor=SILVER, linewidth=0.5)
+            cell.PAD = 0.02
+    return figure
+
+
+def claims(runs):
+    checked = Claims("PETRA", source="table 3", tag="read", tier="exact")
+    code = {"source": "output of the authors' analytic function", "tag": "code"}
+    for kept, (words, _, listed, exact) in KEPT.items():
+        statement = f"RevNet50, batch 64, kept: {words} (GB)"
+        checked.check("P5", statement, near(listed, 0.051), gigabytes(50, kept))
+        checked.check("P5", statement, near(exact, 0.005), gigabytes(50, kept), **code)
+    for kept, words, listed in (
+        ((True, False), "inputs alone are kept", 2.0),
+        ((False, True), "parameters alone are kept", 52.3),
+        ((False, False), "neither is kept (PETRA)", 54.3),
+    ):
+        checked.check("P5", f"RevNet50: saved where {words} (%)", near(listed, 0.051), saved(50, kept))
+    for kept, exact in ((True, True), 4.94), ((False, False), 2.17):
+        statement = f"RevNet18, batch 64, kept: {KEPT[kept][0]} (GB)"
+        checked.check("P5", statement, near(exact, 0.005), gigabytes(18, kept), **code)
+    sizes = revnet_sizes(50)
+    waits = (2 * (len(sizes) - 1 - j) * size.inputs for j, size in enumerate(sizes) if not size.reversible)
+    statement = "RevNet50 with PETRA: queues of the stages that are not reversible (GB)"
+    checked.check("P5", statement, (18.25, 18.35), 4e-9 * BATCH * sum(waits), **code)
+    statement = "RevNet50 with PETRA from a trace: all stages together (GB)"
+    own = {"source": "batches in flight counted in a trace times the sizes", "tag": "derived"}
+    checked.check("P5", statement, (20.325, 20.335), of_stages()["PETRA"].sum(), **own)
+    return checked

@@ -1,0 +1,146 @@
+"""PETRA, throughput: J times vs non-pipelined model parallelism, and what is left of that vs schedules that are pipelined."""
+
+from functools import cache
+
+import numpy as np
+
+from decentral.analysis.canvas import canvas
+from decentral.analysis.plots import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
+from decentral.analysis.timeline import throughput
+from decentral.protocol import Gradients, Pipeline
+from decentral.timing import Cluster, Links
+from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks
+
+EXPERIMENTS = ()
+DEPTHS = (2, 4, 8, 16, 32)
+PARALLEL = "Speed-up vs non-pipelined model parallelism"
+BACKPROP = Pipeline(schedule="backprop")
+REVERSIBLE = Pipeline(schedule="backprop", reconstruct=1.0, turn=4.0)
+"""All J stages reconstruct, as the paper counts: 4 J."""
+ONE_STREAM = Pipeline(streams=1)
+SCHEDULES = {  # J -> what runs, over what, colour, line
+    "two streams": (lambda J: Pipeline(), BACKPROP, RED, "-"),
+    "two streams, window J": (lambda J: Pipeline(window=J), BACKPROP, RED, ":"),
+    "one shared stream": (lambda J: ONE_STREAM, BACKPROP, ORANGE, "-"),
+    "vs reversible backprop": (lambda J: Pipeline(), REVERSIBLE, SILVER, "--"),
+}
+MICRO_BATCHES = (1, 2, 4, 8, 16, 32, 64, 128)
+PIPES = {4: BLUE, 8: PURPLE, 16: YELLOW}
+
+
+@cache
+def rate(protocol: Pipeline, stages: int, latency: float = 0, slow: int = -1, factor: float = 1) -> float:
+    """Batches in the time of a forward pass, read off a timeline, over whole windows or flushes."""
+    speeds = tuple(1 / factor if j == slow else 1.0 for j in range(stages))
+    window = 2 * stages - 1 if protocol.window in (None, "unlimited") else int(protocol.window)
+    cycle = protocol.micro_batches or window
+    cluster = Cluster(speeds=speeds, links=Links(latency_s=latency))
+    trace = pipeline_trace(protocol, stages, Gradients(1 + 12 * max(cycle, stages)), cluster)
+    return throughput(trace, cycle).gradients_per_s
+
+
+def speed_up(protocol: Pipeline, stages: int, over: Pipeline = BACKPROP) -> float:
+    return rate(protocol, stages) / rate(over, stages)
+
+
+def petra_over_pipeline(micro_batches: int, stages: int) -> float:
+    """PETRA over 1F1B in closed form: (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec)."""
+    return (1 + (stages - 1) / micro_batches) * 3 / 4
+
+
+def over_1f1b(micro_batches: int, stages: int) -> float:
+    """PETRA's rate over 1F1B's, a stage doing one pass at a time on both sides."""
+    return speed_up(ONE_STREAM, stages, Pipeline(schedule="1f1b", micro_batches=micro_batches))
+
+
+def draw(runs):
+    note = (
+        "Unit of time: a forward pass of a stage; backward 2, reconstruction 1, the last stage's turn 3. Markers are read off "
+        "timelines; lines join them in the first panel, and are closed forms in the others. J x is a comparison vs non-pipelined "
+        "model parallelism, where one of J stages works at a time; 1F1B and zero-bubble keep all of them busy. They are compared "
+        "at equal batch and memory, a stage doing one pass at a time on both sides. Zero-bubble: closed form only (no bubble, "
+        "no reconstruction)."
+    )
+    with canvas("PETRA's throughput", rows=2, columns=2, panel=(4.4, 3.3), note=note) as (figure, grid):
+        (ratios, rivals), (latency, slow) = grid
+        for label, (protocol, over, colour, line) in SCHEDULES.items():
+            values = [speed_up(protocol(stages), stages, over) for stages in DEPTHS]
+            ratios.plot(DEPTHS, values, marker="o", markersize=4, color=colour, linestyle=line, label=label)
+        ratios.plot((1.6, 40), (1.6, 40), label="J", **GUIDE)
+        ratios.set(title=PARALLEL, xlabel="stages J", ylabel="speed-up", xscale="log", yscale="log")
+        ticks(ratios, DEPTHS, DEPTHS)
+
+        for stages, colour in PIPES.items():
+            closed = [petra_over_pipeline(m, stages) for m in range(1, 129)]
+            rivals.plot(range(1, 129), closed, color=colour, label=f"J = {stages}")
+            found = [over_1f1b(m, stages) for m in MICRO_BATCHES]
+            rivals.plot(MICRO_BATCHES, found, "o", color=colour, markersize=4)
+        rivals.axhline(1, color=INK, linewidth=0.8)
+        rivals.axhline(0.75, label="vs zero-bubble: 3/4", **GUIDE)
+        rivals.set(title="PETRA vs 1F1B, equal batch", xscale="log", yscale="log")
+        rivals.set(xlabel="micro-batches of an update, m", ylabel="PETRA / 1F1B (above 1: faster)")
+        ticks(rivals, MICRO_BATCHES, (0.75, 1, 2, 4, 8))
+
+        fine = np.linspace(0, 8, 200)
+        for window, colour, label in ((15, RED, "window 15 = 2J - 1"), (40, PURPLE, "window 40")):
+            # The slowest pass, or the window by a batch's way up and down.
+            latency.plot(fine, np.minimum(1 / 3, window / (31 + 14 * fine)), color=colour, label=label)
+            found = [rate(Pipeline(window=window), 8, late) for late in range(9)]
+            latency.plot(range(9), found, "o", color=colour, markersize=3.5)
+        latency.set(title="Slow links, J = 8", xlabel="latency of a message (forward passes)")
+        factors = (1.0, 1.5, 2.0, 3.0, 4.0)
+        for j, label, marker, size in ((0, "first", "o", 8), (3, "fourth", "s", 6), (7, "last", "^", 4)):
+            found = [rate(Pipeline(), 8, slow=j, factor=factor) for factor in factors]
+            look = {"color": RED, "markersize": size, "fillstyle": "none"}
+            slow.plot(factors, found, marker, label=f"the {label} stage", **look)
+        fine = np.linspace(1, 4, 50)
+        slow.plot(fine, 1 / (3 * fine), color=RED, linewidth=1, label="1 / (3 times slower)")
+        slow.set(title="One slow stage, J = 8", xlabel="times slower")
+        for axes in (latency, slow):
+            axes.set(ylabel="batches per unit of time", ylim=(0, 0.4))
+            axes.margins(x=0.04)
+        for axes in grid.flat:
+            axes.legend(fontsize=8)
+    return figure
+
+
+def claims(runs):
+    measured = "targets (measured with an independent implementation)"
+    checked = Claims("PETRA", source=measured, tag="derived", tier="exact")
+
+    def same(statement, ratios, **own):
+        """Ratios that are to be 1: the largest error."""
+        checked.check("P4", statement, (0, 1e-9), max(abs(ratio - 1) for ratio in ratios), **own)
+
+    table = {"source": "table 1", "tag": "read"}
+    statement = f"{PARALLEL} is J: largest relative error, J = 2 to 32"
+    same(statement, (speed_up(Pipeline(), stages) / stages for stages in DEPTHS), **table)
+    statement = "Rate is 1/3 for every J: largest relative error"
+    same(statement, (3 * rate(Pipeline(), stages) for stages in DEPTHS))
+    statement = "Speed-up vs reversible backprop of 4 J is 4/3 J: largest relative error"
+    note = "the last stage reconstructs too; where it does not, (4 J - 1) / 3"
+    ratios = (speed_up(Pipeline(), stages, REVERSIBLE) / stages * 3 / 4 for stages in DEPTHS)
+    same(statement, ratios, note=note, **table)
+    for words, most in (("one shared stream", 0.765), ("two streams, window J", 0.865)):
+        found = [speed_up(SCHEDULES[words][0](stages), stages) / stages for stages in DEPTHS]
+        for name, value in (("smallest", min(found)), ("largest", max(found))):
+            checked.check("P4", f"{PARALLEL} over J, {words}: {name}, J = 2 to 32", (0.745, most), value)
+    statement = "Without a window the rate is the same: largest relative error, J = 2, 4, 8"
+    same(statement, (3 * rate(Pipeline(window="unlimited"), stages) for stages in (2, 4, 8)))
+    for late, window, listed in ((1.0, 15, 1 / 3), (3.0, 15, 0.207), (6.0, 15, 0.132), (6.0, 40, 0.333)):
+        statement = f"Rate with a latency of {late:g}, J = 8, window {window}"
+        checked.check("P4", statement, near(listed, 0.002), rate(Pipeline(window=window), 8, late))
+    statement = "One stage two times slower: rate 1/6: largest relative error"
+    same(statement, (6 * rate(Pipeline(), 8, slow=j, factor=2.0) for j in (0, 3, 7)))
+    own = {"source": "closed form (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec)"}
+    equal = "PETRA vs 1F1B, equal memory and batch"
+    ratios = (over_1f1b(m, J) / petra_over_pipeline(m, J) for m in MICRO_BATCHES for J in PIPES)
+    same(f"{equal}, measured vs closed form: largest relative error", ratios, **own)
+    for words, m, accepted in (("slower", 64, (None, 1)), ("faster", 8, (1, None))):
+        statement = f"{equal}: PETRA is {words} with {m} micro-batches, J = 8: ratio of rates"
+        checked.check("P4", statement, accepted, over_1f1b(m, 8), **own)
+    statement = f"{PARALLEL} over J, code's two forward passes again, J = 8"
+    twice = round(speed_up(Pipeline(reconstruct=2.0), 8) / 8, 9)
+    checked.check("P4", statement, (0.75, 0.75), twice, source="3 / max(3, 4)")
+    return checked
