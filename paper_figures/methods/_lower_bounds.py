@@ -14,7 +14,7 @@ from decentral.errors import InvalidInput
 from decentral.experiment.entry import network_of
 from decentral.experiment.merging import precision
 from decentral.experiment.result import RunFolder
-from decentral.experiment.spec import Spec
+from decentral.experiment.spec import load_spec
 from decentral.problem import Problem
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.protocol import Network
@@ -97,12 +97,15 @@ def bounds_of(problem: Problem, network: Network, seed: int) -> Bounds:
     return Bounds(levels, np.where(differ, times.everyone_s, times.anyone_s), times.synchronous_s, problem.L)
 
 
-def bounds_of_run(spec: Spec, run: RunFolder, algorithm: str) -> dict[str, np.ndarray]:
+def bounds_of_run(run: RunFolder, algorithm: str) -> dict[str, np.ndarray]:
     """Return ``time_s`` and the bounds of :meth:`Bounds.at` at the record times of one algorithm, each ``(seeds, records)``.
 
     Raises:
-        InvalidInput: The theorems do not cover the problem or the cluster of the spec.
+        InvalidInput: The theorems do not cover the problem or the cluster of the run.
     """
+    spec = load_spec(
+        run.path / "spec.toml"
+    )  # Unlike the packaged spec, this one has the tuned learning rates.
     time_s, gaps = run.metric(algorithm, "time_s"), run.metric(algorithm, "suboptimality")[:, 0]
     protocol, method, per_seed = spec.protocols()[algorithm], spec.algorithms()[algorithm], []
     with precision(spec):

@@ -31,7 +31,7 @@ def draw(runs):
             axes.set(title=title, ylabel=r"$\|\nabla f\|^2$", yscale="log", ylim=(5e-4, 30))
             if axes is row[0]:
                 legend_above(axes, "Do we need asynchronous SGD? 16 workers, two of them 16 times slower", 7)
-            draw_bounds(axes, bounds_of_run(experiment.load_spec(smoke=runs.smoke), run, "all-reduce"))
+            draw_bounds(axes, bounds_of_run(run, "all-reduce"))
     return figure
 
 
@@ -48,7 +48,7 @@ def claims(runs):
             edge = edge_of_tuning(run, name, rival)
             ratio = paired(end[name], end[rival])
             checked.check("N5", f"{start} that of {words}", (None, 0.5), ratio, undecided=edge, **known)
-        bounds = bounds_of_run(CASES[case].load_spec(smoke=runs.smoke), run, name)
+        bounds = bounds_of_run(run, name)
         over = paired(end[name], bounds["bound_any"][:, -1])
         checked.check("N6", f"{start} the bound that noise sets for any method", (1.0, 10.0), over, **known)
     return checked
