@@ -935,7 +935,7 @@ def beside_scan(
 
     import decentral
     from decentral.engine.instructions import Draw
-    from decentral.experiment.entry import network_of
+    from decentral.simulation.api import network_of
 
     protocol, graph, algorithm, problem, time_s = simulation
     network = network_of(protocol, graph, algorithm, problem)

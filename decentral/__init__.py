@@ -34,10 +34,10 @@ if TYPE_CHECKING:
         cost,
         engine,
         errors,
-        experiment,
         hardware,
         learned,
         optical,
+        plotting,
         problem,
         protocol,
         testing,
@@ -83,32 +83,17 @@ if TYPE_CHECKING:
         pytree,
         static,
     )
+    from decentral.apps.coordinate_check import coordinate_check
+    from decentral.apps.gradient_tuning import tune_by_gradient
+    from decentral.apps.live.api import Processes, live
+    from decentral.apps.live.verification import verify
+    from decentral.apps.meta_training.run import meta_train
+    from decentral.apps.meta_training.tasks import ProblemTask
+    from decentral.apps.meta_training.trainer import PES, MetaTrained, MetaTrainingFailed
+    from decentral.apps.planner.command import plan
     from decentral.engine.ops import Op, Operand
     from decentral.engine.trace import Trace
     from decentral.errors import DecentralError, InvalidInput, ProtocolError, RunFailed, RunWarning
-    from decentral.experiment import (
-        Comparison,
-        Diverged,
-        ProblemTask,
-        Record,
-        Result,
-        Simulation,
-        Sweep,
-        load,
-        meta_train,
-        register,
-        replay,
-        simulate,
-        sweep,
-        tune_by_gradient,
-    )
-    from decentral.experiment.coordinates import coordinate_check
-    from decentral.experiment.devices import Devices
-    from decentral.experiment.live import Processes, live
-    from decentral.experiment.run import run
-    from decentral.experiment.verification import verify
-    from decentral.learned.meta_training import PES, MetaTrained, MetaTrainingFailed
-    from decentral.planning.command import plan
     from decentral.problem import Problem
     from decentral.protocol import (
         AllReduce,
@@ -128,6 +113,17 @@ if TYPE_CHECKING:
         SpanningTree,
         Time,
     )
+    from decentral.results.comparison import Comparison, load
+    from decentral.results.result import Result
+    from decentral.results.sweep import Sweep
+    from decentral.runner.run import run
+    from decentral.runner.sweep import sweep
+    from decentral.simulation.api import replay, simulate
+    from decentral.simulation.divergence import Diverged
+    from decentral.simulation.record import Record
+    from decentral.simulation.sharding import Devices
+    from decentral.simulation.simulation import Simulation
+    from decentral.spec.registry import register
     from decentral.timing import Cluster, Faults, Links
     from decentral.topology import DirectedTopology, Topology
 
@@ -142,17 +138,25 @@ _HOMES = {
     "decentral.engine.ops": "Op Operand",
     "decentral.engine.trace": "Trace",
     "decentral.errors": "DecentralError InvalidInput ProtocolError RunFailed RunWarning",
-    "decentral.experiment": (
-        "Comparison Diverged ProblemTask Record Result Simulation Sweep "
-        "load meta_train register replay simulate sweep tune_by_gradient"
-    ),
-    "decentral.experiment.coordinates": "coordinate_check",
-    "decentral.experiment.devices": "Devices",
-    "decentral.experiment.live": "Processes live",
-    "decentral.experiment.run": "run",
-    "decentral.experiment.verification": "verify",
-    "decentral.learned.meta_training": "PES MetaTrained MetaTrainingFailed",
-    "decentral.planning.command": "plan",
+    "decentral.results.comparison": "Comparison load",
+    "decentral.results.result": "Result",
+    "decentral.results.sweep": "Sweep",
+    "decentral.simulation.api": "replay simulate",
+    "decentral.simulation.divergence": "Diverged",
+    "decentral.simulation.record": "Record",
+    "decentral.simulation.simulation": "Simulation",
+    "decentral.spec.registry": "register",
+    "decentral.runner.sweep": "sweep",
+    "decentral.apps.gradient_tuning": "tune_by_gradient",
+    "decentral.apps.meta_training.run": "meta_train",
+    "decentral.apps.meta_training.tasks": "ProblemTask",
+    "decentral.apps.coordinate_check": "coordinate_check",
+    "decentral.simulation.sharding": "Devices",
+    "decentral.apps.live.api": "Processes live",
+    "decentral.runner.run": "run",
+    "decentral.apps.live.verification": "verify",
+    "decentral.apps.meta_training.trainer": "PES MetaTrained MetaTrainingFailed",
+    "decentral.apps.planner.command": "plan",
     "decentral.problem": "Problem",
     "decentral.protocol": (
         "AllReduce Federated Gradients Mailbox Network Overlapped Pipeline Poisson Recorded Rendezvous Rounds Server "
@@ -163,24 +167,117 @@ _HOMES = {
 }
 """Module -> the names that are loaded from it on first use."""
 _ROOMS = (
-    "algorithm", "analysis", "cost", "engine", "errors", "experiment", "hardware", "learned", "optical", "problem", "protocol",
+    "algorithm", "analysis", "cost", "engine", "errors", "plotting", "hardware", "learned", "optical", "problem", "protocol",
     "testing", "timing", "topology",
 )  # fmt: skip
 _HOME_OF = {name: home for home, names in _HOMES.items() for name in names.split()}
 
 __all__ = [
-    "ACCO", "ADOM", "ADPSGD", "CHOCO", "D2", "DADAO", "DFA", "DPSGD", "DPU", "EXTRA", "MSDA", "PES", "PETRA", "SGD", "SGP",
-    "WP", "A2CiD2", "Algorithm", "AllReduce", "AsyncLocalSGD", "Cluster", "Comparison", "Continuized", "DeMo",
-    "DecentralError", "DecoupledDiLoCo", "Devices", "DiLoCo", "DirectedTopology", "Diverged", "EventTriggered", "Faults",
-    "FedBuff", "Federated", "GASLoC", "Gossip", "GradientTracking", "Gradients", "HALoS", "InvalidInput", "Links", "LocalSGD",
-    "Mailbox", "MetaTrained", "MetaTrainingFailed", "MomentumLookAhead", "Network", "NoLoCo", "Node", "NodeProtocol", "Op",
-    "Operand", "Optimizer", "Overlapped", "Pipeline", "Poisson", "Problem", "ProblemTask", "Processes", "ProtocolError",
-    "Record", "Recorded", "Rendezvous", "Result", "Ringleader",
-    "Rounds", "RunFailed", "RunWarning", "Server", "Simulation", "SpanningTree", "SparseLoCo", "StreamingDiLoCo", "Sweep", "Time",
-    "Topology", "Trace", "algorithm", "analysis", "coordinate_check", "cost", "engine", "errors", "experiment",
-    "hardware", "learned", "live", "load", "meta_train", "optical", "plan",
-    "problem", "protocol", "pytree", "register", "replay", "run",
-    "simulate", "static", "sweep", "testing", "timing", "topology", "tune_by_gradient", "verify",
+    "ACCO",
+    "ADOM",
+    "ADPSGD",
+    "CHOCO",
+    "D2",
+    "DADAO",
+    "DFA",
+    "DPSGD",
+    "DPU",
+    "EXTRA",
+    "MSDA",
+    "PES",
+    "PETRA",
+    "SGD",
+    "SGP",
+    "WP",
+    "A2CiD2",
+    "Algorithm",
+    "AllReduce",
+    "AsyncLocalSGD",
+    "Cluster",
+    "Comparison",
+    "Continuized",
+    "DeMo",
+    "DecentralError",
+    "DecoupledDiLoCo",
+    "Devices",
+    "DiLoCo",
+    "DirectedTopology",
+    "Diverged",
+    "EventTriggered",
+    "Faults",
+    "FedBuff",
+    "Federated",
+    "GASLoC",
+    "Gossip",
+    "GradientTracking",
+    "Gradients",
+    "HALoS",
+    "InvalidInput",
+    "Links",
+    "LocalSGD",
+    "Mailbox",
+    "MetaTrained",
+    "MetaTrainingFailed",
+    "MomentumLookAhead",
+    "Network",
+    "NoLoCo",
+    "Node",
+    "NodeProtocol",
+    "Op",
+    "Operand",
+    "Optimizer",
+    "Overlapped",
+    "Pipeline",
+    "Poisson",
+    "Problem",
+    "ProblemTask",
+    "Processes",
+    "ProtocolError",
+    "Record",
+    "Recorded",
+    "Rendezvous",
+    "Result",
+    "Ringleader",
+    "Rounds",
+    "RunFailed",
+    "RunWarning",
+    "Server",
+    "Simulation",
+    "SpanningTree",
+    "SparseLoCo",
+    "StreamingDiLoCo",
+    "Sweep",
+    "Time",
+    "Topology",
+    "Trace",
+    "algorithm",
+    "analysis",
+    "coordinate_check",
+    "cost",
+    "engine",
+    "errors",
+    "hardware",
+    "learned",
+    "live",
+    "load",
+    "meta_train",
+    "optical",
+    "plan",
+    "plotting",
+    "problem",
+    "protocol",
+    "pytree",
+    "register",
+    "replay",
+    "run",
+    "simulate",
+    "static",
+    "sweep",
+    "testing",
+    "timing",
+    "topology",
+    "tune_by_gradient",
+    "verify",
 ]  # fmt: skip
 
 

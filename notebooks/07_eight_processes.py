@@ -25,7 +25,7 @@ import matplotlib.pyplot as plt
 
 import decentral
 from decentral import analysis, problem, topology
-from decentral.analysis.calibration import write_cluster
+from decentral.analysis.fit_cluster import write_cluster
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Gamma
 

@@ -71,7 +71,6 @@ from decentral.algorithm import (
 )
 from decentral.cost.optical import RandomProjection
 from decentral.engine.ops import StageShape
-from decentral.experiment.entry import prepare
 from decentral.problem import Quadratic
 from decentral.protocol import (
     AllReduce,
@@ -89,6 +88,7 @@ from decentral.protocol import (
     Time,
 )
 from decentral.protocol.service import Service
+from decentral.simulation.api import prepare
 from decentral.timing import Cluster, Faults, Links, NodeLinks, TableLinks
 from decentral.timing.compute import Constant, LogNormal, Markov
 from decentral.topology import named, named_directed

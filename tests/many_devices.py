@@ -9,7 +9,7 @@ import numpy as np
 import decentral
 from decentral import Cluster, Faults, InvalidInput, Links, Record, Simulation, problem
 from decentral.engine.execute import executor
-from decentral.experiment.entry import prepare
+from decentral.simulation.api import prepare
 from decentral.timing.compute import Exponential
 from decentral.topology import named
 

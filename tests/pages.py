@@ -15,8 +15,8 @@ from pathlib import Path
 
 import jax
 
-from decentral.cli import main, parser
-from decentral.experiment import Spec, load_spec
+from decentral.cli.main import main, parser
+from decentral.spec.spec import Spec, load_spec
 
 ROOT = Path(__file__).parents[1]
 FENCE = re.compile(r"^```([^\n`]*)\n(.*?)^```", re.DOTALL | re.MULTILINE)

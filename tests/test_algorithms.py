@@ -26,8 +26,8 @@ from decentral import (
 )
 from decentral.algorithm.base import known
 from decentral.algorithm.optimizer import as_optimizer
-from decentral.experiment import replay
 from decentral.problem import Quadratic, quadratic
+from decentral.simulation.api import replay
 from decentral.testing import AlgorithmCheckFailed, check_algorithm
 from decentral.topology import named
 

@@ -12,7 +12,7 @@ from scipy.special import ndtri
 from test_rounds import CLUSTERS, check_timeline
 
 from decentral import InvalidInput
-from decentral.analysis.timeline import utilisation
+from decentral.analysis.activity import utilisation
 from decentral.engine.plan import make_plan
 from decentral.errors import RunFailed
 from decentral.protocol import Demand, Gradients, Time

@@ -15,20 +15,16 @@ from matplotlib.figure import Figure
 from scipy import stats
 
 from decentral.analysis import (
-    colours,
     comparison_table,
     final_metrics,
     format_interval,
     mean_interval,
     paired,
-    paper_style,
-    plot_metric,
-    save_figure,
-    styles,
     time_to_target,
     time_to_target_summary,
 )
 from decentral.errors import InvalidInput
+from decentral.plotting import colours, paper_style, plot_metric, save_figure, styles
 
 ROOT = Path(__file__).parents[1]
 NAN, INF = math.nan, math.inf

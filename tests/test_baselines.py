@@ -25,9 +25,9 @@ from decentral import (
     Rounds,
 )
 from decentral.errors import InvalidInput
-from decentral.experiment.entry import network_of
 from decentral.problem import least_squares, logistic, quadratic
 from decentral.protocol import Network
+from decentral.simulation.api import network_of
 from decentral.timing import Cluster, Links
 from decentral.topology import SCHEDULES, named
 
@@ -189,8 +189,8 @@ def test_a_run_folder_leaves_the_steps_of_single_edges_open(tmp_path):
         "record": {"count": 2},
         "algorithm": [{"kind": "continuized"}, {"kind": "msda", "protocol": {"kind": "rounds"}}],
     }
-    from decentral.experiment import load_spec
-    from decentral.experiment.run import run
+    from decentral.runner.run import run
+    from decentral.spec.spec import load_spec
 
     finished = run(load_spec(tables), out=tmp_path / "run")
     written = (finished.folder / "spec.toml").read_text()

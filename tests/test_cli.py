@@ -19,10 +19,10 @@ import pytest
 import tomli_w
 from matplotlib.figure import Figure
 
-from decentral.cli import LISTED, main
+from decentral.cli import doctor
+from decentral.cli.main import LISTED, main
 from decentral.engine.trace import Trace
-from decentral.experiment import doctor
-from decentral.experiment import run as running
+from decentral.runner import run as running
 from decentral.topology import TOPOLOGIES, named
 
 SPEC = {
@@ -188,7 +188,7 @@ def test_a_run_that_fails_is_exit_1(decentral):
 
 
 def test_ctrl_c_is_exit_130_and_says_how_to_go_on(decentral, monkeypatch):
-    from decentral.experiment.simulation import Simulation
+    from decentral.simulation.simulation import Simulation
 
     def interrupted(self):
         raise KeyboardInterrupt
@@ -220,8 +220,8 @@ def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
     script = f"""
         import signal, sys, time
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background has it ignored
-        from decentral import cli
-        from decentral.experiment.interruption import interruptible
+        from decentral.cli.main import main as cli
+        from decentral.runner.interrupt import interruptible
 
         def doctor(options):
             with interruptible() as way_on:
@@ -311,7 +311,7 @@ def fresh(code: str) -> subprocess.CompletedProcess:
 
 def test_help_and_topology_do_not_import_jax():
     done = fresh(
-        "import sys; from decentral.cli import main\n"
+        "import sys; from decentral.cli.main import main\n"
         "assert main(['topology', 'ring', '--n', '8']) == 0\n"
         "assert main(['topology', 'quickstart', '--json']) == 0\n"
         "assert main(['list', 'experiments']) == 0\n"
@@ -327,7 +327,7 @@ def test_help_and_topology_do_not_import_jax():
 
 def test_help_imports_next_to_nothing():
     done = fresh(
-        "import sys; from decentral.cli import parser; parser().format_help()\n"
+        "import sys; from decentral.cli.main import parser; parser().format_help()\n"
         "assert not {'jax', 'numpy', 'networkx', 'scipy'} & set(sys.modules)"
     )
     assert done.returncode == 0, done.stderr
@@ -518,8 +518,8 @@ def test_compare_a_damaged_folder(content, finished, decentral):
 
 
 def test_list_names_everything_a_spec_can_use(decentral):
-    from decentral.experiment.spec import ROOMS
     from decentral.learned.meta_parameters import SHIPPED
+    from decentral.spec.registry import ROOMS
 
     said = decentral("list")
     assert [line for line in said.out.splitlines() if not line.startswith(" ")] == [

@@ -8,10 +8,10 @@ import pytest
 from decentral import Gradients, InvalidInput, Record, Trace, replay, simulate
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
 from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
-from decentral.experiment.shapes import shapes_of, size_of
 from decentral.optical import NotCalibrated
 from decentral.problem import Quadratic
 from decentral.protocol import Rounds
+from decentral.simulation.shapes import shapes_of, size_of
 from decentral.topology import named
 
 pytestmark = pytest.mark.slow

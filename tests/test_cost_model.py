@@ -17,11 +17,11 @@ import decentral
 from decentral import InvalidInput, cost, hardware, problem, topology
 from decentral.cost import kernels, network, trust
 from decentral.cost.algorithms import METHODS, Between, between
+from decentral.cost.config import MODELS, load_plan
 from decentral.cost.layout import problems
 from decentral.cost.pipeline import bubble_s
 from decentral.cost.shards import Held
 from decentral.cost.step import Step, step
-from decentral.experiment.projections import MODELS, load_plan
 
 pytestmark = pytest.mark.slow
 
@@ -871,7 +871,7 @@ def test_failures_stop_everybody_or_one():
 
 def test_a_projection_imports_no_jax():
     code = (
-        "import sys; from decentral.cli import main; "
+        "import sys; from decentral.cli.main import main; "
         "assert main(['project', 'llama3_70b', '--json']) == 0; assert 'jax' not in sys.modules"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

@@ -8,9 +8,9 @@ import pytest
 from decentral import InvalidInput
 from decentral.cost import optical as cost
 from decentral.cost.cluster import of_device
+from decentral.cost.config import _storage
 from decentral.cost.kernels import Constants, product
 from decentral.cost.optical import Host, RandomProjection, Rivals
-from decentral.experiment.projections import _storage
 from decentral.hardware import (
     CPUS,
     HARDWARE,

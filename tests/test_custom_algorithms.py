@@ -13,8 +13,8 @@ from chains import reversible_mlp
 import decentral
 from decentral import InvalidInput, Record, Trace, problem, replay, simulate, topology
 from decentral.algorithm import PETRA, Faulty
-from decentral.experiment.entry import prepare
 from decentral.protocol import AllReduce, Demand, Federated, Mailbox, Pipeline, Rounds
+from decentral.simulation.api import prepare
 
 N = 4
 RING = topology.named("ring", n=N)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from decentral import Devices, InvalidInput
-from decentral.experiment.spec import load_spec
+from decentral.spec.spec import load_spec
 
 SPEC = {
     "name": "spread",

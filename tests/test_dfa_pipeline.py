@@ -8,13 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral import InvalidInput
-from decentral.analysis import gantt_figure
 from decentral.analysis import pipeline as says
-from decentral.analysis.timeline import bytes_per_link, staleness, trace_table, utilisation
+from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilisation
 from decentral.cost.pipeline import bubble_s, dfa_times
 from decentral.engine.ops import StageShape, feedback_ops, pipeline_ops
 from decentral.engine.plan import make_plan
 from decentral.engine.trace import Trace, merge
+from decentral.plotting import gantt_figure
 from decentral.protocol import Demand, Gradients, Pipeline, Time
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import LogNormal

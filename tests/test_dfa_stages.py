@@ -10,10 +10,10 @@ import decentral
 from decentral import DFA, PETRA, Pipeline, Record, problem, replay, simulate, topology
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import InvalidInput
-from decentral.experiment.entry import network_of
 from decentral.optical.feedback import Feedback
 from decentral.problem import Stage, from_stages
 from decentral.protocol import Gradients, Time
+from decentral.simulation.api import network_of
 from decentral.timing import Cluster, Links
 from decentral.timing.compute import LogNormal
 

@@ -30,7 +30,7 @@ import decentral
 from decentral.cost.algorithms import METHODS
 from decentral.engine.instructions import INSTRUCTIONS
 from decentral.engine.ops import OPS
-from decentral.experiment.spec import ROOMS
+from decentral.spec.registry import ROOMS
 
 QUICK = {"README.md", "docs/cost_model.md"}
 """Pages whose Python takes no more than seconds; that of the others is run by the slow tests."""
@@ -322,10 +322,10 @@ def test_public_names():
 
 def test_a_name_is_the_function_and_not_its_module():
     """A lazy package must not hand out the submodule of the same name, whatever was imported first."""
-    for module in ("entry", "run", "spec", "record", "result", "simulation", "table"):
-        importlib.import_module(f"decentral.experiment.{module}")
-    for name in decentral.experiment.__all__:
-        assert not inspect.ismodule(getattr(decentral.experiment, name)), name
+    for module in ("runner.run", "runner.sweep", "simulation.api"):
+        importlib.import_module(f"decentral.{module}")
+    assert callable(decentral.run)
+    assert callable(decentral.sweep)
     assert callable(decentral.simulate)
 
 

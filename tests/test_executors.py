@@ -18,7 +18,7 @@ import pytest
 
 from decentral import sweep
 from decentral.errors import InvalidInput, RunFailed
-from decentral.experiment.executors import Answer, carry_out, executor_from
+from decentral.runner.executors import Answer, carry_out, executor_from
 
 HERE = Path(__file__).parent
 
@@ -89,7 +89,7 @@ def test_leaving_by_an_exception_stops_what_is_under_way(tmp_path):
 
 SCRIPT = """
 from pathlib import Path
-from decentral.experiment.executors import carry_out, executor_from
+from decentral.runner.executors import carry_out, executor_from
 
 with open("runs", "a") as file:
     file.write("once ")
@@ -195,7 +195,7 @@ def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
 
 @pytest.mark.slow
 def test_nobody_at_an_address(monkeypatch, tmp_path):
-    monkeypatch.setattr("decentral.experiment.executors.ANSWER_S", 0.5)
+    monkeypatch.setattr("decentral.runner.executors.ANSWER_S", 0.5)
     with (
         pytest.raises(InvalidInput, match="a scheduler that can be reached"),
         executor_from("dask:tcp://127.0.0.1:9", tmp_path),

@@ -29,12 +29,12 @@ from decentral import (
     simulate,
 )
 from decentral.algorithm import Ringleader
-from decentral.analysis.timeline import Outcome, activity, bytes_per_link, staleness
+from decentral.analysis.activity import Outcome, activity, bytes_per_link, staleness
 from decentral.engine.import_trace import export_csv, import_trace
 from decentral.engine.plan import make_plan
 from decentral.engine.trace import merge
-from decentral.experiment.entry import network_of
 from decentral.problem import Quadratic
+from decentral.simulation.api import network_of
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
 

@@ -8,11 +8,11 @@ import pytest
 import decentral
 from decentral import DPSGD, SGD, Record, problem, simulate, topology
 from decentral.errors import InvalidInput, InvalidInputs
-from decentral.experiment.spec import load_spec
 from decentral.optical import OpticalUnit
 from decentral.optical.feedback import NOISE, REGION, Feedback, as_feedback
 from decentral.problem import PROBLEMS, Stage, from_stages
 from decentral.protocol import AllReduce, Gradients, Rounds
+from decentral.spec.spec import load_spec
 
 pytestmark = pytest.mark.slow
 

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 import decentral
-from decentral import cli
-from decentral.analysis.canvas import canvas
-from decentral.analysis.timeline import throughput
+from decentral.analysis.activity import throughput
+from decentral.cli.main import main as cli
 from decentral.errors import InvalidInput, RunFailed
-from decentral.experiment import merging
+from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Gradients, Pipeline, Time
+from decentral.runner import batch as merging
 from decentral.timing import Cluster
 from paper_figures._lib import runs as run_folders
 from paper_figures._lib.build import (
@@ -42,7 +42,7 @@ stop.time_s = 1.0
 """
 SCRIPT = """
 from paper_figures._lib.claims import Claims
-from decentral.analysis.canvas import canvas
+from decentral.plotting.canvas import canvas
 from paper_figures._lib.runs import Experiment
 
 TINY = Experiment("SPEC", ("problem.d=3",), folder="tiny")

@@ -16,17 +16,17 @@ from test_report import make_run
 
 from decentral import files
 from decentral.analysis.tables import comparison_table
-from decentral.cli import main
+from decentral.cli.main import main
+from decentral.config.grid import read_points
+from decentral.config.overrides import read_tables
 from decentral.engine.import_trace import import_trace
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunFailed
-from decentral.experiment import folder as folders
-from decentral.experiment import run as running
-from decentral.experiment.axes import read_points
-from decentral.experiment.overrides import read_tables
 from decentral.learned.meta_parameters import load_meta_parameters
 from decentral.problem.data import libsvm
 from decentral.protocol import Recorded
+from decentral.results import folder as folders
+from decentral.runner import run as running
 from decentral.timing.compute import Recorded as RecordedTimes
 from decentral.topology import load_network
 

@@ -71,8 +71,8 @@ NOWHERE = "/dev/null/run"
 
 def keys(spec: str) -> list[str]:
     """What a spec may set: the arguments of what it names, and of its cluster."""
-    from decentral.experiment.overrides import read_tables
-    from decentral.experiment.spec import DEFAULT_KINDS, ROOMS
+    from decentral.config.overrides import read_tables
+    from decentral.spec.registry import DEFAULT_KINDS, ROOMS
     from decentral.timing import Faults, Links
     from decentral.timing.compute import LogNormal
 
@@ -128,7 +128,7 @@ def command(draw: random.Random) -> list[str]:
 
 def main() -> None:
     """All cases in one process, which has so much time and memory; prints those that went wrong."""
-    from decentral.cli import main as decentral
+    from decentral.cli.main import main as decentral
 
     resource.setrlimit(resource.RLIMIT_AS, (ADDRESSES, ADDRESSES))
     resource.setrlimit(resource.RLIMIT_CPU, (CPU_S, CPU_S))

@@ -6,13 +6,13 @@ from test_seeing import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SERVED, trace_of
 
 import decentral
 from decentral import Gossip, problem, topology
-from decentral.analysis.timeline import activity
+from decentral.analysis.activity import activity
 from decentral.engine.groups import Groups
 from decentral.engine.import_trace import export_csv, import_trace
 from decentral.engine.trace import Trace, merge
 from decentral.errors import InvalidInput
-from decentral.experiment.entry import prepare
 from decentral.protocol import Demand, Time
+from decentral.simulation.api import prepare
 
 RATE = {"kind": "sgd", "learning_rate": 0.1}
 GOSSIP = Gossip(optimizer=RATE)

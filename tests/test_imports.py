@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 import decentral
-from decentral import cli
+from decentral.cli.main import main as cli
+from decentral.config import plugins as imports
 from decentral.errors import InvalidInput
-from decentral.experiment import imports
-from decentral.experiment.spec import ROOMS, load_spec
+from decentral.spec.registry import ROOMS
+from decentral.spec.spec import load_spec
 
 MODULE = '''
 import jax

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.analysis.league import League, Score
-from decentral.experiment.league import league
+from decentral.apps.leaderboard.run import league
+from decentral.apps.leaderboard.table import League, Score
 
 SPEC = """
 name = "small"
@@ -81,9 +81,7 @@ def test_the_table_tells_the_best_the_edge_and_the_failed():
     ],
 )
 def test_refused_before_anything_runs(changes, only, words, tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        "decentral.experiment.imports._registered", {}
-    )  # what other tests left would take part
+    monkeypatch.setattr("decentral.config.plugins._registered", {})  # what other tests left would take part
     with pytest.raises(decentral.InvalidInput, match=words):
         league(tomllib.loads(SPEC) | changes, only=only, out=tmp_path / "out")
     assert not (tmp_path / "out").exists()

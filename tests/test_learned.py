@@ -14,8 +14,6 @@ from decentral import Gossip, Trace, problem, replay
 from decentral.algorithm.optimizer import Optimizer, as_optimizer
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
-from decentral.experiment.prepared import resolved_arguments
-from decentral.experiment.spec import load_spec
 from decentral.learned import optimizer
 from decentral.learned.meta_parameters import (
     SHIPPED,
@@ -27,6 +25,8 @@ from decentral.learned.meta_parameters import (
     save_meta_parameters,
 )
 from decentral.learned.optimizer import learned, time_features
+from decentral.spec.build import resolved_arguments
+from decentral.spec.spec import load_spec
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,6 @@ import pytest
 import decentral
 from decentral import DADAO, A2CiD2, Gossip, InvalidInput, Record, problem, topology
 from decentral.algorithm import DPSGD, EXTRA, MSDA, SGD, SGP, LocalSGD
-from decentral.experiment.entry import network_of, prepare
 from decentral.problem import Quadratic
 from decentral.protocol import (
     AllReduce,
@@ -22,6 +21,7 @@ from decentral.protocol import (
     Server,
     Time,
 )
+from decentral.simulation.api import network_of, prepare
 from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Exponential, LogNormal
 
@@ -287,7 +287,7 @@ def test_where_a_run_is_cut_into_chunks_does_not_matter(protocol, algorithm, mon
 
     whole = final(run())
     for events in (1, 7, 20):
-        monkeypatch.setattr("decentral.experiment.simulation.CHUNK_EVENTS", events)
+        monkeypatch.setattr("decentral.simulation.simulation.CHUNK_EVENTS", events)
         np.testing.assert_allclose(final(run()), whole, rtol=1e-12)
     trace = run().trace
     eager = decentral.replay(trace, task, algorithm, executor="eager")

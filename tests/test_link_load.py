@@ -9,9 +9,10 @@ import pytest
 
 import decentral
 from decentral import Cluster, Links, problem, topology
-from decentral.analysis.link_load import link_load, link_load_figure
-from decentral.experiment import report
-from decentral.experiment.entry import prepare
+from decentral.analysis.link_load import link_load
+from decentral.apps.report.document import report
+from decentral.plotting.link_load import link_load_figure
+from decentral.simulation.api import prepare
 
 SGD = {"kind": "sgd", "learning_rate": 0.01}
 MODEL_BYTES = 80

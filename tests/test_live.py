@@ -25,12 +25,12 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.analysis.calibration import write_cluster
-from decentral.analysis.timeline import summary_of
-from decentral.cli import main
-from decentral.experiment.executors import executor_from
-from decentral.runtime.process import Clock
-from decentral.runtime.wire import Wire, new_key
+from decentral.analysis.activity import summary_of
+from decentral.analysis.fit_cluster import write_cluster
+from decentral.apps.live.process import Clock
+from decentral.apps.live.wire import Wire, new_key
+from decentral.cli.main import main
+from decentral.runner.executors import executor_from
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Constant, Gamma
 from decentral.timing.links import TableLinks

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import decentral
-from decentral.cli import main
+from decentral.cli.main import main
 from decentral.errors import MissingExtra
 
 

@@ -7,7 +7,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from decentral.runtime.links import EmulatedLinks
+from decentral.apps.live.links import EmulatedLinks
 from decentral.timing import Cluster, Links
 from decentral.timing.sharing import finish_times_ns
 from decentral.timing.transport import LinkTable, Transport

@@ -20,14 +20,14 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.cli import main
+from decentral.apps.live import coordinator, wire
+from decentral.apps.live.completeness import required_states
+from decentral.apps.live.watchdog import Watchdog
+from decentral.cli.main import main
+from decentral.config import plugins as imports
 from decentral.engine import ops
 from decentral.engine.groups import Groups
-from decentral.experiment import imports
-from decentral.experiment.executors import carry_out, executor_from, submit
-from decentral.runtime import coordinator, wire
-from decentral.runtime.completeness import required_states
-from decentral.runtime.watchdog import Watchdog
+from decentral.runner.executors import carry_out, executor_from, submit
 from decentral.timing.compute import Constant
 
 slow = pytest.mark.slow
@@ -106,7 +106,9 @@ def plant(path):
 @pytest.mark.parametrize("executor", ["spawn", SUBMITIT])
 def test_verify_executes_nothing_from_the_run_folder(folder, tmp_path, executor):
     marker, script = plant(folder), tmp_path / "command.py"
-    script.write_text("from decentral.cli import main\nif __name__ == '__main__': raise SystemExit(main())")
+    script.write_text(
+        "from decentral.cli.main import main\nif __name__ == '__main__': raise SystemExit(main())"
+    )
     before = set(folder.rglob("*"))
     done = python(script, "verify", ".", "--executor", executor, "--import", "colorsys", cwd=folder)
     assert not marker.exists(), marker.read_text()
@@ -122,7 +124,7 @@ def test_a_script_starts_workers_that_ignore_the_working_directory(tmp_path, fla
     script.write_text(f"""
 import os, pathlib, sys
 sys.path.insert(0, {str(Path(d.__file__).parents[1])!r})
-from decentral.experiment.executors import carry_out, executor_from
+from decentral.runner.executors import carry_out, executor_from
 with executor_from("spawn:1", pathlib.Path()) as opened:
     print(dict(carry_out(*opened, "operator:add", {{0: (1, 2)}}))[0].value, "PYTHONSAFEPATH" in os.environ)
 """)
@@ -156,8 +158,8 @@ def test_submitit_does_not_load_a_planted_result(tmp_path):
 
 OWN_CLASSES = """
 import dataclasses, pathlib, sys
-from decentral.experiment.executors import carry_out, executor_from
-from decentral.experiment.imports import import_module
+from decentral.runner.executors import carry_out, executor_from
+from decentral.config.plugins import import_module
 import beside
 
 class Helper:

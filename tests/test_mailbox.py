@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_rendezvous import check, clusters, graphs, rows, same_as_start, timeline
 
-from decentral.analysis.timeline import bytes_per_link
+from decentral.analysis.activity import bytes_per_link
 from decentral.errors import InvalidInput
 from decentral.protocol.base import Demand, Gradients
 from decentral.protocol.mailbox import Mailbox

@@ -7,8 +7,8 @@ import pytest
 
 from decentral import ADPSGD, Cluster, InvalidInput, Links, Record, problem, replay, simulate, topology
 from decentral.engine import stream
-from decentral.experiment import memory
 from decentral.protocol import Mailbox
+from decentral.simulation import memory
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is saturated")
 

@@ -25,13 +25,13 @@ from decentral import (
     simulate,
     topology,
 )
+from decentral.apps.meta_training.pes import pes_gradient
+from decentral.apps.meta_training.run import load_meta_spec, resume_meta_training, run_meta_training
+from decentral.apps.meta_training.trainer import MetaTraining
 from decentral.errors import InvalidInput, InvalidInputs
-from decentral.experiment.meta import load_meta_spec, resume_meta_training, run_meta_training
-from decentral.experiment.spec import load_spec
 from decentral.learned.meta_parameters import HAND_MADE, SHIPPED, load_meta_parameters, provenance
-from decentral.learned.meta_training import MetaTraining
-from decentral.learned.pes import pes_gradient
 from decentral.problem.pytrees import pytree, static
+from decentral.spec.spec import load_spec
 
 pytestmark = pytest.mark.slow
 
@@ -329,7 +329,7 @@ def test_pairs_on_two_devices_are_those_on_one(finished):
     """Two devices are forced in a process of its own: the sum over pairs is taken in another order, nothing else changes."""
     script = (
         "import jax, json, sys\n"
-        "from decentral.experiment.meta import load_meta_spec\n"
+        "from decentral.apps.meta_training.run import load_meta_spec\n"
         "training = load_meta_spec(json.loads(sys.argv[1])).training()\n"
         "assert training.devices == jax.device_count() == 2\n"
         "while not training.done:\n"

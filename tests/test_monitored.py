@@ -10,7 +10,6 @@ import decentral
 from decentral import ADPSGD, DPSGD, Poisson, Record, Time
 from decentral.algorithm import PETRA, SGD, Faulty, Monitored
 from decentral.errors import InvalidInput, InvalidInputs
-from decentral.experiment.spec import load_spec
 from decentral.optical.maps import Direction, Features, as_features, median_distance
 from decentral.optical.newma import Newma
 from decentral.problem import (
@@ -22,6 +21,7 @@ from decentral.problem import (
     quadratic,
     transformer,
 )
+from decentral.spec.spec import load_spec
 from decentral.topology import named
 
 pytestmark = pytest.mark.slow

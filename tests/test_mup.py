@@ -14,9 +14,9 @@ from scipy import stats
 
 import decentral
 from decentral import Optimizer, coordinate_check
-from decentral.analysis import plot_coordinate_check
-from decentral.analysis.coordinates import CoordinateCheck, coordinate_figure
 from decentral.errors import InvalidInput
+from decentral.plotting import plot_coordinate_check
+from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure
 from decentral.problem import Role, from_loss, from_stages, layers, mlp, transformer
 from decentral.problem.networks import fully_connected, linear
 from decentral.problem.parametrization import multipliers_of

@@ -20,10 +20,10 @@ import decentral
 from decentral import A2CiD2, Gossip, Record
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
-from decentral.experiment.run import run
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_loss, gradient_noise, heterogeneity, layers, stack_shards
 from decentral.problem.sampling import batch_rows, shuffled
+from decentral.runner.run import run
 
 pytestmark = pytest.mark.slow
 

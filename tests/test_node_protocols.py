@@ -11,8 +11,8 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.experiment.entry import prepare
 from decentral.protocol import Demand, simulator
+from decentral.simulation.api import prepare
 from decentral.timing.compute import Constant, LogNormal
 
 RING = topology.named("ring", n=4)

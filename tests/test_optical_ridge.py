@@ -6,8 +6,8 @@ from sklearn.datasets import load_digits
 from sklearn.model_selection import train_test_split
 
 from decentral import DPSGD, InvalidInput, Record, Rounds, simulate
-from decentral.experiment.spec import load_spec
 from decentral.optical.ridge import random_features
+from decentral.spec.spec import load_spec
 from decentral.topology import named
 from paper_figures.optical._one_shot_ridge import ridge_across_workers
 

@@ -17,9 +17,9 @@ from decentral.algorithm import DiLoCo
 from decentral.algorithm.optimizer import Optimizer, Schedule, as_optimizer, optimizers
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
-from decentral.experiment.prepared import resolved_arguments
-from decentral.experiment.spec import load_spec
 from decentral.problem import moe
+from decentral.spec.build import resolved_arguments
+from decentral.spec.spec import load_spec
 from decentral.topology import named
 
 pytestmark = pytest.mark.slow

@@ -12,10 +12,10 @@ import decentral
 from decentral import Cluster, problem, topology
 from decentral.algorithm.optimizer import Optimizer
 from decentral.cost import optimizers as cost
-from decentral.experiment.entry import network_of
 from decentral.learned.meta_parameters import initial_meta_parameters
 from decentral.problem.workload import parameters_of, product_flops
 from decentral.protocol import PROTOCOLS, Gradients
+from decentral.simulation.api import network_of
 from decentral.timing.compute import Constant, Device
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,8 @@ import decentral
 from decentral import PETRA, Pipeline, Record, problem, replay, simulate, topology
 from decentral.algorithm.pipeline import VARIANTS
 from decentral.errors import InvalidInput
-from decentral.experiment.entry import network_of
 from decentral.protocol import Gradients, Time
+from decentral.simulation.api import network_of
 
 pytestmark = pytest.mark.slow
 

@@ -9,17 +9,17 @@ import pytest
 import decentral as d
 from decentral import problem, topology
 from decentral.algorithm import Annealed
-from decentral.cli import main
-from decentral.experiment.executors import executor_from
-from decentral.experiment.prepared import prepare_run
-from decentral.experiment.projected import projected
-from decentral.experiment.projections import load_plan, model_from
-from decentral.experiment.spec import validate
-from decentral.planning.candidates import METHODS, Candidate, candidates, distinct, estimate
-from decentral.planning.question import SMALL, ask
-from decentral.planning.race import Finalist, Race, leaders
-from decentral.planning.trials import Trial
+from decentral.apps.planner.candidates import METHODS, Candidate, candidates, distinct, estimate
+from decentral.apps.planner.question import SMALL, ask
+from decentral.apps.planner.race import Finalist, Race, leaders
+from decentral.apps.planner.trials import Trial
+from decentral.cli.main import main
+from decentral.cost.cluster_config import projected
+from decentral.cost.config import load_plan, model_from
 from decentral.problem import Quadratic
+from decentral.runner.executors import executor_from
+from decentral.spec.build import prepare_run
+from decentral.spec.spec import validate
 from decentral.timing.compute import Constant
 from decentral.topology import network_names
 

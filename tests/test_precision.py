@@ -12,10 +12,10 @@ import pytest
 from jax.flatten_util import ravel_pytree
 
 from decentral.errors import InvalidInput
-from decentral.experiment.run import run
-from decentral.experiment.spec import load_spec
 from decentral.problem import PROBLEMS
 from decentral.problem.precision import PRECISIONS, fp8_tensor, mxfp8, product
+from decentral.runner.run import run
+from decentral.spec.spec import load_spec
 
 pytestmark = pytest.mark.slow
 

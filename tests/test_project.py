@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from decentral import InvalidInput
-from decentral.analysis.cost_plots import COLOURS
-from decentral.cli import main
-from decentral.experiment.overrides import packaged
-from decentral.experiment.projection_report import WORDS, carry_out, data, text, why
-from decentral.experiment.projections import CLUSTERS, load_plan
+from decentral.cli.main import main
+from decentral.config.overrides import packaged
+from decentral.cost.config import CLUSTERS, load_plan
+from decentral.cost.report import WORDS, carry_out, data, text, why
 from decentral.hardware import device
+from decentral.plotting.cost import COLOURS
 
 SMALL = {
     "model": {"layers": 8, "hidden": 512, "heads": 8, "ffn": 2048, "vocab": 32000, "sequence": 1024},

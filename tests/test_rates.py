@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.cli import main
+from decentral.cli.main import main
 from decentral.errors import InvalidInput
 from decentral.topology import RATES, TOPOLOGIES, Topology, named, named_directed
 from decentral.topology.rates import MAX_OPTIMAL_N, optimal_shares

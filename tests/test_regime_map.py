@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from decentral.experiment.shapes import shapes_of, size_of
+from decentral.simulation.shapes import shapes_of, size_of
 from decentral.timing.transport import LinkTable
 from paper_figures.methods import regime_map
 

@@ -13,12 +13,12 @@ from browser import Browser, executable
 
 from decentral import topology
 from decentral.analysis.statistics import AXES, final_metrics, time_to_target, time_to_target_summary
-from decentral.cli import main
+from decentral.apps.report.document import report
+from decentral.cli.main import main
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
-from decentral.experiment import report
-from decentral.experiment.folder import write_arrays, write_json
 from decentral.protocol import Network, Poisson, Time
+from decentral.results.folder import write_arrays, write_json
 
 NASTY = "</script><script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>\"'&"
 
@@ -29,7 +29,7 @@ def trace_of(n=6, seeds=(0, 1, 2), horizon_s=20.0):
 
 
 def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a run", seeds=3, records=12):
-    """A run folder as :mod:`decentral.experiment.run` leaves it, without running anything."""
+    """A run folder as :mod:`decentral.runner.run` leaves it, without running anything."""
     path.mkdir(parents=True)
     generator = np.random.default_rng(0)
     time_s = np.linspace(0, 20, records)

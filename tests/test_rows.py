@@ -37,8 +37,8 @@ from decentral import (
 from decentral.engine.execute import executor, scan_rows
 from decentral.engine.plan import make_plan
 from decentral.engine.trace import Trace, merge
-from decentral.experiment.entry import network_of
 from decentral.problem import Quadratic, quadratic
+from decentral.simulation.api import network_of
 from decentral.timing.compute import Exponential
 from decentral.topology import named
 

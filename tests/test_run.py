@@ -25,14 +25,14 @@ from matplotlib.figure import Figure
 import decentral
 from decentral.engine.trace import Trace
 from decentral.errors import Interrupted, InvalidInput, InvalidInputs, MissingExtra, RunFailed
-from decentral.experiment import folder as folders
-from decentral.experiment import memory
-from decentral.experiment import run as running
-from decentral.experiment.input_files import input_hashes
-from decentral.experiment.prepared import prepare_run
-from decentral.experiment.run import resume, run
-from decentral.experiment.simulation import Simulation
-from decentral.experiment.spec import load_spec
+from decentral.results import folder as folders
+from decentral.runner import run as running
+from decentral.runner.run import resume, run
+from decentral.simulation import memory
+from decentral.simulation.simulation import Simulation
+from decentral.spec.build import prepare_run
+from decentral.spec.input_files import input_hashes
+from decentral.spec.spec import load_spec
 from decentral.testing import AlgorithmCheckFailed
 
 RECORDS = 9
@@ -227,8 +227,8 @@ DRIVER = """
 import os, signal, sys
 import jax
 jax.config.update("jax_enable_x64", True)
-from decentral.experiment import folder
-from decentral.experiment.run import run
+from decentral.results import folder
+from decentral.runner.run import run
 
 replace, number = os.replace, 0
 def fatal(source, target):

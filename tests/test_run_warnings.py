@@ -14,12 +14,12 @@ import tomli_w
 
 import decentral
 from decentral import Cluster, Faults, Gossip, Record, Rendezvous, RunWarning, problem, simulate, topology
-from decentral.cli import main
+from decentral.apps.leaderboard.run import league
+from decentral.apps.report.document import report
+from decentral.cli.main import main
 from decentral.engine import stream
 from decentral.errors import DivergenceWarning
-from decentral.experiment import report
-from decentral.experiment.entry import prepare
-from decentral.experiment.league import league
+from decentral.simulation.api import prepare
 from decentral.timing.compute import LogNormal
 from paper_figures._lib.runs import Experiment
 

@@ -11,10 +11,7 @@ from hypothesis import strategies as st
 from test_ops import ANSWERED as SERVER_OPS
 from test_ops import traces
 
-from decentral.analysis import gantt_figure, save_figure
-from decentral.analysis.page.timeline import timeline_view
-from decentral.analysis.perfetto import write_perfetto
-from decentral.analysis.timeline import (
+from decentral.analysis.activity import (
     Outcome,
     activity,
     bytes_per_link,
@@ -24,10 +21,13 @@ from decentral.analysis.timeline import (
     trace_table,
     utilisation,
 )
+from decentral.analysis.perfetto import write_perfetto
+from decentral.apps.report.timeline import timeline_view
 from decentral.engine.groups import Groups
 from decentral.engine.ops import OPS, SERVER, UNKNOWN, Op, Operand
 from decentral.engine.trace import Trace, merge
 from decentral.errors import InvalidInput
+from decentral.plotting import gantt_figure, save_figure
 from decentral.protocol import Demand, Poisson, Time
 from decentral.topology import named
 

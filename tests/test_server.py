@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from test_rounds import CLUSTERS, check_timeline
 
 from decentral import InvalidInput
-from decentral.analysis.timeline import bytes_per_link, utilisation
+from decentral.analysis.activity import bytes_per_link, utilisation
 from decentral.engine.plan import make_plan
 from decentral.errors import RunFailed
 from decentral.protocol import Demand, Gradients, Time

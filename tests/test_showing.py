@@ -10,7 +10,7 @@ import pytest
 
 import decentral
 from decentral import analysis, problem, topology
-from decentral.analysis.page.timeline import timeline_view
+from decentral.apps.report.timeline import timeline_view
 from decentral.engine.metrics import better_direction
 from decentral.errors import MissingExtra
 

@@ -19,7 +19,7 @@ from decentral import (
     problem,
     simulate,
 )
-from decentral.analysis.timeline import bytes_per_link, utilisation
+from decentral.analysis.activity import bytes_per_link, utilisation
 from decentral.engine.trace import joined
 from decentral.protocol import Demand
 from decentral.timing.bounds import batch_times, link_seconds

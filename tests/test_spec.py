@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 import decentral
 from decentral.algorithm import ALGORITHMS
+from decentral.config.overrides import find_spec, packaged, parse_override, read_tables
 from decentral.errors import InvalidInput, InvalidInputs
-from decentral.experiment.overrides import find_spec, packaged, parse_override, read_tables
-from decentral.experiment.record import Record
-from decentral.experiment.spec import Spec, load_spec, validate
 from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS
+from decentral.simulation.record import Record
+from decentral.spec.spec import Spec, load_spec, validate
 from decentral.topology import TOPOLOGIES
 
 

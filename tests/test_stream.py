@@ -25,12 +25,6 @@ from decentral.engine.plan import Carry, make_plan
 from decentral.engine.stream import Stream
 from decentral.engine.trace import ColumnHash, Replica, joined, merge
 from decentral.errors import Interrupted, InvalidInput, RunFailed
-from decentral.experiment.conditions import Conditions
-from decentral.experiment.memory import check_memory
-from decentral.experiment.record import Record
-from decentral.experiment.run import resume, run
-from decentral.experiment.simulation import Simulation
-from decentral.experiment.spec import validate
 from decentral.protocol import (
     Demand,
     Gradients,
@@ -42,6 +36,12 @@ from decentral.protocol import (
     synchronous,
 )
 from decentral.protocol.service import Service
+from decentral.runner.run import resume, run
+from decentral.simulation.conditions import Conditions
+from decentral.simulation.memory import check_memory
+from decentral.simulation.record import Record
+from decentral.simulation.simulation import Simulation
+from decentral.spec.spec import validate
 from decentral.timing import Cluster, Faults, Links, NodeLinks, durations
 from decentral.timing.compute import Constant, Exponential, LogNormal, Markov, Pareto, Recorded
 

@@ -14,15 +14,17 @@ import pytest
 import tomli_w
 
 import decentral
-from decentral import Sweep, cli
+from decentral import Sweep
+from decentral.cli.main import main as cli
+from decentral.config.grid import parse_axes, points_of, read_points
 from decentral.errors import InvalidInput, InvalidInputs
-from decentral.experiment import merging, sweeps
-from decentral.experiment.axes import parse_axes, points_of, read_points
-from decentral.experiment.executors import Answer
-from decentral.experiment.folder import exclusive, write_json
-from decentral.experiment.prepared import source_hash
-from decentral.experiment.simulation import Simulation
-from decentral.experiment.spec import load_spec
+from decentral.results.folder import exclusive, write_json
+from decentral.runner import batch as merging
+from decentral.runner import sweep as sweeps
+from decentral.runner.executors import Answer
+from decentral.simulation.simulation import Simulation
+from decentral.spec.hashing import source_hash
+from decentral.spec.spec import load_spec
 
 RATE = "algorithm.optimizer.learning_rate"
 BASE = {

@@ -9,8 +9,8 @@ import pytest
 
 import decentral
 from decentral import files, problem, topology
-from decentral.analysis.timeline import utilisation
-from decentral.cli import main
+from decentral.analysis.activity import utilisation
+from decentral.cli.main import main
 from decentral.engine.import_trace import import_trace
 from decentral.errors import InvalidInput
 

@@ -12,18 +12,18 @@ import pytest
 from chains import reversible_mlp
 
 from decentral import ADPSGD, Record, replay, simulate
-from decentral.analysis import gantt_figure
-from decentral.analysis.timeline import Outcome, activity
-from decentral.analysis.units import unit_accounts
+from decentral.analysis.activity import Outcome, activity
+from decentral.analysis.optical_units import unit_accounts
 from decentral.cost.optical import RandomProjection
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
-from decentral.experiment.entry import network_of
-from decentral.experiment.simulation import Simulation
 from decentral.hardware import optical_unit
 from decentral.optical.feedback import Feedback
+from decentral.plotting import gantt_figure
 from decentral.protocol import Demand, Gradients, Mailbox, Poisson, Rendezvous, Rounds, Time
 from decentral.protocol.service import Service, gradient_rate, turn_of
+from decentral.simulation.api import network_of
+from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import Constant, Exponential
 from decentral.topology import Topology, UnitNode, load_network, named, network_names

@@ -10,12 +10,12 @@ from chains import reversible_mlp
 
 import decentral
 from decentral import Cluster, Faults, Gradients, InvalidInput, Links, Poisson, Record, Simulation
+from decentral.apps.meta_training.tasks import trace_task
 from decentral.engine.trace import merge
-from decentral.experiment.entry import network_of
-from decentral.experiment.tasks import trace_task
-from decentral.experiment.unroll import Unroll
 from decentral.learned.meta_parameters import load_meta_parameters
 from decentral.problem import from_loss, quadratic
+from decentral.simulation.api import network_of
+from decentral.simulation.unroll import Unroll
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
 

@@ -15,12 +15,12 @@ from pathlib import Path
 import numpy as np
 
 import decentral as d
-from decentral.analysis.calibration import write_cluster
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import INK, SKY, save_figure
-from decentral.analysis.timeline import summary_of
-from decentral.experiment.executors import executor_from
-from decentral.runtime.wire import Wire, new_key
+from decentral.analysis.activity import summary_of
+from decentral.analysis.fit_cluster import write_cluster
+from decentral.apps.live.wire import Wire, new_key
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import INK, SKY, save_figure
+from decentral.runner.executors import executor_from
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Gamma
 from decentral.timing.links import TableLinks

@@ -14,13 +14,13 @@ import tomllib
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from decentral.experiment.executors import ONE_THREAD, executor_from
-from decentral.planning.candidates import candidates, distinct, estimate
-from decentral.planning.command import plan
-from decentral.planning.question import LARGE, SMALL, ask
-from decentral.planning.race import Race
-from decentral.planning.report import hours, label
-from decentral.planning.trials import ideal_loss
+from decentral.apps.planner.candidates import candidates, distinct, estimate
+from decentral.apps.planner.command import plan
+from decentral.apps.planner.question import LARGE, SMALL, ask
+from decentral.apps.planner.race import Race
+from decentral.apps.planner.report import hours, label
+from decentral.apps.planner.trials import ideal_loss
+from decentral.runner.executors import ONE_THREAD, executor_from
 
 HERE = Path(__file__).parent
 SMALL_CLUSTERS = {

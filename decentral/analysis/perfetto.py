@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from decentral import files
+from decentral.analysis.activity import Intervals, activity, served
 from decentral.analysis.events import where
-from decentral.analysis.timeline import Intervals, activity, served
 from decentral.engine.ops import SERVER, UNKNOWN
 from decentral.engine.trace import Trace
 from decentral.topology.nodes import worker_name
@@ -23,7 +23,7 @@ def write_perfetto(traces: Mapping[str, Trace], path: str | os.PathLike) -> None
     """Write traces in the Chrome trace event format, which ui.perfetto.dev opens. One simulated second is shown as one second.
 
     A process per worker and optical unit, with a track for each thing it does: computations, messages (at their sender, and at
-    both ends of an exchange) and collectives. They are as in :func:`~decentral.analysis.timeline.activity`.
+    both ends of an exchange) and collectives. They are as in :func:`~decentral.analysis.activity.activity`.
 
     Args:
         traces: name -> trace.

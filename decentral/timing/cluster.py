@@ -12,7 +12,6 @@ from typing import Any, ClassVar
 import numpy as np
 
 from decentral import files
-from decentral.cost.energy import JOULES_PER_KWH, power_w
 from decentral.errors import InvalidInput, Needs, check_integer, check_number, function_of
 from decentral.timing.compute import (
     COMPUTE,
@@ -124,47 +123,6 @@ class Cluster:
         slow = self.slow_workers / n
         mean_speed = float(np.resize(np.array(self.speeds, np.float64), n).mean())
         return mean_speed * (1 - slow + slow / self.slow_factor) / self.compute.mean_s
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Projected(Cluster):
-    """Machines that train a large model, for which a run's problem stands: :func:`decentral.experiment.projected.projected`.
-
-    Attributes:
-        workers: how many.
-        devices: of one.
-        parameters: of the large model; messages are as large as they would be with it.
-        message_bits: of a number that is not compressed.
-        tokens: (or samples) of one gradient.
-        mfu: of a worker that never waits.
-        hidden: share of a gradient's time that an all-reduce can run beside: ``AllReduce(overlap=)``.
-        device_w: power of a device that computes, with its share of the node; None: not known.
-        layout: inside a worker, in words.
-    """
-
-    workers: int
-    devices: int
-    parameters: float
-    message_bits: int
-    tokens: float
-    mfu: float
-    hidden: float
-    device_w: float | None
-    layout: str
-
-    def cost(self, seconds: float, gradients: float) -> dict[str, Any]:
-        """Tokens, MFU, share of the capacity that is not used, device hours and kWh (None: not known) of a run."""
-        device_s = seconds * self.workers * self.devices
-        busy = min(gradients / (seconds * self.workers * self.gradient_rate(self.workers)), 1.0)
-        return {
-            "tokens": gradients * self.tokens,
-            "mfu": self.mfu * gradients * self.compute.mean_s / (seconds * self.workers),
-            "waiting": 1 - busy,
-            "device_hours": device_s / 3600,
-            "kwh": None
-            if self.device_w is None
-            else float(power_w(self.device_w, busy)) * device_s / JOULES_PER_KWH,
-        }
 
 
 def on_network(

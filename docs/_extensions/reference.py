@@ -244,7 +244,7 @@ NESTED = {
 
 def write_spec_page(app: Sphinx) -> None:
     """Every table of a spec with every key, from the same signatures that the loader checks specs against."""
-    from decentral.experiment import spec
+    from decentral.spec import spec
 
     folder = Path(app.srcdir) / "generated"
     shutil.rmtree(folder, ignore_errors=True)

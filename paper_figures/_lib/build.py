@@ -16,12 +16,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from decentral.analysis.plots import save_figure
+from decentral.config.plugins import make_importable
 from decentral.errors import InvalidInput, suggest
-from decentral.experiment import folder as folders
-from decentral.experiment.executors import carry_out, executor_from
-from decentral.experiment.imports import make_importable
-from decentral.experiment.interruption import interruptible
+from decentral.plotting.metrics import save_figure
+from decentral.results import folder as folders
+from decentral.runner.executors import carry_out, executor_from
+from decentral.runner.interrupt import interruptible
 from paper_figures._lib.claims import Claim, markdown_table
 from paper_figures._lib.runs import Experiment, Runs
 

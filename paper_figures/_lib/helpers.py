@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.analysis.canvas import curve
-from decentral.analysis.plots import AXES, INK, styles
 from decentral.analysis.statistics import time_to_target
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace
-from decentral.experiment.result import RunFolder
+from decentral.plotting.canvas import curve
+from decentral.plotting.metrics import AXES, INK, styles
 from decentral.protocol import AllReduce, Demand, Overlapped, Pipeline, Stop
+from decentral.results.result import RunFolder
 from decentral.timing import Cluster
 from decentral.topology import named
 
@@ -50,7 +50,7 @@ def curves(
         run: its folder.
         metric: its name, or ``(run, algorithm) -> (seeds, records)``, such as :func:`relative`.
         looks: algorithm -> :func:`series`; one that a diverged run did not come to is left out. By default all, by their names.
-        against: a key of ``decentral.analysis.plots.AXES``.
+        against: a key of ``decentral.plotting.metrics.AXES``.
         common: arguments of :func:`curve` for all of them, such as ``band``.
     """
     for name, look in (styles(run.algorithms) if looks is None else looks).items():

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import decentral
 from decentral.errors import InvalidInput, RunFailed
-from decentral.experiment import folder as folders
-from decentral.experiment.result import RunFolder
+from decentral.results import folder as folders
+from decentral.results.result import RunFolder
 
 PACKAGE = Path(decentral.__file__).resolve().parent
-NOT_HASHED = ("cli.py", "testing.py", "planning", "runtime")
+NOT_HASHED = ("apps", "cli", "loggers.py", "plotting", "testing.py")
 """Files and folders of the package that take no part in a simulated run."""
 NOT_HASHED_SUFFIXES = (".css", ".js")
 DATA = ("topologies", "experiments/projections")
@@ -90,7 +90,7 @@ class Experiment:
 
     def load_spec(self, *, smoke: bool = False):
         """Return the validated spec."""
-        from decentral.experiment.spec import load_spec
+        from decentral.spec.spec import load_spec
 
         return load_spec(self.spec, overrides=self.overrides, smoke=smoke)
 
@@ -100,7 +100,7 @@ class Experiment:
         Raises:
             InvalidInput: The spec is invalid.
         """
-        from decentral.experiment.prepared import source_hash
+        from decentral.spec.hashing import source_hash
 
         path = self.path(runs, smoke=smoke)
         if not (path / "manifest.json").is_file():
@@ -161,7 +161,7 @@ class Experiment:
         Raises:
             DecentralError: The run could not finish. Divergence counts as a failure unless ``may_diverge`` is set.
         """
-        from decentral.experiment.merging import run_alone
+        from decentral.runner.batch import run_alone
 
         spec, path = self.load_spec(smoke=smoke), self.path(runs, smoke=smoke)
         self.set_aside(runs, smoke=smoke)

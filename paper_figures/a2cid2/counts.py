@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.runs import Experiment
 

@@ -6,9 +6,9 @@ import numpy as np
 
 from decentral import A2CiD2, Gossip, Network
 from decentral.algorithm.moments import second_moment_decay
-from decentral.analysis.canvas import canvas, curve
-from decentral.analysis.plots import BLUE, GREY, RED, styles
 from decentral.analysis.statistics import decay_rate
+from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.metrics import BLUE, GREY, RED, styles
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, seeds, ticks

@@ -6,9 +6,9 @@ import numpy as np
 
 from decentral import A2CiD2, Gossip, Network
 from decentral.algorithm.moments import stationary_consensus
-from decentral.analysis.canvas import canvas, curve
-from decentral.analysis.plots import styles
 from decentral.analysis.statistics import paired
+from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.metrics import styles
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import ticks

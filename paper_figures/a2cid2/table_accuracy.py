@@ -2,9 +2,9 @@
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import styles
 from decentral.analysis.statistics import mean_interval
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import styles
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import final
 from paper_figures._lib.runs import Experiment

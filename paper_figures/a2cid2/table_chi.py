@@ -2,8 +2,8 @@
 
 import math
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, RED
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, RED
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import ticks

@@ -10,8 +10,8 @@ from scipy.optimize import minimize
 import decentral
 from decentral import A2CiD2, Network, Poisson, Record
 from decentral.algorithm.moments import second_moment_decay
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, INK, RED
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, INK, RED
 from decentral.problem import quadratic
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, ORANGE
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, ORANGE
 from decentral.protocol import AllReduce, Gradients, Overlapped
 from decentral.timing import Cluster
 from paper_figures._lib.claims import Claims, near

@@ -9,8 +9,8 @@ import jax
 import numpy as np
 
 from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, RunWarning, simulate
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, PURPLE
 from decentral.problem import Quadratic
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near

@@ -2,14 +2,14 @@
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, BROWN, GREY, INK, ORANGE, PURPLE, SKY
 from decentral.cost.algorithms import Algorithm
 from decentral.cost.cluster import of_device
 from decentral.cost.layout import Layout
 from decentral.cost.memory import memory
 from decentral.cost.workload import Measured
 from decentral.hardware import device
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, BROWN, GREY, INK, ORANGE, PURPLE, SKY
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, bars, ticks
 

@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, BROWN, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, RED
-from decentral.analysis.timeline import throughput
+from decentral.analysis.activity import throughput
 from decentral.hardware import HARDWARE, device
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, BROWN, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, RED
 from decentral.protocol import AllReduce, Gradients, Overlapped, Time
 from decentral.timing import Cluster, NodeLinks
 from decentral.timing.compute import Constant, LogNormal

@@ -9,11 +9,11 @@ from itertools import product
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE
 from decentral.cost.cluster import of_device
 from decentral.cost.optical import RandomProjection, Rivals, crossover, dense, feedback, hadamard, optical
 from decentral.hardware import device, optical_unit
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import legend_above, series
 

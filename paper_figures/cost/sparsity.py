@@ -12,8 +12,6 @@ from typing import Any
 import numpy as np
 from scipy.special import betainc
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, SKY
 from decentral.analysis.statistics import mean_interval
 from decentral.cost import kernels
 from decentral.cost.algorithms import Algorithm
@@ -25,6 +23,8 @@ from decentral.cost.step import CONSTANTS
 from decentral.cost.trust import trust
 from decentral.cost.workload import MoE, Transformer
 from decentral.hardware import DEVICES
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, SKY
 from paper_figures._lib.claims import Claims, over_seeds
 from paper_figures._lib.helpers import dots, final, legend_above, seeds, series, ticks
 from paper_figures._lib.runs import Experiment

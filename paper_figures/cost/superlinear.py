@@ -5,9 +5,9 @@ A slide says: compute ++, memory ++, communication ++++. Counted here, without a
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, INK, ORANGE, PURPLE, SKY, YELLOW
 from decentral.analysis.statistics import slopes
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, PURPLE, SKY, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import series
 

@@ -2,9 +2,9 @@
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, SILVER, YELLOW
 from decentral.cost.scaling import PF_DAY
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, SILVER, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE
 

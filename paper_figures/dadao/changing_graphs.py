@@ -1,8 +1,8 @@
 """DADAO on graphs that change: 50 random geometric graphs in turn, at the speed of one that does not change."""
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import PURPLE, YELLOW
 from decentral.analysis.statistics import decay_rate, paired
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import PURPLE, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, relative
 from paper_figures._lib.runs import Experiment

@@ -7,8 +7,8 @@ from scipy.optimize import brentq
 
 from decentral import DADAO, Network
 from decentral.algorithm.moments import second_moment_decay
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, INK, PURPLE, RED, YELLOW
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, INK, PURPLE, RED, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, relative, series

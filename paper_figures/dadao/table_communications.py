@@ -5,9 +5,9 @@ from functools import cache
 
 from decentral import Network
 from decentral.algorithm import ADOM, MSDA
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import ORANGE, PURPLE, YELLOW
 from decentral.analysis.statistics import slopes
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import ORANGE, PURPLE, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import legend_above, ticks

@@ -6,8 +6,8 @@ import numpy as np
 
 from decentral import DADAO, Network, Poisson
 from decentral.algorithm.moments import second_moment_decay
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, PURPLE, RED, YELLOW
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, PURPLE, RED, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, legend_above

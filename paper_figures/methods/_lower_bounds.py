@@ -9,15 +9,15 @@ import jax
 import numpy as np
 from matplotlib.axes import Axes
 
-from decentral.analysis.plots import INK
 from decentral.errors import InvalidInput
-from decentral.experiment.entry import network_of
-from decentral.experiment.merging import precision
-from decentral.experiment.result import RunFolder
-from decentral.experiment.spec import load_spec
+from decentral.plotting.metrics import INK
 from decentral.problem import Problem
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.protocol import Network
+from decentral.results.result import RunFolder
+from decentral.runner.batch import precision
+from decentral.simulation.api import network_of
+from decentral.spec.spec import load_spec
 from decentral.timing import Cluster, Faults
 from decentral.timing.bounds import batch_times, link_seconds
 

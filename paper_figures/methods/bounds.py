@@ -1,7 +1,7 @@
 """Methods that are optimal in time, beside the lower bounds: do we need asynchronous SGD on this cluster?"""
 
-from decentral.analysis.canvas import canvas
 from decentral.analysis.statistics import paired
+from decentral.plotting.canvas import canvas
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, edge_of_tuning, final, legend_above
 from paper_figures._lib.runs import Experiment

@@ -1,8 +1,8 @@
 """Methods of 2025 and 2026 at equal gradients: what late, partial, compressed and gossiped outer steps cost beside DiLoCo."""
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, PURPLE, RED, YELLOW
 from decentral.analysis.statistics import paired
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, edge_of_tuning, final, seeds, series, ticks
 from paper_figures._lib.runs import Experiment

@@ -9,9 +9,9 @@ import numpy as np
 from matplotlib.colors import to_rgb
 from numpy.typing import ArrayLike
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import INK, colours
 from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, paired, time_to_target
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import INK, colours
 from decentral.timing.cluster import on_network
 from decentral.timing.transport import LinkTable
 from decentral.topology import load_network

@@ -1,8 +1,8 @@
 """Methods with a server that waits for nobody: time to a loss across regions, and goodput where workers fail."""
 
-from decentral.analysis.canvas import canvas, curve
-from decentral.analysis.plots import styles
 from decentral.analysis.statistics import paired
+from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.metrics import styles
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, curves, edge_of_tuning, ticks
 from paper_figures._lib.runs import Experiment

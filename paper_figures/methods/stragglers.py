@@ -5,8 +5,8 @@ Two figures: 64 workers, and the 37 sites of a European network. Where a synchro
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import colours
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import colours
 from paper_figures._lib.helpers import GUIDE, bars, curves, legend_above, seeds
 from paper_figures._lib.runs import Experiment
 

@@ -7,8 +7,8 @@ import dataclasses
 from functools import cache
 
 from decentral import Optimizer, problem
-from decentral.analysis.coordinates import coordinate_figure
-from decentral.experiment.coordinates import coordinate_check
+from decentral.apps.coordinate_check import coordinate_check
+from decentral.plotting.coordinate_check import coordinate_figure
 from paper_figures._lib.claims import Claims
 
 EXPERIMENTS = ()

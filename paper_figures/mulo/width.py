@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas, curve
-from decentral.analysis.plots import BLUE, RED
+from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.metrics import BLUE, RED
 from paper_figures._lib.claims import Claims, ratio_over_seeds
 from paper_figures._lib.helpers import legend_above, seeds, ticks
 from paper_figures._lib.runs import Experiment

@@ -11,12 +11,12 @@ import jax.numpy as jnp
 import numpy as np
 from scipy.spatial.distance import cdist, pdist
 
-from decentral.analysis.canvas import canvas, curve
-from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE, RED, SILVER, YELLOW
 from decentral.analysis.statistics import slopes
 from decentral.optical.camera import IDEAL, Camera
 from decentral.optical.encoders import Thermometer
 from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
+from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE, RED, SILVER, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, series, ticks
 from paper_figures.optical import _kernels as kernels

@@ -10,9 +10,9 @@ import numpy as np
 import decentral
 from decentral import ADPSGD, Poisson, Record, Time
 from decentral.algorithm import Faulty, Monitored
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, ORANGE, RED, SILVER
 from decentral.optical.newma import Newma
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, ORANGE, RED, SILVER
 from decentral.problem import digits, drifting
 from decentral.topology import named
 from paper_figures._lib.claims import Claims

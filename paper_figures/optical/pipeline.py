@@ -7,12 +7,12 @@ from functools import cache
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
+from decentral.analysis.activity import activity, throughput
 from decentral.analysis.pipeline import batch_ends_s
-from decentral.analysis.plots import BLUE, GREY, INK, PURPLE, RED
-from decentral.analysis.timeline import activity, throughput
 from decentral.cost.pipeline import bubble_s, dfa_times
 from decentral.hardware import optical_unit
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, INK, PURPLE, RED
 from decentral.protocol import Gradients, Pipeline, Time
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks

@@ -5,10 +5,10 @@ Event simulation of ``decentral.protocol.Mailbox``; the unit is a model, none wa
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, ORANGE, PURPLE
-from decentral.analysis.timeline import throughput
+from decentral.analysis.activity import throughput
 from decentral.cost.optical import RandomProjection
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE
 from decentral.protocol import Demand, Mailbox, Time
 from decentral.protocol.service import Service, gradient_rate, turn_of
 from decentral.timing import Cluster

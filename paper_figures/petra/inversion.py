@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.analysis.canvas import canvas, curve
-from decentral.analysis.plots import BLUE, GREY, PURPLE, RED
+from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED
 from decentral.problem import residual
 from decentral.problem.layers import dense, layers
 from paper_figures._lib.claims import Claims, near

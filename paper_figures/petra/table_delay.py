@@ -5,8 +5,8 @@ from functools import cache
 import numpy as np
 
 from decentral.analysis import pipeline
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, PURPLE, RED, SILVER, YELLOW
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED, SILVER, YELLOW
 from decentral.protocol import Gradients, Pipeline, Time
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import LOCKSTEP, pipeline_trace, ticks

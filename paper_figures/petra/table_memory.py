@@ -6,8 +6,8 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.analysis import pipeline
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, GREY, INK, RED, SILVER, YELLOW
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, GREY, INK, RED, SILVER, YELLOW
 from decentral.protocol import Time
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import LOCKSTEP, bars, pipeline_trace

@@ -4,9 +4,9 @@ from functools import cache
 
 import numpy as np
 
-from decentral.analysis.canvas import canvas
-from decentral.analysis.plots import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
-from decentral.analysis.timeline import throughput
+from decentral.analysis.activity import throughput
+from decentral.plotting.canvas import canvas
+from decentral.plotting.metrics import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
 from decentral.protocol import Gradients, Pipeline
 from decentral.timing import Cluster, Links
 from paper_figures._lib.claims import Claims, near

@@ -1,0 +1,1 @@
+"""The leaderboard, which tunes and ranks many algorithms on several clusters."""

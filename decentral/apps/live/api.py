@@ -1,0 +1,326 @@
+"""``live``: the run of ``simulate`` by real processes. What they did is a trace, and its replay the result."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import importlib
+import math
+import shutil
+import tempfile
+import time
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import jax
+import numpy as np
+
+from decentral import files
+from decentral.algorithm import Algorithm
+from decentral.apps.live.coordinator import Caller
+from decentral.apps.live.job import Code, Job
+from decentral.apps.live.kernels import export
+from decentral.apps.live.log import Kept, merged
+from decentral.apps.live.replay import Elements, place_of
+from decentral.apps.live.roles import check_protocol, roles_of
+from decentral.apps.live.wire import Wire, new_key
+from decentral.engine.groups import Groups
+from decentral.engine.ops import AVERAGE, Op
+from decentral.engine.trace import Trace, merge
+from decentral.errors import InvalidInput, MissingExtra, RunFailed, check_number
+from decentral.host_memory import available_bytes
+from decentral.problem import Problem
+from decentral.progress import bar
+from decentral.protocol import Gradients, Network, Protocol, Rendezvous, Stop, Time
+from decentral.protocol.base import as_stop
+from decentral.results.result import Result
+from decentral.runner.executors import Executor, executor_from, submit
+from decentral.simulation.api import Decided, check_seeds, decide_one, require_gradients
+from decentral.simulation.conditions import Conditions
+from decentral.simulation.initial_state import weighed, worker_weights
+from decentral.simulation.record import Record
+from decentral.simulation.shapes import flows
+from decentral.simulation.sharding import fetched
+from decentral.simulation.simulation import Simulation
+from decentral.timing import Cluster
+from decentral.timing.faults import Partitions
+from decentral.timing.links import NodeLinks
+from decentral.topology import Topology
+
+__all__ = ["Processes", "live"]
+
+PROCESS_BYTES = 400e6
+"""Of a process with JAX and a small problem (assumed)."""
+TRIAL_GRADIENTS = 30
+"""Of each worker in the run that measures how long a gradient takes."""
+D = TypeVar("D", bound=Decided)
+
+
+def require_live_extra() -> None:
+    """Raise :class:`MissingExtra` unless the packages of the extra ``live`` are installed."""
+    for module, package in (("zmq", "pyzmq"), ("flatbuffers", "flatbuffers")):
+        try:
+            importlib.import_module(module)
+        except ImportError:
+            raise MissingExtra("Starting or verifying a live run", package, "live") from None
+
+
+def live(
+    problem: Problem | Sequence[Problem],
+    topology: Topology | Sequence[Topology],
+    algorithm: Algorithm,
+    protocol: Protocol | None = None,
+    cluster: Cluster | None = None,
+    *,
+    stop: Stop | float,
+    record: Record | None = None,
+    seeds: int | Sequence[int] = 1,
+    name: str | None = None,
+    processes: Processes | None = None,
+    progress: bool = False,
+) -> Result:
+    """Run an algorithm for real: a process for each worker, which compute and send messages at the same time.
+
+    The result is the replay of what they did; :func:`decentral.verify` holds that against the states that they had. Arguments
+    are those of :func:`decentral.simulate`. For a run folder: ``decentral.run(spec, live=decentral.Processes())``.
+
+    Args:
+        problem: the objective, or one per seed.
+        topology: the graph, or one per seed.
+        algorithm: any, also one that a notebook defines.
+        protocol: ``Rendezvous`` (the default), ``Mailbox``, ``Server``, ``Federated``, ``Rounds``, ``AllReduce``, or
+            your own :class:`~decentral.NodeProtocol`.
+        cluster: gradients and messages are slept out to what it draws, and its faults happen. None: as fast as the machines are.
+        stop: real seconds, :class:`Time` or :class:`Gradients`.
+        record: when to record what.
+        seeds: how many, or which; one runs after the other.
+        name: the result's name.
+        processes: where they run; by default on this machine.
+        progress: show progress bars.
+
+    Raises:
+        InvalidInput: something does not fit together, or is for the simulator only; nothing was run.
+        MissingExtra: The extra ``live`` is not installed.
+        RunFailed: a process did not start, raised an error, hangs, or has died and cannot be done without.
+        Diverged: a state became NaN or infinite.
+
+    Example:
+        >>> import decentral
+        >>> digits = decentral.problem.digits(n=2, dtype="float32")
+        >>> result = decentral.live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
+        >>> bool(decentral.verify(result))
+        True
+    """
+    processes, protocol, kept = processes or Processes(), protocol or Rendezvous(), {}
+    processes.check_protocols(protocol)
+    run = Conditions(protocol, cluster, as_stop(stop), record or Record(), check_seeds(seeds), live=True)
+    name, decided = decide_one(problem, topology, algorithm, run, name)
+    processes.check(decided)
+    decided = processes.run(decided, lambda name, trace, states: kept.update(states), progress=progress)
+    result = decided.simulation(name).run(progress=progress)
+    assert result.session is not None
+    return dataclasses.replace(
+        result, session=dataclasses.replace(result.session, kept=kept, record=run.record)
+    )
+
+
+@dataclass(frozen=True)
+class Processes:
+    """Where the processes of a live run are started, and how they find each other.
+
+    Args:
+        executor: ``"spawn"``: this machine; ``"dask:tcp://HOST:8786"``; ``"submitit?timeout_min=60"`` for SLURM; or an object, as
+            of :func:`decentral.sweep`. It has to run all of them at once.
+        listen: ``HOST`` or ``HOST:PORT`` of this machine, at which they reach it. By default nobody outside can.
+        folder: for their logs, which all machines see; by default the run folder, or a temporary one.
+        wait_s: for all to start; with a stop by gradients also for the next one.
+        clock_error: make their clocks go fast and slow by this share, to see that it does no harm.
+    """
+
+    executor: str | Executor = "spawn"
+    listen: str = "127.0.0.1"
+    folder: str | Path | None = None
+    wait_s: float = 300.0
+    clock_error: float = 0.0
+
+    def __post_init__(self) -> None:
+        require_live_extra()
+        if self.executor == "inline":
+            raise InvalidInput(
+                "executor", "inline", "one with a process for each worker: spawn, dask or submitit"
+            )
+        check_number("wait_s", self.wait_s, 0, math.inf, above=True)
+        check_number("clock_error", self.clock_error, 0, 0.5)
+
+    def check_protocols(self, *protocols: Protocol) -> None:
+        """Raise an :class:`InvalidInput` for a protocol, or a setting of one, that only the simulator has."""
+        for protocol in protocols:
+            check_protocol(protocol)
+
+    def check(self, decided: Decided) -> None:
+        """Raise an :class:`InvalidInput` for what cannot run live, before anything does."""
+        for name, run in decided.conditions.items():
+            _check(name, run, decided.problems[0], decided.algorithms[name][0], decided.networks[name][0])
+        n, most = decided.problems[0].n_workers, available_bytes() // PROCESS_BYTES
+        if str(self.executor).startswith("spawn") and n > most:
+            advice = "Take fewer workers, more machines (--executor), or the simulator."
+            raise InvalidInput(
+                "topology.n", n, f"the {most:.0f} processes that this machine's memory holds", advice
+            )
+        Wire(new_key(), self.listen).close()
+
+    def run(self, decided: D, keep: Callable[[str, Trace, dict[int, Kept]], Any], *, progress: bool) -> D:
+        """The same with the events of real runs; ``keep(algorithm, trace, seed -> states)`` after each algorithm."""
+        traces, networks, wall_s = {}, {}, {}
+        with _logs(self.folder) as folder, executor_from(self.executor, folder) as (executor, _):
+            for name, run in decided.conditions.items():
+                began = time.perf_counter()
+                one = partial(self._run_seed, executor, folder)
+                events, kept, networks[name] = _run_seeds(one, decided, name, name if progress else "")
+                traces[name], wall_s[name] = merge(events), time.perf_counter() - began
+                keep(name, traces[name], dict(zip(run.seeds, kept, strict=True)))
+                require_gradients(traces[name], [None] * len(events))
+        return dataclasses.replace(decided, traces=traces, networks=networks, wall_s=wall_s)
+
+    def _run_seed(
+        self, executor: Executor, folder: Path, run: Conditions, title: str,
+        seed: int, problem: Problem, algorithm: Algorithm, network: Network,
+    ) -> tuple[Trace, Kept]:  # fmt: skip
+        roles, n, key = roles_of(run.protocol, network), problem.n_workers, new_key()
+        code, initial, _ = at_start(roles.ops, problem, algorithm, network, seed)
+        layout = f"{title}, seed {seed}: {n} workers " + "{percentage:3.0f}%|{bar}| [{elapsed}]"
+        with (
+            contextlib.closing(Wire(key, self.listen)) as wire,
+            bar(shown=bool(title), total=1.0, bar_format=layout) as shown,
+        ):
+            paced, logs = run.cluster is not None, Path(tempfile.mkdtemp(dir=folder))
+            job = Job(
+                code, run.protocol, network, run.stop, seed, paced, self.clock_error, logs, key, wire.address
+            )
+
+            def launch(node: int) -> Any:
+                return submit(
+                    executor,
+                    "decentral.apps.live.roles:take_part",
+                    job,
+                    node,
+                    initial[place_of(node, initial)],
+                )
+
+            weigh = partial(_weights, worker_weights([problem], n), n)
+            caller = Caller(
+                n + bool(roles.server), launch, self.wait_s, weigh, lambda done: shown.update(done - shown.n)
+            )
+            final = roles.coordinator(job, wire, caller).run()
+        return merged(job, roles.ops, final)
+
+
+@contextlib.contextmanager
+def _logs(parent: str | Path | None) -> Iterator[Path]:
+    """A new folder, which stays only if the run does not come to its end."""
+    with files.blaming(parent or tempfile.gettempdir(), "folder", "one that can be written", "{error}."):
+        folder = Path(tempfile.mkdtemp(prefix="live-", dir=parent)).absolute()
+    try:
+        yield folder
+    except (RunFailed, OSError) as error:
+        raise RunFailed(f"{error}\nWhat the processes logged is in {folder}") from error
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def _run_seeds(
+    one: Callable, decided: Decided, name: str, title: str
+) -> tuple[list[Trace], Sequence[Kept], list[Network]]:
+    """An algorithm's runs, and their clocks. The unit of time is that of a gradient: without a cluster only a run can tell it."""
+    run, problems = decided.conditions[name], decided.problems
+    algorithms, networks = decided.algorithms[name], decided.networks[name]
+
+    def timed_by(trace: Trace) -> list[Network]:
+        return [network.with_unit(1 / (trace.realised_rates()["gradient"] or 1.0)) for network in networks]
+
+    unknown = run.cluster is None
+    if unknown and flows(problems[0], algorithms[0]):
+        trial = dataclasses.replace(run, stop=Gradients(TRIAL_GRADIENTS * problems[0].n_workers))
+        networks, unknown = (
+            timed_by(one(trial, "", run.seeds[0], problems[0], algorithms[0], networks[0])[0]),
+            False,
+        )
+    traces, kept = zip(*map(partial(one, run, title), run.seeds, problems, algorithms, networks), strict=True)
+    networks = timed_by(traces[0]) if unknown else networks
+    marked = [
+        dataclasses.replace(trace, replicas=(network.marked(trace.replicas[0]),))
+        for trace, network in zip(traces, networks, strict=True)
+    ]
+    return marked, kept, networks
+
+
+def _check(name: str, run: Conditions, problem: Problem, algorithm: Algorithm, network: Network) -> None:
+    later = "Rates are known only when a live run is over."
+    if run.constants != "assumed":
+        raise InvalidInput(f"algorithm.{name}.constants", run.constants, "'assumed'", later)
+    if algorithm.rescale == "realised_rate":
+        raise InvalidInput(f"algorithm.{name}.rescale", algorithm.rescale, "nothing", later)
+    if not run.record.trace:
+        raise InvalidInput("record.trace", False, "true", "The events of a live run cannot be drawn again.")
+    if network.cluster is None:
+        raise InvalidInput(
+            "cluster", None, "a cluster for a live run on Poisson clocks",
+            "The edge clocks are set from the mean time of a gradient. Give it as cluster.compute, or use "
+            "protocol.kind = 'rendezvous', which follows the real gradients.",
+        )  # fmt: skip
+    if network.demand.service is not None:
+        raise InvalidInput("topology.units", "optical units", "none in a live run")
+    if any(op.is_group for op in roles_of(run.protocol, network).ops) and flows(problem, algorithm):
+        advice = "Real workers send before they know when the meeting will end. Let them meet in pairs."
+        raise InvalidInput("algorithm", name, "one without flow, where all meet at once", advice)
+    cluster, n = network.cluster or Cluster(), problem.n_workers
+    Partitions(cluster.faults, n)
+    if isinstance(run.stop, Time):
+        cluster.faults.outages(0, n, run.stop.time_s)
+        if run.record.events is None:
+            run.record.schedule(
+                Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
+            )
+    links = cluster.links
+    has_nics = isinstance(links, NodeLinks) and links.nic_bytes_per_s < np.inf
+    if has_nics and 1 < len(set(links.site_of(np.arange(n)))) < n:
+        warnings.warn(
+            "live: the workers of a node do not share its NIC, so each gets the full cluster.links.nic_bytes_per_s. "
+            "Use simulate to include their contention.",
+            stacklevel=4,
+        )
+
+
+def _one_event(ops: Sequence[Op], n: int, table: tuple = ([0], [0], [1.0]), seed: int = 0) -> Trace:
+    return Trace.from_arrays(
+        [1.0], [0], [[0] * 4], n_workers=n, ops=ops, seed=seed, groups=Groups.of([table])
+    )
+
+
+def at_start(
+    ops: Sequence[Op], problem: Problem, algorithm: Algorithm, network: Network, seed: int
+) -> tuple[Code, Elements, dict[str, Any]]:
+    """The simulator's code, first states and shapes of banks. Events are not known yet: one of the first op stands for them."""
+    trace = _one_event(ops, problem.n_workers, seed=seed)
+    start = Simulation(trace, problem, algorithm, network=network, executor="eager")
+    return export(start.program, start.context, start.elements), states_of(start), start.elements
+
+
+def states_of(simulation: Simulation) -> Elements:
+    """The states of workers and servers, each by itself."""
+    banks = {bank: jax.tree.leaves(fetched(simulation.banks.get(bank))) for bank in ("worker", "server")}
+    return {
+        (bank, number): list(map(np.array, state))
+        for bank, leaves in banks.items()
+        for number, state in enumerate(zip(*leaves, strict=True))
+    }
+
+
+def _weights(of_workers: np.ndarray | None, n: int, table: tuple) -> list[float]:
+    """Of a mean of models, as a replay weighs them."""
+    if of_workers is None:
+        return table[2]
+    return weighed(_one_event([AVERAGE], n, table), of_workers).groups.weight[len(table[2]) :].tolist()

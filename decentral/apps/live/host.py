@@ -1,0 +1,334 @@
+"""Processes that host a node of a :class:`~decentral.NodeProtocol`, and the context that they give it.
+
+This module contains no rule of any protocol. It translates what a node does into kernels, log lines and messages.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from decentral.apps.live.coordinator import Coordinator
+from decentral.apps.live.job import Tensors
+from decentral.apps.live.kernels import parts_of, weighted_sum
+from decentral.apps.live.process import Process
+from decentral.apps.live.worker import Holder, Worker
+from decentral.engine.ops import EVALUATE, OFFER, PUSH, RESET, SEND, STEP, Op
+from decentral.errors import ProtocolError
+from decentral.protocol.context import Context, Message, Slot, plain_copy
+from decentral.timing.compute import LONGEST_NS
+from decentral.timing.transport import Link
+
+_CONTAINERS: dict[str, Callable] = {"tuple": tuple, "list": list, "set": set, "dict": dict}
+
+
+def _encode(value: Any) -> Any:
+    """Return plain data in a form that survives JSON, which has no tuples, sets or keys other than strings."""
+    kind = type(value).__name__
+    if kind not in _CONTAINERS:
+        return value
+    return [kind, *map(_encode, value.items() if kind == "dict" else value)]
+
+
+def _decode(value: Any) -> Any:
+    return _CONTAINERS[value[0]](map(_decode, value[1:])) if isinstance(value, list) else value
+
+
+class LiveContext(Context):
+    """The context of a node in a live run. :class:`~decentral.protocol.Context` documents its methods.
+
+    Attributes:
+        slots: The tensors of the gradients and messages that this process holds.
+    """
+
+    is_live = True
+
+    def __init__(self, process: Any) -> None:
+        super().__init__(process.environment, process.number)
+        self._process = process
+        self.slots: dict[Slot | None, Tensors] = {}
+        self._offered: dict[Slot, Tensors] = {}
+        self._recorded = {op.name for op in self.protocol.ops(self.network)}
+        self._unrecorded = {op.name for op in self.protocol.unrecorded_ops(self.network)}
+        self._deferred: deque[tuple[Callable, tuple]] = deque()
+        self._starting: Callable[[], None] | None = None
+        self._at_own_model, self._started_ns = False, 0
+
+    @property
+    def now_ns(self) -> int:
+        return self._process.cause_ns
+
+    def settle(self) -> None:
+        """Make the deferred calls, and then start the gradient if one was requested."""
+        while self._deferred:
+            function, arguments = self._deferred.popleft()
+            function(*arguments)
+        start, self._starting = self._starting, None
+        if start is not None:
+            self._started_ns = self.now_ns
+            start()
+
+    # -- ops ---------------------------------------------------------------------------------------------------------
+
+    def new_slot(self, bank: str) -> str:
+        return self._process.new_slot()
+
+    def execute(
+        self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
+    ) -> None:
+        if op.name not in self._recorded and op.name not in self._unrecorded:
+            raise ProtocolError(f"The op {op.name!r} is not among those that the protocol's ops() returns.")
+        self._execute(op, (a, b, c, d, e), took_ns=took_ns)
+
+    def _execute(self, op: Op, given: Sequence[Any], **fields: Any) -> None:
+        process, names, values, outputs = self._process, [], [], []
+        for operand, value in zip(op.operands, given, strict=False):
+            is_slot = operand.bank not in ("worker", "server")
+            names.append(str(value) if is_slot else int(value))
+            if is_slot and operand.closes:
+                content = self.slots.pop(value, []) + self._offered.pop(value, [])
+                values += [content] if operand.reads else []
+            elif is_slot and operand.opens:
+                outputs.append(value)
+        recorded = op.name not in self._unrecorded
+        # The gradient of an evaluate event has been computed by compute_at, in the worker's other thread.
+        if op.name != EVALUATE.name and parts_of(op):
+            self.slots.update(
+                zip(outputs, process.do(op, names, *values, recorded=recorded, **fields), strict=True)
+            )
+        elif recorded:
+            process.log(process.stamp(), op.name, *names, **fields)
+            process.counts[op.name, names[0]] += 1
+
+    def step(
+        self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
+    ) -> None:
+        process = self._process
+        mean = weighted_sum(workers, weights, [self.slots.pop(slot) for slot in slots])
+        time_ns, table = process.stamp(), ([-1] * len(workers), workers, weights)
+        count, elapsed = process.counts[STEP.name, 0], process.elapsed(time_ns)
+        (state,) = process.kernels(PUSH, 0, count, process.state, mean, elapsed=elapsed)
+        process.write(state, time_ns, STEP.name, 0, 0, took_ns=took_ns, table=table)
+        process.counts[STEP.name, 0] += 1
+        process.gradients += len(workers)
+
+    # -- scheduling --------------------------------------------------------------------------------------------------
+
+    def notify(self, to: int, method: str, *arguments: Any) -> None:
+        if to == self.rank:
+            self.defer(getattr(self.node, method), *arguments)
+        else:
+            self._process.tell(to, "call", method=method, arguments=_encode(plain_copy(arguments)))
+
+    def call_at(
+        self, time_ns: int, function: Callable[[Any], None], argument: Any = None, order: int = 0
+    ) -> None:
+        self._process.at(time_ns, function, argument)
+
+    def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
+        (self._deferred.appendleft if first else self._deferred.append)((function, arguments))
+
+    def recovery_ns(self, worker: int) -> int:
+        if worker != self.rank:
+            raise ProtocolError("In a live run, a node cannot know when another worker recovers.")
+        return self.now_ns if self.is_up else LONGEST_NS
+
+    # -- messages ----------------------------------------------------------------------------------------------------
+
+    def send(self, to: int, tag: Any = None, *, model: bool = True) -> None:
+        # A message to a process that is known to be dead would stay in flight forever.
+        if self.link(to).target in self._process.peers:
+            super().send(to, tag, model=model)
+
+    def push(self, link: Link, slot: Slot, tag: Any) -> Message:
+        self._execute(SEND, (self.rank, slot), to=link.target)
+        return self.transmit(link, slot, tag)
+
+    def offer(self, link: Link, outbound: int, inbound: int, tag: Any) -> Message:
+        ends = sorted([(self.rank, str(inbound)), (link.target, str(outbound))])
+        match = [*(end for end, _ in ends), *(slot for _, slot in ends)]
+        (twice,) = self._process.do(OFFER, [self.rank, str(inbound)], match=match)
+        self.slots[outbound] = self._offered[inbound] = twice[: len(twice) // 2]
+        return self.transmit(link, outbound, tag)
+
+    def transmit(
+        self,
+        link: Link,
+        slot: Slot | None,
+        tag: Any,
+        *,
+        empty: bool = False,
+        on_departure: Callable[[Message], None] | None = None,
+    ) -> Message:
+        process = self._process
+        (transmission_ns, lost), receiver = link.draw(), process.peers.get(link.target)
+        message = Message(self.rank, slot, tag, self.now_ns, lost)
+
+        def post(route: dict) -> None:
+            if on_departure is not None:
+                on_departure(message)
+            # Even a lost message carries its tensors, because the receiver may hand it back.
+            tensors = self.slots.pop(message.slot, [])
+            if process.peers.get(link.target) == receiver:
+                process.tell(
+                    link.target, "link", tensors, what="arrival", route=route, fields=_fields_of(message)
+                )
+
+        process.links.send(
+            link, None if empty else transmission_ns, post, at_departure=on_departure is not None
+        )
+        return message
+
+    def return_to_sender(self, message: Message) -> None:
+        self._process.tell(
+            message.sender, "returned", self.slots.pop(message.slot, []), **_fields_of(message)
+        )
+
+    def unpack(
+        self, sender: int, tensors: Tensors, slot: Slot | None, tag: Any, sent_ns: int, lost: bool
+    ) -> Message:
+        """Store the tensors of a message that has come from another process, and return the message."""
+        if slot is not None:
+            self.slots[slot] = tensors
+        return Message(sender, slot, _decode(tag), sent_ns, lost)
+
+    # -- gradients ---------------------------------------------------------------------------------------------------
+
+    def compute(self) -> None:
+        if not self.is_up:
+            self._computes_after_outage = True
+        elif not self.is_computing:
+            self.is_computing = self._at_own_model = True
+            self._starting = lambda: self._process.start_gradient(self._commit)
+
+    def _commit(self) -> None:
+        self.is_computing = False
+        self.node.on_gradient_done()
+
+    def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
+        def finish(gradient: Tensors, took_ns: int) -> None:
+            self.is_computing, self.slots[slot] = False, gradient
+            on_done(took_ns)
+
+        if self.is_up and not self.is_computing:
+            count = self._process.counts[EVALUATE.name, self.rank] if index is None else index
+            self.is_computing, self._at_own_model = True, False
+            self._starting = lambda: self._process.compute(slot, self.slots[slot], count, finish)
+
+    def stop_gradient(self) -> int | None:
+        had_begun = self.is_computing and self._starting is None
+        self.is_computing, self._starting = False, None
+        self._process.cancel_gradient()
+        return self.now_ns - self._started_ns if had_begun else None
+
+    def crash(self) -> None:
+        """Begin an outage."""
+        interrupted = self.is_computing and self._at_own_model
+        if interrupted:
+            self._process.lose_gradient()
+            self.stop_gradient()
+        self._crash(interrupted)
+
+
+def _fields_of(message: Message) -> dict[str, Any]:
+    tag = _encode(plain_copy(message.tag))
+    return {"slot": message.slot, "tag": tag, "sent_ns": message.sent_ns, "lost": message.lost}
+
+
+class Host(Process):
+    """A process that forwards the messages of the run to its node."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.ctx = LiveContext(self)
+        environment = self.environment
+        self.ctx._attach(environment.protocol.nodes(environment.network, environment.seed)[self.number])
+
+    def settle(self) -> None:
+        """Run what the node has deferred."""
+        self.ctx.settle()
+
+    def on_call(self, sender: int, method: str, arguments: list) -> None:
+        """Handle a control message from another node."""
+        getattr(self.ctx.node, method)(*_decode(arguments))
+
+    def on_arrival(self, sender: int, tensors: Tensors, **fields: Any) -> None:
+        """Handle a message whose emulated delay is over."""
+        self.ctx.node.on_arrival(self.ctx.unpack(sender, tensors, **fields))
+
+    def on_returned(self, sender: int, tensors: Tensors, **fields: Any) -> None:
+        """Handle one of the node's own messages that has been handed back."""
+        self.ctx.node.on_returned(self.ctx.unpack(self.number, tensors, **fields))
+
+    def gone(self, worker: int) -> None:
+        """Tell the node that a worker's process has died."""
+        super().gone(worker)
+        self.ctx.node.on_process_lost(worker)
+
+
+class CoordinatorHost(Host, Coordinator):
+    """The calling process, if the protocol has a coordinating node."""
+
+    def lead(self) -> None:
+        """Start the node and serve it until the stop."""
+        self.ctx._start()
+        super().lead()
+
+
+class ServerHost(Host, Holder):
+    """The process of a server."""
+
+    def begin(self, late: bool) -> None:
+        """Start the node."""
+        self.ctx._start()
+
+
+class WorkerHost(Host, Worker):
+    """The process of a worker. If it replaces a dead process, its node starts once it has a model."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        ops = self.protocol.ops(self.job.network)
+        self._has_model, self._restores = any(op.is_of_workers for op in ops), RESET in ops
+        self.ctx.is_up = self._has_started = False
+
+    def begin(self, late: bool) -> None:
+        """Start the node. As in the simulator, it starts and then crashes if an outage begins at time 0."""
+        super().begin(late)
+        if self.in_outage and not late:
+            self.go_on()
+            self.interrupt()
+
+    def gone(self, worker: int) -> None:
+        """Tell the node that a process has died, unless the node has not started and therefore never knew it."""
+        Worker.gone(self, worker)
+        if self._has_started:
+            self.ctx.node.on_process_lost(worker)
+
+    def come_back(self, how: str) -> None:
+        """Restore the model as the simulator does. A process that replaces a dead one copies a neighbor's."""
+        if not self._has_model:
+            self.go_up()
+        elif self.stateless or (self._restores and not self.demand.common_state):
+            super().come_back(how)
+        else:
+            super().come_back("keep")
+
+    def go_on(self) -> None:
+        """Start the node, or tell it that the worker has recovered."""
+        if self._has_started:
+            self.ctx._recover()
+        else:
+            self.ctx.is_up = self._has_started = True
+            self.ctx._start()
+
+    def interrupt(self) -> None:
+        """Tell the node that an outage has begun."""
+        if self.ctx.is_up:
+            self.ctx.crash()
+
+    def on_returned(self, sender: int, tensors: Tensors, **fields: Any) -> None:
+        """Handle a returned message, unless this process has no model yet to apply it to."""
+        if not self.stateless:
+            super().on_returned(sender, tensors, **fields)

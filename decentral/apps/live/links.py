@@ -1,0 +1,145 @@
+"""The emulation of links and NICs in one process of a live run.
+
+A process knows only the messages that it sends or receives. It shares all resources among those max-min fairly, as the
+simulator does among all messages. A message arrives one latency after both its sender and its receiver have finished it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from decentral.apps.live.process import Process
+from decentral.timing.sharing import NEVER
+from decentral.timing.transport import Link, Transport
+
+
+@dataclass
+class _Incoming:
+    """A message that is held back until the sender and the receiver have both finished its transmission.
+
+    Attributes:
+        sender: Rank of the sender.
+        deliver: Hands the message to its handler.
+        latency_ns: Latency of its link.
+        sent_ns: When it was finished in the sender's emulation, or None if that is not known yet.
+        received_ns: The same in the receiver's emulation.
+    """
+
+    sender: int
+    deliver: Callable[[], None]
+    latency_ns: int
+    sent_ns: int | None = None
+    received_ns: int | None = None
+
+
+class EmulatedLinks:
+    """The messages that one process is sending or receiving over emulated links."""
+
+    def __init__(self, process: Process, transport: Transport) -> None:
+        self._process, self._table, self._sharing = process, transport.table, transport.sharing
+        self._incoming: dict[str, _Incoming] = {}
+        self._now_ns, self._wakeup_ns = 0, NEVER
+
+    def send(
+        self,
+        link: Link,
+        transmission_ns: int | None,
+        post: Callable[[dict], None],
+        *,
+        at_departure: bool = False,
+    ) -> None:
+        """Queue a message on a link that starts at this process.
+
+        Args:
+            link: The link.
+            transmission_ns: The time from ``link.draw()``, or None for a message without a payload.
+            post: Sends the real message, together with the route that it is given. The receiver passes that route to
+                :meth:`receive`.
+            at_departure: Whether ``post`` must wait until the link begins to transmit the message.
+        """
+        process, now_ns = self._process, self._process.cause_ns
+        if transmission_ns is None:
+            post({"arrival_ns": now_ns + link.empty_latency_ns})
+        elif not link.can_contend:
+            begin_ns = link.enqueue(now_ns, transmission_ns)
+            route = {"arrival_ns": begin_ns + transmission_ns + link.latency_ns}
+            if at_departure and begin_ns > now_ns:
+                process.at(begin_ns, post, route)
+            else:
+                post(route)
+        else:
+            name, size_bytes = process.new_slot(), link.size_bytes(transmission_ns)
+            route = {"name": name, "row": link.row, "size_bytes": size_bytes}
+
+            def begin(time_ns: int) -> None:
+                post(route | {"start_ns": time_ns})
+
+            def finish(time_ns: int) -> None:
+                process.tell(link.target, "transmitted", name=name, time_ns=time_ns)
+
+            if not at_departure:
+                begin(now_ns)
+            self._start(link.row, size_bytes, now_ns, begin if at_departure else None, finish)
+
+    def receive(self, sender: int, route: dict, deliver: Callable[[], None]) -> None:
+        """Call ``deliver`` when a message that another process has posted is due."""
+        if "arrival_ns" in route:
+            self._process.at(route["arrival_ns"], deliver)
+            return
+        name, row = route["name"], route["row"]
+        self._incoming[name] = _Incoming(sender, deliver, int(self._table.latency_ns[row]))
+        self._start(row, route["size_bytes"], route["start_ns"], None, partial(self._received, name))
+
+    def transmitted(self, name: str, time_ns: int) -> None:
+        """Note the time at which the sender finished a message. Messages to a predecessor of this process are unknown."""
+        if name in self._incoming:
+            self._incoming[name].sent_ns = time_ns
+            self._deliver_if_finished(name)
+
+    def forget(self, sender: int) -> None:
+        """Stop waiting for a sender whose process has died. The messages that it has posted still arrive."""
+        for name, message in list(self._incoming.items()):
+            if message.sender == sender and message.sent_ns is None:
+                self.transmitted(name, 0)
+
+    def _received(self, name: str, time_ns: int) -> None:
+        self._incoming[name].received_ns = time_ns
+        self._deliver_if_finished(name)
+
+    def _deliver_if_finished(self, name: str) -> None:
+        message = self._incoming[name]
+        if message.sent_ns is not None and message.received_ns is not None:
+            del self._incoming[name]
+            self._process.at(max(message.sent_ns, message.received_ns) + message.latency_ns, message.deliver)
+
+    def _start(
+        self, row: int, size_bytes: float, time_ns: int, begin: Callable | None, finish: Callable
+    ) -> None:
+        self._advance(time_ns)
+        # The news of a message can come after later events have been emulated. It then starts correspondingly late.
+        self._now_ns = max(self._now_ns, time_ns)
+        if self._sharing.send(row, size_bytes, (begin, finish), self._now_ns) and begin is not None:
+            begin(self._now_ns)
+        self._schedule()
+
+    def _advance(self, until_ns: int) -> None:
+        while (finish_ns := self._sharing.next_finish_ns()) <= until_ns:
+            self._now_ns = finish_ns
+            for (_, finish), successor in self._sharing.finish(self._now_ns):
+                finish(self._now_ns)
+                if successor is not None and successor[0] is not None:
+                    successor[0](self._now_ns)
+
+    def _schedule(self) -> None:
+        finish_ns = self._sharing.next_finish_ns()
+        if finish_ns < self._wakeup_ns:
+            self._wakeup_ns = finish_ns
+            self._process.at(finish_ns, self._wake, finish_ns)
+
+    def _wake(self, time_ns: int) -> None:
+        if time_ns == self._wakeup_ns:
+            self._wakeup_ns = NEVER
+            self._advance(time_ns)
+            self._schedule()

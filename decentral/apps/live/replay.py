@@ -1,0 +1,108 @@
+"""A trace, one event after another in one process, against the states that the real processes held.
+
+Times since the last write and counts of draws come from the trace, by the eager executor's clock; nothing from the processes.
+"""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.apps.live.job import Code, Tensors
+from decentral.apps.live.kernels import DECODE, MEET, Kernels, parts_of, weighted_sum
+from decentral.apps.live.log import Kept, checksums
+from decentral.engine.execute import EagerClock
+from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, MIX, PULL, PUSH, RESET, SEND, Op
+from decentral.engine.trace import Trace
+
+Elements = dict[tuple[str, int], Tensors]
+"""(bank, number) -> what is there."""
+
+
+class Difference(NamedTuple):
+    """After which event a node held other bits in which of its tensors."""
+
+    event: int
+    node: int
+    tensor: int
+
+
+def place_of(node: int, elements: Elements) -> tuple[str, int]:
+    """The element that a node holds: workers without a state of their own have copies of the one."""
+    return ("worker", node) if ("worker", node) in elements else ("server", 0)
+
+
+def first_difference(
+    code: Code, initial: Elements, trace: Trace, kept: Kept
+) -> tuple[Difference | None, Elements]:
+    """Where the replay first differs from what was kept, if it does; and the states that it has then, or at the end."""
+    replay, done = _Replay(code, initial, trace), 0
+    last = {node: row for row, node in enumerate(kept.node.tolist())}
+    for row, (event, node) in enumerate(zip(kept.event.tolist(), kept.node.tolist(), strict=True)):
+        done = replay.advance(done, event + 1)
+        state = replay.elements[place_of(node, initial)]
+        tensor = _first_unequal(checksums(state), kept.checksums[row, : len(state)].tolist())
+        if tensor is None and row == last[node] and node in kept.final:
+            tensor = _first_unequal(_contents(state), _contents(kept.final[node]))
+        if tensor is not None:
+            return Difference(event, node, min(tensor, len(state) - 1)), replay.elements
+    replay.advance(done, len(trace))
+    return None, replay.elements
+
+
+def _first_unequal(ours: list, theirs: list) -> int | None:
+    """Return the first index at which two lists differ or only one of them has an item."""
+    return next((k for k, (a, b) in enumerate(zip_longest(ours, theirs)) if a != b), None)
+
+
+def _contents(state: Tensors) -> list[tuple[tuple[int, ...], bytes]]:
+    return [(tensor.shape, tensor.tobytes()) for tensor in state]
+
+
+class _Replay:
+    def __init__(self, code: Code, initial: Elements, trace: Trace) -> None:
+        self.kernels, self.initial, self.elements, self.trace = Kernels(code), initial, dict(initial), trace
+        self.clock = EagerClock(trace, trace.replicas[0].unit_s or 1.0)
+
+    def advance(self, first: int, last: int) -> int:
+        for event in range(first, last):
+            op = self.trace.ops[self.trace.op[event]]
+            if op.is_group:
+                self._group(event, op)
+            elif not op.is_mark:
+                self._single(event, op)
+        return last
+
+    def _single(self, event: int, op: Op) -> None:
+        elapsed, count = self.clock.tick(event)
+        places = [(o.bank, k) for o, k in zip(op.operands, self.clock.operands[event].tolist(), strict=False)]
+        if op == RESET:
+            self.elements[places[0]] = self.initial[places[0]]
+        elif parts_of(op):
+            read = [k for k, operand in enumerate(op.operands) if operand.reads]
+            worker, values = places[0][1], [self.elements[places[k]] for k in read]
+            if op == GRADIENT_COMMIT:
+                (values[1],) = self.kernels(EVALUATE, worker, count[0], values[1])
+            written = [place for place, operand in zip(places, op.operands, strict=True) if operand.writes]
+            results = self.kernels(op, worker, count[0], *values, elapsed=elapsed[read[0]])
+            self.elements.update(zip(written, results, strict=True))
+
+    def _group(self, event: int, op: Op) -> None:
+        kernels, elements, row = self.kernels, self.elements, self.clock.group_row(event, np.float64)[op.name]
+        table = self.trace.groups.taken(self.trace.operands[event, [len(op.operands) - 1]])
+        count, senders, weights = int(row["count"][0]), table.sender.tolist(), table.weight.tolist()
+        if op.is_reduction:
+            (point,) = kernels(PULL, 0, 0, elements["server", 0])
+            draws = zip(senders, row["entry_count"][0].tolist(), strict=False)
+            mean = weighted_sum(senders, weights, [kernels(EVALUATE, *draw, point)[0] for draw in draws])
+            (elements["server", 0],) = kernels(PUSH, 0, count, elements["server", 0], mean)
+            return
+        sent = {worker: kernels(SEND, worker, count, elements["worker", worker]) for worker in set(senders)}
+        messages = {worker: kernels(DECODE, worker, 0, message)[0] for worker, (_, message) in sent.items()}
+        for worker, (state, _) in sent.items():
+            mine = table.receiver == worker if op == MIX else slice(None)
+            heard = table.sender[mine].tolist()
+            gets = weighted_sum(heard, table.weight[mine].tolist(), [messages[sender] for sender in heard])
+            (elements["worker", worker],) = kernels(MEET, worker, 0, state, gets, messages[worker])

@@ -1,0 +1,103 @@
+"""The protocols that can run live, and the class of each of their processes."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, NamedTuple
+
+from decentral.apps.live import host, rounds
+from decentral.apps.live.coordinator import Coordinator
+from decentral.apps.live.job import Job, Tensors
+from decentral.apps.live.wire import Wire, facing
+from decentral.apps.live.worker import Holder
+from decentral.engine import ops
+from decentral.errors import InvalidInput
+from decentral.protocol import AllReduce, Federated, Network, NodeProtocol, Rendezvous, Rounds
+from decentral.protocol.base import kind_of
+from decentral.protocol.context import COORDINATOR
+from decentral.protocol.node import GRADIENT_OPS, raise_in_node
+
+SIMULATED_ONLY = {
+    Federated: ("regions",),
+    Rounds: ("round_s", "participants", "overlap"),
+    AllReduce: ("no_sync",),
+}
+"""The settings of each protocol that must keep their default in a live run."""
+
+
+class Roles(NamedTuple):
+    """The classes of a live run's processes, and the ops of its trace. The first op reads a worker's or the server's state."""
+
+    ops: tuple[ops.Op, ...]
+    worker: type[Holder]
+    coordinator: type[Coordinator] = Coordinator
+    server: type[Holder] | None = None
+
+
+def check_protocol(protocol: Any) -> None:
+    """Raise an :class:`InvalidInput` if a protocol, or one of its settings, exists only in the simulator."""
+    if not (
+        protocol.runs_live if isinstance(protocol, NodeProtocol) else isinstance(protocol, Rounds | AllReduce)
+    ):
+        allowed = "poisson, rendezvous, mailbox, server, federated, rounds, all_reduce or your own NodeProtocol in a live run"
+        raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed)
+    for kind, names in SIMULATED_ONLY.items():
+        for name in names if isinstance(protocol, kind) else ():
+            if getattr(protocol, name) != getattr(kind, name):
+                raise InvalidInput(
+                    f"protocol.{name}", getattr(protocol, name), "its default in a live run", "Leave it out."
+                )
+    if isinstance(protocol, Rendezvous) and protocol.messages == "atomic":
+        advice = "Two processes cannot change their states at the same instant."
+        raise InvalidInput("protocol.messages", "atomic", "'paired' or 'stale' in a live run", advice)
+
+
+def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
+    """Return the ops with which processes, each of which holds one state, carry out those of a simulation."""
+    replaced = {ops.EXCHANGE_START: (ops.OFFER, ops.MATCH), ops.SYNC: (), ops.RELAY: (), ops.ADOPT: ()}
+    own = [each for op in simulated for each in replaced.get(op, (op,))]
+    if any(op.is_of_workers for op in own):  # A process that replaces a dead one needs a model.
+        own += [ops.COPY, ops.RESET]
+    return tuple(sorted(dict.fromkeys(own), key=lambda op: op.is_mark))
+
+
+def roles_of(protocol: Any, network: Network) -> Roles:
+    """Return the roles of a protocol that :func:`check_protocol` accepts.
+
+    Raises:
+        InvalidInput: The protocol has more than one server.
+    """
+    if isinstance(protocol, NodeProtocol):
+        ranks, n = protocol.nodes(network, 0).keys(), network.topology.n
+        if max(ranks) > n:
+            raise InvalidInput(
+                "protocol", f"{max(ranks) - n + 1} servers", "at most one server in a live run"
+            )
+        coordinator = host.CoordinatorHost if COORDINATOR in ranks else Coordinator
+        server = host.ServerHost if n in ranks else None
+        return Roles(_live_ops(protocol.ops(network)), host.WorkerHost, coordinator, server)
+    if isinstance(protocol, AllReduce):
+        return Roles((ops.STEP, ops.WORK), rounds.AllReduceWorker, rounds.AllReduceLeader)
+    pattern = network.demand.meetings[0]
+    if pattern in ("exchange", "pairs"):
+        own = _live_ops(rounds.PairwiseExchanges().ops(network))
+    else:
+        mean = ops.GATHER if network.demand.gathered else ops.AVERAGE
+        own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS)
+    return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
+
+
+def take_part(job: Job, node: int, state: Tensors) -> Tensors | None:
+    """Run a worker or the server from an initial state until the stop, and return its last state.
+
+    Raises:
+        ProtocolError: A handler of the protocol raised an exception.
+    """
+    roles = roles_of(job.protocol, job.network)
+    role = roles.server if node == job.n and roles.server else roles.worker
+    with contextlib.closing(Wire(job.key, facing(job.address))) as wire:
+        try:
+            return role(job, node, wire, state).run()
+        except Exception as error:
+            raise_in_node(error, "time")
+            raise

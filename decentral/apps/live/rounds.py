@@ -1,0 +1,488 @@
+""":class:`~decentral.Rounds` and :class:`~decentral.AllReduce` between real processes.
+
+The coordinator gives orders and waits for their answers; tensors go from worker to worker. Nobody changes its state in a meeting
+before all have what they need (two-phase commit), and if someone dies before that, it is held again without it.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+
+from decentral.apps.live.coordinator import Coordinator
+from decentral.apps.live.host import Host
+from decentral.apps.live.job import Tensors
+from decentral.apps.live.kernels import DECODE, MEET, total, weighted_sum
+from decentral.apps.live.log import APPLIED
+from decentral.apps.live.worker import Worker
+from decentral.engine.ops import (
+    AVERAGE,
+    CANCEL,
+    EXCHANGE_COMMIT,
+    EXCHANGE_START,
+    GATHER,
+    MIX,
+    PULL,
+    PUSH,
+    SEND,
+    STEP,
+    WORK,
+    Op,
+)
+from decentral.errors import RunFailed
+from decentral.protocol import Network, Node, NodeProtocol
+from decentral.protocol.collectives import Collective
+from decentral.protocol.context import COORDINATOR, Context
+from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
+from decentral.protocol.mixing import Mixing, random_pairs
+from decentral.protocol.node import GRADIENT_OPS
+from decentral.timing.transport import LinkTable
+
+
+class PairwiseExchanges(NodeProtocol):
+    """The links of a synchronous live run, and the nodes that carry out the exchanges of pairwise rounds."""
+
+    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+        """Return the workers and the coordinator of exchanges."""
+        return {**dict.fromkeys(range(network.topology.n), ExchangeWorker), COORDINATOR: ExchangeCoordinator}
+
+    def links(self, network: Network, seed: int) -> LinkTable:
+        """Return a link between any two workers."""
+        source, target = np.nonzero(~np.eye(network.topology.n, dtype=bool))
+        return LinkTable.between(
+            network.cluster_or_default.links, source, target, network.demand.message_bytes, seed
+        )
+
+    def ops(self, network: Network) -> tuple[Op, ...]:
+        """Return the ops of gradients and of paired exchanges."""
+        return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
+
+
+class Member(Worker):
+    """A worker that does what it is told: an order ``what`` calls its method ``do_what``."""
+
+    node_protocol: Any = PairwiseExchanges()
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.order, self.left = 0, 0
+        self.sum: Tensors = []
+        self._parts = defaultdict[tuple[int, str], dict[int, Any]](dict)
+        self._expected: tuple[str, list[int], Callable] | None = None
+
+    def come_back(self, how: str) -> None:
+        """Its state is restored when a round begins."""
+        self.left = 0
+        self.go_up()
+
+    def on_order(self, _: int, order: int, what: str, **fields: Any) -> None:
+        """An order ends what is left of the one before."""
+        self.lose_gradient()
+        self.order, self.left, self._expected, self._sources = order, 0, None, []
+        for key in [key for key in self._parts if key[0] < order]:
+            del self._parts[key]
+        getattr(self, f"do_{what}")(**fields)
+
+    def report(self, value: Any = None) -> None:
+        """The order is carried out."""
+        self.tell(COORDINATOR, "report", order=self.order, value=value)
+
+    def do_restore(self, how: str, sources: list[int] | None) -> None:
+        """Take the state to go on with; by default a copy is a neighbour's."""
+        self.restore(how, self.neighbours if sources is None else sources, self.report)
+
+    def expect(self, kind: str, senders: list[int], then: Callable[[list], None]) -> None:
+        """``then(parts)`` when those of all senders are there."""
+        self._expected, there = (kind, senders, then), self._parts[self.order, kind]
+        if there.keys() >= set(senders):
+            self._expected = None
+            then([there[sender] for sender in senders])
+
+    def on_part(self, sender: int, tensors: Tensors | None, *, order: int, kind: str) -> None:
+        """Tensors of another member, which may have had its order sooner."""
+        self._parts[order, kind][sender] = tensors
+        if self._expected is not None:
+            self.expect(*self._expected)
+
+    def share(self, to: int, kind: str, tensors: Tensors) -> None:
+        """Give a member, or itself, a part."""
+        if to == self.number:
+            self._parts[self.order, kind][to] = tensors
+        else:
+            self.tell(to, "part", tensors, order=self.order, kind=kind)
+
+    def all_reduce(self, mine: Tensors | None, senders: list[int], members: list[int], like: Tensors) -> None:
+        """The sum of the senders' tensors becomes ``sum`` at all members: a reduce-scatter, then an all-gather."""
+
+        def reduced(parts: list[Tensors]) -> None:
+            own = total(parts)
+            for member in members:
+                self.share(member, "sum", own)
+            self.expect("sum", members, gathered)
+
+        def gathered(parts: list[Tensors]) -> None:
+            self.sum = [
+                np.concatenate(pieces).reshape(x.shape) for x, *pieces in zip(like, *parts, strict=True)
+            ]
+            self.report()
+
+        if mine is not None:
+            cut = [np.array_split(tensor.ravel(), len(members)) for tensor in mine]
+            for member, *pieces in zip(members, *cut, strict=True):
+                self.share(member, "term", pieces)
+        self.expect("term", senders, reduced)
+
+
+class RoundsWorker(Host, Member):
+    """It takes local steps, and meets the others."""
+
+    heard: dict[int, Tensors]
+
+    def do_compute(self, steps: int) -> None:
+        """Take so many gradients."""
+        self.left = steps
+        self.go_on()
+
+    def _count_gradient(self) -> None:
+        self.left -= 1
+        if not self.left:
+            self.report()
+        self.go_on()
+
+    def go_on(self) -> None:
+        """Start the next gradient of the round."""
+        if self.up and self.left:
+            self.start_gradient(self._count_gradient)
+
+    def _message(self, count: int) -> Tensors:
+        self.after_sending, message = self.kernels(SEND, self.number, count, self.state)
+        (self.mine,) = self.kernels(DECODE, self.number, 0, message)
+        return message
+
+    def do_average(self, count: int, members: list[int], weight: float) -> None:
+        """Take part in the mean of all messages."""
+        self._message(count)
+        self.all_reduce(weighted_sum([self.number], [weight], [self.mine]), members, members, self.mine)
+
+    def _send_over_link(self, target: int, message: Tensors) -> None:
+        link, fields = self.ctx.link(target), {"order": self.order, "kind": "message"}
+        transmission_ns, lost = link.draw()
+
+        def post(route: dict) -> None:
+            self.tell(target, "link", None if lost else message, what="part", route=route, fields=fields)
+
+        self.links.send(link, transmission_ns, post)
+
+    def do_send(self, count: int, targets: list[int], sources: list[int], linked: bool) -> None:
+        """Send the message as it is, and report whose have come; ``linked``: each takes the time of its link."""
+        message = self._message(count)
+        for target in targets:
+            if linked:
+                self._send_over_link(target, message)
+            else:
+                self.share(target, "message", message)
+
+        def come(parts: list[Tensors | None]) -> None:
+            there = [(source, part) for source, part in zip(sources, parts, strict=True) if part is not None]
+            self.heard = {source: self.kernels(DECODE, source, 0, part)[0] for source, part in there}
+            self.report(list(self.heard))
+
+        self.expect("message", sources, come)
+
+    def on_commit(self, _: int, time_ns: int, row: list | None = None) -> None:
+        """The meeting counts; ``row``: senders and weights, where nothing is added up yet."""
+        if row is not None:
+            heard = self.heard | {self.number: self.mine}
+            self.sum = weighted_sum(row[0], row[1], [heard[sender] for sender in row[0]])
+        self.write(
+            self.kernels(MEET, self.number, 0, self.after_sending, self.sum, self.mine)[0], time_ns, APPLIED
+        )
+
+
+class AllReduceWorker(Member):
+    """It holds a copy of the one state. The trace knows nothing of copies, nor of gradients before their step."""
+
+    def abandon(self, slot: str) -> None:
+        """No event."""
+
+    def reset(self) -> None:
+        """No other state will do."""
+
+    def copy(self, time_ns: int) -> Tensors | None:
+        """Also in an outage, which does not lose the parameters."""
+        return self.state
+
+    def take(self, state: Tensors, time_ns: int, source: int) -> None:
+        """No event."""
+        self.state, self.written_ns = state, 0
+
+    def do_compute(self, steps: int, used: int) -> None:
+        """Take so many gradients at the same point, and report their times; so many were ``used`` in steps before."""
+        (self.point,), self.taken, took = self.kernels(PULL, 0, 0, self.state), [], []
+
+        def go_on() -> None:
+            if len(took) == steps:
+                self.report(took)
+            elif self.up:
+                self.compute(self.new_slot(), self.point, used + len(took), computed)
+
+        def computed(gradient: Tensors, took_ns: int) -> None:
+            self.taken.append(gradient)
+            took.append(took_ns)
+            go_on()
+
+        go_on()
+
+    def do_reduce(self, senders: list[int], members: list[int], weight: float) -> None:
+        """Take part in the mean of the senders' gradients."""
+        if not senders:
+            self.report()
+            return
+        size, counts = len(self.taken), self.number in senders
+        mine = weighted_sum([self.number] * size, [weight] * size, self.taken) if counts else None
+        self.all_reduce(mine, senders, members, self.point)
+
+    def on_commit(self, _: int, time_ns: int, count: int) -> None:
+        """The step counts."""
+        self.write(self.kernels(PUSH, 0, count, self.state, self.sum)[0], time_ns, APPLIED)
+
+
+class Leader(Coordinator):
+    """It leads through round after round.
+
+    Attributes:
+        members: who is in this round still.
+        current: who has the state of the last meeting, where all hold one.
+        returned: worker -> how it is to be restored, one of ``ON_RETURN``, where they do not.
+        meetings: group ops so far.
+    """
+
+    node_protocol: Any = PairwiseExchanges()
+    common_state = True
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.members, self.current, self.seen = set[int](), set(range(self.job.n)), set[int]()
+        self.returned: dict[int, str] = {}
+        self.reports: dict[int, Any] = {}
+        self.order, self.meetings = 0, 0
+
+    def lead(self) -> None:
+        """Everyone who is up, and has its state, is in the next round."""
+        self.serve(lambda: len(self.seen) == self.job.n)
+        for number in itertools.count():
+            self.serve(lambda: self.up)
+            self.members = set(self.up)
+            self._restore()
+            if self.members:
+                self.round(number)
+            else:  # who has the state is behind a partition
+                self.sleep(self.clock.now_ns() + 10**7)
+
+    def round(self, number: int) -> None:
+        """Gradients, and a meeting."""
+        raise NotImplementedError
+
+    def _restore(self) -> None:
+        if not self.common_state:
+            back = self.members & self.returned.keys()
+            for worker in self.ask("restore", {w: {"how": self.returned[w], "sources": None} for w in back}):
+                del self.returned[worker]
+            return
+        if not self.current:
+            raise RunFailed("live: every process that held the parameters has died.")
+        order = {"how": "copy", "sources": sorted(self.current)}
+        copied = self.ask("restore", dict.fromkeys(self.members - self.current, order))
+        self.current |= {worker for worker in copied if copied[worker]}
+        self.members &= self.current
+
+    def on_up(self, worker: int) -> None:
+        """It will be in the next round."""
+        super().on_up(worker)
+        self.seen.add(worker)
+
+    def on_down(self, worker: int) -> None:
+        """It is not waited for."""
+        super().on_down(worker)
+        self.seen.add(worker)
+        self.members.discard(worker)
+        self.reports.pop(worker, None)
+        self.returned.setdefault(worker, self.job.cluster.faults.on_return)
+
+    def gone(self, worker: int) -> None:
+        """Its successor will need a state."""
+        super().gone(worker)
+        self.current.discard(worker)
+        self.returned[worker] = "copy"
+
+    def on_report(self, worker: int, order: int, value: Any) -> None:
+        """A worker has carried out an order."""
+        if order == self.order and worker in self.members:
+            self.reports[worker] = value
+
+    def ask(
+        self, what: str, orders: dict[int, dict], enough: Callable[[], Any] = lambda: False
+    ) -> dict[int, Any]:
+        """Give orders; the reports of all who are members still, or those so far when it is ``enough``."""
+        self.order, self.reports = self.order + 1, {}
+        for worker, fields in orders.items():
+            self.tell(worker, "order", order=self.order, what=what, **fields)
+        self.serve(lambda: self.members & orders.keys() <= self.reports.keys() or enough())
+        return dict(self.reports)
+
+    def prepare(self, what: str, order: Callable[[int, list[int]], dict]) -> list[int]:
+        """Give each member ``order(worker, members)`` until none drops out meanwhile; returns the members."""
+        while True:
+            members = sorted(self.members)
+            orders = {worker: order(worker, members) for worker in members}
+            if len(self.ask(what, orders, lambda all=members: len(self.members) < len(all))) == len(members):
+                return members
+
+    def sleep(self, until_ns: int) -> None:
+        """Let time pass."""
+        over = []
+        self.at(until_ns, over.append, True)
+        self.serve(lambda: over)
+
+    def sleep_out(
+        self, collective: Collective, members: list[int], began_ns: int, hidden_ns: float, after_s: float
+    ) -> None:
+        """Until the cluster's all-reduce would be over, of which so much is hidden, and an optimizer's step after it."""
+        length_ns = max(collective.ns(np.isin(np.arange(self.job.n), members)) - hidden_ns, 0)
+        after_s += self.demand.optimizer_s * self.job.paced
+        self.sleep(
+            self.environment.partitions.healed_ns(began_ns, *members) + round(length_ns + after_s * 1e9)
+        )
+
+    def commit(self, op: Op, table: tuple, began_ns: int, fields: dict[int, dict], peers: dict) -> None:
+        """A meeting counts for these workers; those of their processes, ``peers``, that are alive still apply it."""
+        self.cause_ns = time_ns = self.stamp()
+        self.log(time_ns, op.name, *[0] * (len(op.operands) - 1), took_ns=time_ns - began_ns, table=table)
+        self.current = {worker for worker in fields if self.peers.get(worker) == peers[worker]}
+        for worker in self.current:
+            self.tell(worker, "commit", time_ns=time_ns, **fields[worker])
+        self.meetings += 1
+
+
+class RoundsLeader(Host, Leader):
+    """Of local steps, and then a mean, a mixing step or exchanges."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        job, demand = self.job, self.demand
+        self.common_state = demand.common_state
+        self.schedule: Any = self.protocol.schedule(job.network.topology, demand.mixing)
+        kind = "gather" if demand.gathered else self.protocol.collective
+        self.collective = Collective(job.cluster, job.n, kind, demand.message_bytes, job.seed)
+        random_pairs(job.seed, job.n, 0)  # compiles
+
+    def round(self, number: int) -> None:
+        """As the algorithm likes to meet."""
+        began_ns, steps = self.cause_ns, self.protocol.local_steps or self.demand.local_steps
+        self.ask("compute", {worker: {"steps": steps} for worker in self.members})
+        if self.demand.meetings == ("average",):
+            self._average((self.cause_ns - began_ns) * self.demand.sent_before)
+            return
+        meet = self._exchange if self.demand.meetings[0] in ("exchange", "pairs") else self._mix
+        for step in range(self.demand.mixings):
+            meet(number * self.demand.mixings + step)
+
+    def _average(self, hidden_ns: int) -> None:
+        began_ns, gathered = self.cause_ns, self.demand.gathered
+
+        def table(members: list[int]) -> tuple:
+            return members, members, [1 / len(members)] * len(members)
+
+        def order(worker: int, members: list[int]) -> dict:
+            if gathered:
+                others = [other for other in members if other != worker]
+                return {"count": self.meetings, "targets": others, "sources": others, "linked": False}
+            weight = self.caller.weigh(table(members))[members.index(worker)]
+            return {"count": self.meetings, "members": members, "weight": weight}
+
+        if members := self.prepare("send" if gathered else "average", order):
+            peers, fields = (
+                dict(self.peers),
+                {"row": (members, self.caller.weigh(table(members))) if gathered else None},
+            )
+            self.sleep_out(self.collective, members, began_ns, hidden_ns, 0.0)
+            self.commit(
+                GATHER if gathered else AVERAGE,
+                table(members),
+                began_ns,
+                dict.fromkeys(members, fields),
+                peers,
+            )
+
+    def _mix(self, number: int) -> None:
+        began_ns, mixing = self.cause_ns, Mixing.of(self.schedule, number % self.schedule.period)
+        links = list(zip(mixing.source.tolist(), mixing.target.tolist(), strict=True))
+        usable = [link for link in links if not self.apart(*link)]
+
+        def order(worker: int, members: list[int]) -> dict:
+            targets = [target for source, target in usable if source == worker and target in members]
+            sources = [source for source, target in usable if target == worker and source in members]
+            return {"count": self.meetings, "targets": targets, "sources": sources, "linked": True}
+
+        if members := self.prepare("send", order):
+            arrived = np.array([source in self.reports.get(target, ()) for source, target in links], bool)
+            receiver, sender, weight = table = mixing.table(arrived, np.isin(np.arange(self.job.n), members))
+            rows = {
+                w: {"row": (sender[receiver == w].tolist(), weight[receiver == w].tolist())} for w in members
+            }
+            self.commit(MIX, tuple(column.tolist() for column in table), began_ns, rows, self.peers)
+
+    def _exchange(self, number: int) -> None:
+        pairs = (
+            random_pairs(self.job.seed, self.job.n, number)
+            if self.schedule is None or self.demand.meetings == ("pairs",)
+            else self.schedule.pairs(number % self.schedule.period)
+        )
+        coordinator: Any = self.ctx.node
+        for pair in pairs.tolist():
+            if self.members.issuperset(pair) and not self.apart(*pair):
+                coordinator.pair(*sorted(pair))
+        self.serve(lambda: not coordinator.in_progress)
+
+
+class AllReduceLeader(Leader):
+    """Of gradients at the same parameters, and a step with their mean."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        job, protocol = self.job, self.protocol
+        self.steps, self.used = protocol.steps(job.network, job.seed).tolist(), Counter[int]()
+        self.collective = Collective(
+            job.cluster, job.n, protocol.collective, self.demand.model_bytes, job.seed, protocol.collective_s
+        )
+
+    def round(self, number: int) -> None:
+        """With ``first`` the others' work is thrown away."""
+        round_ns, first = self.cause_ns, self.protocol.first or self.job.n
+        orders = {worker: {"steps": self.steps[worker], "used": self.used[worker]} for worker in self.members}
+        took_ns = self.ask("compute", orders, lambda: len(self.reports) >= first)
+        began_ns = self.cause_ns
+        for worker in self.members - took_ns.keys():
+            self.log(self.stamp(), WORK.name, worker, took_ns=began_ns - round_ns)
+
+        def entries(members: list[int]) -> list[int]:
+            return [worker for worker in members for _ in took_ns.get(worker, ())]
+
+        def order(worker: int, members: list[int]) -> dict:
+            senders = entries(members)
+            return {"senders": sorted(set(senders)), "members": members, "weight": 1 / max(len(senders), 1)}
+
+        members = self.prepare("reduce", order)
+        if senders := entries(members):
+            peers, size, last_ns = dict(self.peers), len(senders), max(took_ns.values(), key=sum)[-1]
+            hidden_ns = self.protocol.overlap * last_ns
+            self.sleep_out(self.collective, senders, began_ns, hidden_ns, self.protocol.optimizer_s)
+            seconds = [each / 1e9 for worker in members for each in took_ns.get(worker, ())]
+            fields = {worker: {"count": self.meetings} for worker in members}
+            self.commit(STEP, ([-1] * size, senders, [1 / size] * size, seconds), began_ns, fields, peers)
+            self.used.update(senders)
+            self.gradients += size

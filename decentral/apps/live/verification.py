@@ -1,0 +1,468 @@
+"""Verification of a live run: its states, metrics and summary are compared with a replay of its trace."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import os
+import shutil
+import uuid
+import warnings
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from decentral import files
+from decentral.algorithm import Algorithm
+from decentral.analysis.statistics import AXES
+from decentral.apps.live.api import at_start, require_live_extra, states_of
+from decentral.apps.live.completeness import required_states
+from decentral.apps.live.coordinator import LIVES
+from decentral.apps.live.log import Kept
+from decentral.apps.live.replay import Elements, place_of
+from decentral.engine.trace import Trace
+from decentral.errors import InvalidInput, RunFailed
+from decentral.problem import Problem
+from decentral.protocol import AllReduce, Network
+from decentral.results import folder as folders
+from decentral.results.result import Result, RunFolder
+from decentral.runner.executors import Executor, carry_out, executor_from
+from decentral.runner.run import summarise
+from decentral.simulation.initial_state import weighed, worker_weights
+from decentral.simulation.record import Record
+from decentral.simulation.simulation import Simulation
+from decentral.spec.build import Prepared, prepare_run
+from decentral.spec.hashing import hash_of
+from decentral.spec.spec import load_spec
+
+__all__ = ["Checked", "Verification", "verify"]
+
+FAR = 1e-2
+"""Relative distance between the fast replay and the real states above which a warning is issued."""
+COUNTS = (*AXES, "messages")
+"""Metrics that do not depend on rounding, and must therefore be exactly equal."""
+OF_THE_MACHINE = ("rows", "devices")
+"""Entries of an algorithm's summary that describe how the replay was executed. They are not compared."""
+
+
+class Checked(NamedTuple):
+    """The outcome for one seed of one algorithm.
+
+    Attributes:
+        name: The name of the algorithm.
+        seed: The seed.
+        events: The number of events in the trace.
+        states: The number of states that the processes logged.
+        difference: A description of the first state or metric that is missing or differs, or None.
+        rounding: The largest difference between the final states of the fast replay, which produces the metrics, and the real
+            states, relative to the largest entry. It is None if the states of any seed differ.
+        finals: The number of final states that are stored in full.
+        unapplied: The number of states that do not exist because a worker died or stopped during a collective.
+    """
+
+    name: str
+    seed: int
+    events: int
+    states: int
+    difference: str | None
+    rounding: float | None = None
+    finals: int = 0
+    unapplied: int = 0
+
+    def __str__(self) -> str:
+        if self.difference is not None:
+            return f"{self.name}, seed {self.seed}: DIFFERS {self.difference}"
+        text = f"{self.name}, seed {self.seed}: equal to the bit, {self.states:,} states over {self.events:,} events"
+        text += f" ({self.finals} stored in full"
+        text += f"; a death or the stop interrupted {self.unapplied} more updates)" if self.unapplied else ")"
+        if self.rounding is None:
+            return f"{text}; the metrics were not compared"
+        return f"{text}; the metrics agree; the fast replay ends within {self.rounding:.1g}"
+
+
+@dataclass(frozen=True, repr=False)
+class Verification:
+    """The outcome of :func:`verify`. It is true if nothing is missing and nothing differs.
+
+    Attributes:
+        runs: The outcome for every seed of every algorithm that was replayed.
+        difference: A description of a difference that concerns the run folder as a whole, such as a missing file, or None.
+    """
+
+    runs: tuple[Checked, ...]
+    difference: str | None = None
+
+    def __bool__(self) -> bool:
+        return self.difference is None and all(run.difference is None for run in self.runs)
+
+    def __repr__(self) -> str:
+        whole = [] if self.difference is None else [f"The run folder DIFFERS: {self.difference}"]
+        return "\n".join([*map(str, self.runs), *whole])
+
+
+class _Claim(NamedTuple):
+    """What a live run reports for one algorithm, together with the inputs of its replay. Sequences have one item per seed."""
+
+    name: str
+    trace: Trace
+    kept: Sequence[Kept]
+    metrics: Mapping[str, np.ndarray]
+    problems: Sequence[Problem]
+    algorithms: Sequence[Algorithm]
+    networks: Sequence[Network]
+    protocol: Any
+    record: Record
+    may_diverge: bool = False
+
+
+class _Mismatch(Exception):
+    """The files of a run folder are incomplete or contradict each other."""
+
+
+def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn") -> Verification:
+    """Replay a live run and compare its states, its metrics and its summary with the replay.
+
+    The trace determines which states the processes must have logged. Each of them must be present and equal to the bit. The
+    bits depend on the processor, the version of JAX, ``XLA_FLAGS`` and the number of threads, so the replay runs in a separate
+    process that is started like the workers. Metrics must agree up to rounding.
+
+    Args:
+        run: The folder that ``decentral live`` wrote, or the result of :func:`decentral.live`.
+        executor: Where the replay runs. See :class:`Processes`.
+
+    Returns:
+        An object that is true if the run is complete and equal to its replay, and that prints the first differences.
+
+    Raises:
+        InvalidInput: The run was simulated or cut off, or its manifest or spec cannot be read.
+        MissingExtra: The extra ``live`` is not installed.
+        RunFailed: The trace cannot be replayed.
+    """
+    require_live_extra()
+    if isinstance(run, Result) and run.place is None:
+        session = run.session
+        if session is None or session.kept is None or session.trace is None:
+            raise InvalidInput("run", run, "a result of decentral.live", "This one was simulated.")
+        if absent := [seed for seed in run.seeds if seed not in session.kept]:
+            return Verification(
+                tuple(Checked(run.name, seed, 0, 0, "in that it has no states") for seed in absent)
+            )
+        claim = _Claim(
+            run.name, session.trace, [session.kept[seed] for seed in run.seeds], run.metrics,
+            run.problems, run.algorithms, session.networks, session.protocol, session.record,
+        )  # fmt: skip
+        with _replay_executor(executor, Path()) as where:
+            return Verification(tuple(_check(where, claim)[0]))
+    folder = RunFolder(run.place.run.path if isinstance(run, Result) and run.place else str(run))
+    if "live" not in folder.manifest or not (folder.finished or folder.diverged):
+        advice = "This one was simulated; decentral live SPEC makes one."
+        advice = "This one was cut off." if "live" in folder.manifest else advice
+        raise InvalidInput("DIR", str(folder.path), "the folder of a live run that came to its stop", advice)
+    runs: list[Checked] = []
+    with (
+        jax.enable_x64(folder.manifest.get("flags", {}).get("x64") is True),
+        _replay_executor(executor, folder.path) as where,
+    ):
+        try:
+            _check_folder(where, folder, runs)
+        except _Mismatch as mismatch:
+            return Verification(tuple(runs), str(mismatch))
+    return Verification(tuple(runs))
+
+
+@contextlib.contextmanager
+def _replay_executor(executor: str | Executor, parent: Path) -> Iterator[Executor]:
+    """Open an executor. submitit's pickles go into a new directory in ``parent``, which is removed afterward."""
+    jobs = parent / f"jobs-{uuid.uuid4().hex}"
+    try:
+        with executor_from(executor, jobs) as (where, _):
+            yield where
+    finally:
+        shutil.rmtree(jobs, ignore_errors=True)
+
+
+# -- run folders --------------------------------------------------------------------------------------------------------
+
+
+def _check_folder(executor: Executor, folder: RunFolder, runs: list[Checked]) -> None:
+    """Append the outcome of every seed to ``runs``, and raise ``_Mismatch`` for a difference in the folder as a whole."""
+    with _reading(folder.path / "spec.toml"):
+        if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
+            raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
+    prepared = prepare_run(load_spec(folder.path / "spec.toml"), live=True)
+    names, hashes = list(prepared.algorithms), folder.manifest.get("trace_hash", {})
+    if set(hashes) != set(names) or not all(isinstance(own, list) for own in hashes.values()):
+        raise _Mismatch(f"manifest.json does not list the trace hashes of exactly the algorithms {names}.")
+    metrics = {}
+    if folder.finished or (folder.path / "metrics.npz").exists():
+        with _reading(folder.path / "metrics.npz"):
+            metrics = folder.metrics
+    claims = [_read_claim(folder, prepared, name, metrics.get(name, {})) for name in names]
+    results, diverged = {}, False
+    for claim in claims:
+        checked, results[claim.name] = _check(executor, claim, hashes[claim.name])
+        runs += checked
+        if diverged := folder.diverged and results[claim.name] is None:
+            break  # The algorithms after the one that diverged have no metrics.
+    if any(run.difference is not None for run in runs):
+        return
+    if extra := [name for name in metrics if name not in results]:
+        raise _Mismatch(f"metrics.npz has metrics of {extra[0]}, which this run did not record.")
+    if folder.diverged:
+        if not diverged or (folder.path / "summary.json").exists():
+            raise _Mismatch(
+                "manifest.json reports a divergence, but the replay or summary.json contradicts it."
+            )
+        return
+    with _reading(folder.path / "summary.json"):
+        stored = folder.summary
+    networks = {claim.name: list(claim.networks) for claim in claims}
+    prepared = dataclasses.replace(
+        prepared, traces={claim.name: claim.trace for claim in claims}, networks=networks
+    )
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # The run has already issued these warnings.
+        summary = folders.in_json(summarise(prepared, results))
+    tolerance = math.sqrt(np.finfo(prepared.problems[0].dtype).eps)
+    if difference := next(_json_differences(stored, summary, tolerance, ()), None):
+        raise _Mismatch(difference)
+
+
+@contextlib.contextmanager
+def _reading(file: Path) -> Iterator[None]:
+    """Report a missing or damaged file as a difference."""
+    if not file.is_file():
+        raise _Mismatch(f"{file.name} is missing.")
+    try:
+        yield
+    except InvalidInput as error:
+        raise _Mismatch(f"{file.name} cannot be read: {error}") from error
+
+
+def _read_claim(
+    folder: RunFolder, prepared: Prepared, name: str, metrics: Mapping[str, np.ndarray]
+) -> _Claim:
+    seeds, n = prepared.spec.seed_list, prepared.problems[0].n_workers
+    with _reading(file := folder.path / f"trace_{name}.npz"):
+        trace = Trace.load(file)
+    if (found := [replica.seed for replica in trace.replicas]) != seeds or trace.n_workers != n:
+        raise _Mismatch(
+            f"{file.name} has the seeds {found} and {trace.n_workers} workers, but the spec has {seeds} and {n}."
+        )
+    if folder.manifest.get("trace", {}).get(name) != name:
+        raise _Mismatch(f"manifest.json does not assign {file.name} to {name}.")
+    with _reading(file := folder.path / f"states_{name}.npz"):
+        arrays = folders.read_arrays(file, "states")
+        with files.blaming(file, "states", "the states of every seed of the spec"):
+            kept = [Kept.of(arrays, seed) for seed in seeds]
+    run, networks = prepared.conditions[name], prepared.networks[name]
+    if run.cluster is None:  # The unit of time was measured during the run.
+        networks = [network.with_unit(trace.replicas[0].unit_s or 1.0) for network in networks]
+    return _Claim(
+        name, trace, kept, metrics, prepared.problems, prepared.algorithms[name], networks,
+        run.protocol, run.record, folder.diverged,
+    )  # fmt: skip
+
+
+def _json_differences(stored: Any, replayed: Any, tolerance: float, path: tuple[str, ...]) -> Iterator[str]:
+    """Describe each place at which the stored summary differs from the one that the replay gives."""
+    if isinstance(stored, dict) and isinstance(replayed, dict):
+        for key in replayed | stored:
+            if len(path) == 2 and key in OF_THE_MACHINE:
+                continue
+            if key in stored and key in replayed:
+                yield from _json_differences(stored[key], replayed[key], tolerance, (*path, key))
+            else:
+                yield f"summary.json {'has the extra entry' if key in stored else 'lacks'} {'.'.join((*path, key))}."
+    elif isinstance(stored, list) and isinstance(replayed, list) and len(stored) == len(replayed):
+        for index, pair in enumerate(zip(stored, replayed, strict=True)):
+            yield from _json_differences(*pair, tolerance, (*path, str(index)))
+    elif not _agree(stored, replayed, tolerance):
+        yield f"summary.json has {'.'.join(path)} = {stored!r}, but the replay gives {replayed!r}."
+
+
+def _agree(stored: Any, replayed: Any, tolerance: float) -> bool:
+    if isinstance(stored, float) and isinstance(replayed, float):
+        return math.isclose(stored, replayed, rel_tol=tolerance)
+    return stored == replayed
+
+
+# -- one algorithm ------------------------------------------------------------------------------------------------------
+
+
+def _check(executor: Executor, claim: _Claim, hashes: list | None = None) -> tuple[list[Checked], Any]:
+    """Return the outcome of each seed, and the result of the fast replay (None if the states differ or the run diverged)."""
+    checked, states = [], []
+    for k, kept in enumerate(claim.kept):
+        trace = claim.trace.replica(k)
+        difference, own = _compare_states(executor, claim, trace, k)
+        if difference is None and hashes is not None and [trace.hash] != hashes[k : k + 1]:
+            difference = "in no state that was kept, but the trace is not that of the manifest"
+        counts = len(trace), kept.event.size, difference, None, len(kept.final), kept.unapplied.size // 2
+        checked.append(Checked(claim.name, trace.replicas[0].seed or 0, *counts))
+        states.append(own)
+    if any(one.difference is not None for one in checked):
+        return checked, None
+    fast = Simulation(
+        claim.trace, claim.problems, claim.algorithms, network=claim.networks, record=claim.record, name=claim.name, tolerant=True
+    )  # fmt: skip
+    fast.warm_up()
+    records = None
+    while not fast.done:
+        fast.step()
+        if claim.may_diverge and records is None and fast.bad.any():
+            # The run ended here. It kept the records before the one that was not finite, if this step made a record.
+            records = len(fast.recorded) - (fast.pieces[fast.position - 1][-1] >= 0)
+    metrics = {key: values[:, :records] for key, values in fast.metrics().items() if records != 0}
+    ends = states_of(fast)
+    for k, one in enumerate(checked):
+        rounding = _distance(ends, states[k], k, claim.trace.n_workers)
+        difference = _compare_metrics(claim.metrics, metrics, k, fast.dtype)
+        checked[k] = one._replace(difference=difference, rounding=rounding)
+        if not rounding < FAR:
+            warnings.warn(
+                f"{claim.name}, seed {one.seed}: the fast replay ends {rounding:.1g} from the real states. Rounding errors grow "
+                "in this run, so its metrics only approximate those of the processes.",
+                stacklevel=2,
+            )
+    if records is not None:
+        return checked, None
+    # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
+    return checked, dataclasses.replace(fast.result(), metrics=dict(claim.metrics))
+
+
+def _compare_states(executor: Executor, claim: _Claim, trace: Trace, k: int) -> tuple[str | None, Elements]:
+    """Return the first difference in the states of the ``k``-th seed, and the states that the exact replay ends with."""
+    seed, kept, problem = trace.replicas[0].seed or 0, claim.kept[k], claim.problems[k]
+    if malformed := _malformed(kept, trace):
+        return malformed, {}
+    missing = _first_missing(kept, trace, isinstance(claim.protocol, AllReduce))
+    if not len(kept.event):
+        if missing is not None:
+            return missing[1], {}
+        raise InvalidInput(
+            "run",
+            f"{claim.name}, seed {seed}",
+            "one in which a state changed",
+            "There is nothing to compare.",
+        )
+    code, initial, shapes = at_start(trace.ops, problem, claim.algorithms[k], claim.networks[k], seed)
+    if missing is not None and any(
+        place_of(node, initial) not in initial for node in np.unique(kept.node).tolist()
+    ):
+        return missing[1], {}
+    if missing is not None:  # A final state would be compared at the wrong event.
+        kept = kept._replace(final={})
+    task = code, initial, weighed(trace, worker_weights([problem], trace.n_workers)), kept
+    ((_, answer),) = carry_out(executor, 1, "decentral.apps.live.replay:first_difference", {claim.name: task})
+    if answer.error is not None:
+        raise RunFailed(f"{claim.name}, seed {seed}: these events cannot be replayed: {answer.error}")
+    difference, states = answer.value
+    if missing is not None and (difference is None or missing[0] < difference.event):
+        return missing[1], states
+    if difference is None:
+        return None, states
+    event, node, tensor = difference
+    leaves = jax.tree.leaves_with_path(shapes[place_of(node, initial)[0]])
+    return f"{_after(trace, event, node)}, tensor state{jax.tree_util.keystr(leaves[tensor][0])}", states
+
+
+def _after(trace: Trace, event: int, node: int) -> str:
+    """Describe the state of a node after an event."""
+    who = "the server" if node == trace.n_workers else f"worker {trace.names[node]}"
+    return f"after event {event} ({trace.ops[trace.op[event]].name} at {trace.time_s[event]:.6f} s): {who}"
+
+
+def _malformed(kept: Kept, trace: Trace) -> str | None:
+    """Describe why the arrays cannot be a table of states for this trace, or return None."""
+    rows = kept.event.size
+    shapes = {
+        "event": (rows,),
+        "node": (rows,),
+        "checksums": (rows, *kept.checksums.shape[-1:]),
+        "unapplied": (kept.unapplied.size // 2, 2),
+        "unfinished": (kept.unfinished.size,),
+    }
+    for name, shape in shapes.items():
+        if (array := getattr(kept, name)).shape != shape or array.dtype.kind not in "iu":
+            return f"in its array {name!r}, which has shape {array.shape} and type {array.dtype} for {rows} states"
+    states = list(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
+    for row, (event, node) in enumerate(states):
+        if not (0 <= event < len(trace) and 0 <= node <= trace.n_workers):
+            return f"in row {row} of its states: the trace has no event {event} or no node {node}"
+        if row and states[row - 1] >= (event, node):
+            return f"in row {row} of its states, which is repeated or out of order"
+    return None
+
+
+def _first_missing(kept: Kept, trace: Trace, replicated: bool) -> tuple[int, str] | None:
+    """Return the event and a description of the first state that is missing, or present although the trace does not write it."""
+    required = required_states(trace, replicated)
+    present = set(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
+    unapplied, interruptions = set(map(tuple, kept.unapplied.tolist())), Counter[int]()
+    written, checked = {event for event, _ in required}, {event for event, _ in present}
+    for state in sorted(required.keys() ^ present):
+        event, node = state
+        if state in present:
+            # In all-reduce, a worker whose gradient came too late still applies the step.
+            if not (replicated and event in written and node < trace.n_workers):
+                return event, f"{_after(trace, *state)} has a state, but this event does not write it"
+            continue
+        # Each process of a worker can be interrupted once. Some copy of an all-reduce's model survives until the last step.
+        interruptions[node] += 1
+        possible = required[state] and interruptions[node] <= LIVES
+        if not (
+            possible and state in unapplied and (not replicated or event in checked or event == max(written))
+        ):
+            lacking = len(required.keys() - present)
+            return (
+                event,
+                f"{_after(trace, *state)} has no state ({lacking:,} of {len(required):,} states are missing)",
+            )
+    last = {node: event for event, node in sorted(present)}
+    for node in sorted(last.keys() - kept.final.keys() - set(kept.unfinished.tolist())):
+        return len(trace), f"{_after(trace, last[node], node)} has no final state"
+    for node in sorted(kept.final.keys() - last.keys()):
+        return len(trace), f"in the final state of node {node}, which no event wrote"
+    return None
+
+
+def _compare_metrics(
+    stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], k: int, dtype: np.dtype
+) -> str | None:
+    """Describe the first metric of the ``k``-th seed that differs from the replay by more than rounding, or return None."""
+    eps = float(np.finfo(dtype).eps)
+    for name in {**replayed, **stored}:
+        if name not in stored or name not in replayed:
+            return f"in the metric {name}, which {'the replay does not record' if name in stored else 'is missing'}"
+        if stored[name].shape != replayed[name].shape:
+            return f"in the metric {name}: it has shape {stored[name].shape}, but the replay gives {replayed[name].shape}"
+        theirs, ours = stored[name][k], replayed[name][k]
+        # The number of threads changes the order of sums. A metric that decays to zero keeps the rounding error of its start.
+        start = np.abs(np.nan_to_num(ours[:1], posinf=0.0, neginf=0.0)).sum()
+        rtol, atol = (0.0, 0.0) if name in COUNTS else (math.sqrt(eps), 4 * eps * start)
+        for record in np.flatnonzero(~np.isclose(theirs, ours, rtol, atol, equal_nan=True)):
+            values = f"it is {theirs[record]:.12g}, but the replay gives {ours[record]:.12g}"
+            return f"in the metric {name} at record {record}: {values}"
+    return None
+
+
+def _distance(fast: Elements, exact: Elements, k: int, n: int) -> float:
+    """Return the relative distance between the ``k``-th seed of the fast replay and the states of its exact replay."""
+    pairs = [
+        (a.astype(float).ravel(), b.astype(float).ravel())
+        for (bank, number), state in exact.items()
+        if (place := (bank, number + k * (n if bank == "worker" else 1))) in fast
+        and bank in ("worker", "server")
+        for a, b in zip(fast[place], state, strict=True)
+        if a.dtype.kind not in "iub"
+    ]
+    a, b = map(np.concatenate, zip(*pairs, strict=True))
+    with np.errstate(all="ignore"):
+        return float(np.abs(a - b).max() / (np.abs(b).max() or 1.0))

@@ -1,0 +1,341 @@
+"""Processes that hold a state, whatever the protocol: events, gradients, links that are slept out, outages and returns."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+from decentral.apps.live.job import Job, Tensors
+from decentral.apps.live.kernels import Kernels
+from decentral.apps.live.links import EmulatedLinks
+from decentral.apps.live.log import checksums, read_lines
+from decentral.apps.live.process import SILENT_S, Over, Peer, Process
+from decentral.apps.live.wire import Wire
+from decentral.engine.ops import ABANDON, COPY, EVALUATE, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
+from decentral.errors import RunFailed
+from decentral.protocol.context import COORDINATOR
+from decentral.timing.durations import ComputeTimes
+from decentral.timing.tapes import four_uniforms
+
+
+class Holder(Process):
+    """A worker or a server.
+
+    Attributes:
+        state: its own.
+        written_ns: when that was last written; 0: not by this process.
+        counts: (op, worker) -> events so far; they key the draws.
+        gradients: applied here since the last sign of life.
+    """
+
+    def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
+        super().__init__(job, number, wire)
+        self.kernels, self.state, self.initial = Kernels(job.code), state, state
+        self.written_ns, self.counts, self.gradients = 0, Counter[tuple[str, int]](), 0
+        self.peers[COORDINATOR] = Peer(job.address, "")
+        self.transport = self.environment.transport
+        self.links = EmulatedLinks(self, self.transport)
+        self._early: list[tuple[dict[str, Any], Tensors]] = []
+        four_uniforms(0, 0, 0, 0, 0)  # This compiles the generator before the clock starts.
+
+    def run(self) -> Tensors | None:
+        """Take part until the stop; the state then, if this process has written it."""
+        self._heard_s = time.monotonic()
+        self.tell(COORDINATOR, "hello", address=self.wire.address, life=self.life)
+        with self.file, contextlib.suppress(Over):
+            self.serve()
+        return self.state if self.written_ns else None
+
+    # -- who is there ------------------------------------------------------------------------------------------------
+
+    def beat(self) -> None:
+        """No process outlives its coordinator."""
+        if time.monotonic() - self._heard_s > SILENT_S:
+            raise RunFailed(f"no word from the coordinator at {self.job.address} for {SILENT_S:g} s")
+        self.tell(COORDINATOR, "beat", gradients=self.gradients)
+        self.gradients = 0
+
+    def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
+        """A process may write before the coordinator's word of it has come: that waits."""
+        if header["sender"] == COORDINATOR:
+            self._heard_s = time.monotonic()
+        elif not self.knows(header):
+            self._early.append((header, tensors))
+            return
+        super().handle(header, tensors)
+
+    def on_beat(self, _: int) -> None:
+        """The coordinator is alive."""
+
+    def on_connect(self, _: int, peers: list) -> None:
+        """The run is about to start."""
+        targets = self.transport.table.target[self.transport.table.source == self.number]
+        for number, address, _life in peers:
+            if number in targets:
+                self.wire.connect(address)
+
+    def on_start(self, _: int, peers: list, late: bool) -> None:
+        """The run starts; or it goes on, and this process takes the place of one that died."""
+        self.clock.start(1 + self.job.clock_error * (self.number % 3 - 1))
+        for line in read_lines(self.job.folder, self.number) if late else ():
+            self.counts[line["op"], self.number] += 1
+            self.clock.hear(line["time_ns"])
+        self.peers |= {number: Peer(*peer) for number, *peer in peers}
+        self.cause_ns = self.clock.now_ns()
+        self.begin(late)
+        self._handle_early()
+
+    def on_joined(self, _: int, peers: list) -> None:
+        """These processes are alive."""
+        self.peers |= {number: Peer(*peer) for number, *peer in peers}
+        self._handle_early()
+
+    def _handle_early(self) -> None:
+        early, self._early = self._early, []
+        for message in early:
+            self.handle(*message)
+
+    def on_gone(self, _: int, worker: int) -> None:
+        """A worker's process has died."""
+        self.wire.forget(self.peers.pop(worker).address)
+        self.links.forget(worker)
+        self.gone(worker)
+
+    def on_stop(self, _: int) -> None:
+        """The run ends."""
+        raise Over
+
+    def begin(self, late: bool) -> None:
+        """What it does first."""
+
+    # -- events ------------------------------------------------------------------------------------------------------
+
+    def elapsed(self, time_ns: int) -> float:
+        """Since the state was written, in the unit of ``flow``; rounded as a replay rounds it."""
+        return (time_ns / 1e9 - self.written_ns / 1e9) / self.job.network.time_unit_s
+
+    def do(
+        self, op: Op, operands: Sequence[Any], *values: Tensors, recorded: bool = True, **more: Any
+    ) -> list[Tensors]:
+        """Execute an op that reads this process's state, and log it.
+
+        Args:
+            op: The op.
+            operands: Its operands. The first is a worker, and slots are given by name.
+            *values: The contents of the slots that it reads.
+            recorded: Whether the event is logged. Only an op that leaves the state unchanged may be omitted.
+            **more: Further fields of the log line.
+
+        Returns:
+            The contents of the slots that the op writes.
+        """
+        worker = operands[0]
+        time_ns, count = self.stamp(), self.counts[op.name, worker]
+        written = self.kernels(op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns))
+        self.counts[op.name, worker] += 1
+        self.gradients += op.gradients
+        if any(operand.writes and operand.bank in ("worker", "server") for operand in op.operands):
+            self.write(written.pop(0), time_ns, op.name, *operands, **more)
+        elif recorded:
+            self.log(time_ns, op.name, *operands, **more)
+        return written
+
+    def write(self, state: Tensors, time_ns: int, op: str, *operands: int | str, **more: Any) -> None:
+        """The state after an event."""
+        self.state, self.written_ns = state, time_ns
+        self.log(time_ns, op, *operands, checksums=checksums(state), **more)
+
+    # -- links -------------------------------------------------------------------------------------------------------
+
+    def on_link(
+        self, sender: int, what: str, route: dict, fields: dict, tensors: Tensors | None = None
+    ) -> None:
+        """Hold a message back until it has passed the emulated link and NICs."""
+        self.links.receive(sender, route, partial(getattr(self, f"on_{what}"), sender, tensors, **fields))
+
+    def on_transmitted(self, sender: int, name: str, time_ns: int) -> None:
+        """Note when the sender of a message has finished its transmission."""
+        self.links.transmitted(name, time_ns)
+
+
+class Worker(Holder):
+    """A process that computes gradients, in a thread of their own. A protocol says in :meth:`go_on` what it does next.
+
+    Attributes:
+        up: it is not in an outage, and has its state.
+        gradient: the slot of the one under way.
+    """
+
+    def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
+        super().__init__(job, number, wire, state)
+        self.neighbours = list(self.environment.neighbors_of(number))
+        self.up, self.in_outage, self.stateless = False, False, False
+        self.gradient: str | None = None
+        self._thread, self._future = ThreadPoolExecutor(1), Future()
+        durations_ns = ComputeTimes(job.cluster, job.n, job.seed).durations_ns(number)
+        # The first draw compiles the generator, so it is made before the clock starts.
+        self._durations_ns = (
+            itertools.chain([next(durations_ns)], durations_ns) if job.paced else itertools.repeat(0)
+        )
+        self._outages_ns = job.outages_ns()[number]
+        self._sources: list[int] = []
+        self._then: Callable[[bool], None] = lambda copied: None
+
+    def run(self) -> Tensors | None:
+        """The end does not wait for the gradient under way."""
+        try:
+            return super().run()
+        finally:
+            self._thread.shutdown(wait=False, cancel_futures=True)
+
+    def go_on(self) -> None:
+        """Handle the worker's start, or its recovery from an outage."""
+
+    # -- gradients ---------------------------------------------------------------------------------------------------
+
+    def compute(self, slot: str, point: Tensors, count: int, then: Callable[[Tensors, int], None]) -> None:
+        """``then(gradient, took_ns)`` when it is computed and its time is over, unless it is lost before."""
+        began_ns, due_ns = self.cause_ns, self.cause_ns + next(self._durations_ns)
+        self.gradient = slot
+
+        def computed(future: Future) -> None:
+            self.finished.put(lambda: self.at(due_ns, done, future))
+            self.wire.wake()
+
+        def done(future: Future) -> None:
+            if self.gradient == slot:
+                self.gradient = None
+                then(future.result()[0], self.cause_ns - began_ns)
+
+        self._future = self._thread.submit(self.kernels, EVALUATE, self.number, count, point)
+        self._future.add_done_callback(computed)
+
+    def start_gradient(self, then: Callable[[], None]) -> None:
+        """Compute a gradient at the worker's current model, apply it, and call ``then()``."""
+        operands = self.number, self.new_slot()
+
+        def commit(gradient: Tensors, took_ns: int) -> None:
+            self.do(GRADIENT_COMMIT, operands, gradient, took_ns=took_ns)
+            then()
+
+        (point,) = self.do(GRADIENT_START, operands)
+        self.compute(operands[1], point, self.counts[GRADIENT_COMMIT.name, self.number], commit)
+
+    def lose_gradient(self) -> None:
+        """Cancel the gradient in progress, if there is one, and log that."""
+        if self.gradient is not None:
+            self.abandon(self.gradient)
+            self.cancel_gradient()
+
+    def cancel_gradient(self) -> None:
+        """Ignore the result of the gradient in progress."""
+        self.gradient = None
+        self._future.cancel()
+
+    def abandon(self, slot: str) -> None:
+        """Log that a gradient is thrown away."""
+        self.log(self.stamp(), ABANDON.name, self.number, slot)
+
+    # -- outages -----------------------------------------------------------------------------------------------------
+
+    def begin(self, late: bool) -> None:
+        """The cluster's outages are appointments: to start a process would take longer than most of them."""
+        self.stateless = late
+        for down_ns, up_ns in self._outages_ns:
+            if up_ns > self.cause_ns:
+                self.in_outage |= down_ns <= self.cause_ns
+                self.at(down_ns, self.go_down)
+                self.at(up_ns, self._end_outage)
+        if not self.in_outage:
+            self.come_back("copy" if late else "keep")
+
+    def go_down(self) -> None:
+        """An outage begins."""
+        self.up, self.in_outage = False, True
+        self.interrupt()
+        self.tell(COORDINATOR, "down")
+
+    def interrupt(self) -> None:
+        """Stop the work that an outage cuts off."""
+        self.lose_gradient()
+
+    def _end_outage(self) -> None:
+        self.in_outage = False
+        self.come_back("copy" if self.stateless else self.job.cluster.faults.on_return)
+
+    def come_back(self, how: str) -> None:
+        """Be up again, with the state that ``how`` says, one of ``ON_RETURN``."""
+        self.restore(how, self.neighbours, lambda copied: self.go_up())
+
+    def go_up(self) -> None:
+        """It has its state."""
+        if not self.in_outage and not self.up:
+            self.up = True
+            self.tell(COORDINATOR, "up")
+            self.go_on()
+
+    def restore(self, how: str, sources: list[int], then: Callable[[bool], None]) -> None:
+        """Keep the state, reset it, or copy that of the first source that gives it; ``then(copied)``."""
+        self.stateless |= how == "reset"
+        self._sources, self._then = list(sources) if how == "copy" else [], then
+        self._ask_source()
+
+    def _ask_source(self) -> None:
+        self._sources = [
+            one for one in self._sources if one in self.peers and not self.apart(self.number, one)
+        ]
+        if self._sources:
+            self._asked = self.new_slot()
+            self.tell(
+                COORDINATOR, "copy", source=self._sources[0], request=self._asked, written_ns=self.written_ns
+            )
+            return
+        if self.stateless:
+            self.reset()
+        self._then(False)
+
+    def reset(self) -> None:
+        """It takes the state that it began with."""
+        self.write(self.initial, self.stamp(), RESET.name, self.number)
+        self.stateless = False
+
+    def on_copy(self, _: int, worker: int, **asked: Any) -> None:
+        """A worker that comes back asks for the state."""
+        time_ns = self.stamp()
+        self.tell(worker, "state", self.copy(time_ns), time_ns=time_ns, **asked)
+
+    def copy(self, time_ns: int) -> Tensors | None:
+        """The state for another worker, if it has one to give."""
+        if not self.up or self.stateless or self._sources:
+            return None
+        return self.kernels(COPY, self.number, 0, self.state, elapsed=self.elapsed(time_ns))[0]
+
+    def on_state(
+        self, source: int, request: str, written_ns: int, time_ns: int, tensors: Tensors | None = None
+    ) -> None:
+        """The copy is an event at the source's time, so it is asked for again if this worker has had one since."""
+        if not self._sources or request != self._asked:
+            return
+        if tensors is None:
+            self._sources.pop(0)
+        if tensors is None or written_ns != self.written_ns:
+            self._ask_source()
+            return
+        self.take(tensors, time_ns, source)
+        self._sources, self.stateless, self.cause_ns = [], False, self.clock.now_ns()
+        self._then(True)
+
+    def take(self, state: Tensors, time_ns: int, source: int) -> None:
+        """Another worker's state becomes its own."""
+        self.write(state, time_ns, COPY.name, self.number, source)
+
+    def gone(self, worker: int) -> None:
+        """Stop waiting for the state of a worker whose process has died."""
+        if self._sources[:1] == [worker]:
+            self._ask_source()

@@ -1,0 +1,1 @@
+"""Meta-training of learned optimizers with persistent evolution strategies."""

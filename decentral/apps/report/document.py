@@ -1,0 +1,385 @@
+"""Reports: one HTML file about a run or a sweep, written from its folder."""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from decentral import files
+from decentral.analysis.html import Content, Markup, element, facts, folded
+from decentral.analysis.statistics import mean_interval
+from decentral.analysis.tables import comparison_table
+from decentral.apps.report.curves import Curve, curves_of
+from decentral.apps.report.page import page, table_markup
+from decentral.errors import InvalidInput
+from decentral.plotting.metrics import AXES, STYLE
+from decentral.results import folder as folders
+from decentral.results.comparison import Comparison, how_it_ran, load
+from decentral.results.result import Result, RunFolder
+from decentral.results.sweep import Sweep, is_sweep
+
+if TYPE_CHECKING:
+    from decentral.analysis.link_load import LinkLoad
+
+MOST_RECORDS = 500
+"""Of a line; of more, so many are drawn, evenly chosen."""
+MOST_CATEGORIES = 12
+"""Values of a setting that stand side by side at equal distances; more of them are numbers on an axis."""
+
+
+class _Report(NamedTuple):
+    """What stands on a page.
+
+    Attributes:
+        name: of what is reported.
+        status: its own word for it.
+        lead: what it is, in a sentence.
+        notes: what a reader has to know first.
+        sections: heading -> what stands below it, the most important first; None is left out.
+        details: folded, at the end.
+        data: for the scripts: ``curves``, ``timelines``.
+    """
+
+    name: str
+    status: str
+    lead: str
+    notes: list[str]
+    sections: dict[str, Content]
+    details: list[Markup]
+    data: dict[str, Any]
+
+
+def report(directory: str | Path) -> Path:
+    """Write ``report.html`` into a folder: what came out with intervals, plots, a timeline, and where it is from.
+
+    The file needs nothing else and asks for nothing: it can be sent, and opens without a network. A run that is not finished is
+    reported as far as it came.
+
+    Args:
+        directory: of a run or a sweep.
+
+    Returns:
+        The path of the file; one from before is replaced.
+
+    Raises:
+        InvalidInput: not such a folder, a damaged file in it, or it cannot be written.
+    """
+    swept = is_sweep(directory)
+    path = Path(directory) if swept else folders.require_run(directory)
+    with files.blaming(path, "DIR", "a folder as this package writes it", "It is damaged: {error}."):
+        if swept:
+            found = _sweep(path)
+        elif folders.read_manifest(path).get("kind") == folders.META_TRAINING:
+            advice = "This folder holds a meta-training. Its losses are plotted in meta_loss.png."
+            raise InvalidInput("DIR", str(path), "the folder of a run or a sweep", advice)
+        else:
+            found = _run(RunFolder(path))
+    badge = "badge" if found.status == "finished" else "badge bad"
+    body: list[Content] = [
+        element("h1", found.name, " ", element("span", found.status, class_=badge)),
+        element("p", found.lead),
+        element("noscript", element("p", "Plots and timeline are drawn by scripts of this page, which are off here.")),
+        element("ul", [element("li", note) for note in found.notes], class_="notes") if found.notes else None,
+    ]  # fmt: skip
+    sections = {**found.sections, "Details": found.details}
+    body += [[element("h2", title), content] for title, content in sections.items() if content is not None]
+    target = path / "report.html"
+    try:
+        folders.write_bytes(target, page(found.name, body, found.data).encode())
+    except OSError as error:
+        raise InvalidInput("DIR", str(path), "a folder that can be written", f"{error}.") from None
+    return target
+
+
+def _text(text: str) -> Markup:
+    return element("pre", text, tabindex=0)
+
+
+def _plots(curves: Mapping[str, Any] | None) -> Content:
+    """The place of the curves, if there are any."""
+    caption = "Means, where there are several seeds in the bands of their 95 % intervals (Student's t)."
+    return [element("div", id="curves-plot"), element("p", caption, class_="small")] if curves else None
+
+
+def _provenance(entries: Mapping[str, Any]) -> Markup:
+    """A manifest, its command first."""
+    command = " ".join(map(str, entries.get("command_line") or []))
+    rest = {key: value for key, value in entries.items() if key != "command_line"}
+    return folded("Provenance", _text(command) if command else None, facts(rest))
+
+
+def _unfinished(path: Path, manifest: Mapping[str, Any]) -> list[str]:
+    """Why it is not finished, and how it goes on."""
+    if manifest.get("status") == "finished":
+        return []
+    error = manifest.get("error")
+    said = f"Not finished{f': {error}' if error else ''}. What was recorded until then is below."
+    # What diverged would end at the same event again.
+    over = manifest.get("diverged")
+    return [said if over else f"{said} To go on: decentral resume {path}"]
+
+
+def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Content]:
+    """What tells most, and every column of ``rows``, paired differences too."""
+    everything = comparison_table({str(place): row for place, row in enumerate(rows)}, "html")
+    return [table_markup(comparison.table(format="html")), folded("All columns", table_markup(everything))]
+
+
+# -- a run -------------------------------------------------------------------------------------------------------------
+
+
+def _run(run: RunFolder) -> _Report:
+    topology, problem = run.spec.get("topology", {}), run.spec.get("problem", {})
+    graph = f"{topology.get('name') or topology.get('kind')}, {topology.get('n')} workers"
+    results = list(run.results.values())
+    curves, timelines = _curves_of_run(results) if results else None, _timelines(run)
+    tables: list[Content] = [element("p", "Nothing was recorded.")]
+    if results:
+        comparison = Comparison(results)
+        tables = _tables(comparison, json.loads(comparison.table(format="json")))
+        for result in results:
+            tables += [element("p", f"{result.name}: {unit.words}") for unit in next(iter(result.units), ())]
+    none = "The events were not kept (record.trace = false), or the run ended before they were written."
+    details = [folded(result.name, facts(how_it_ran(result))) for result in results]
+    details += [*_tuning(run.tuning), folded("Spec", _text(run.spec_text)), _provenance(run.manifest)]
+    return _Report(
+        run.name,
+        str(run.manifest.get("status")),
+        f"{problem.get('kind')} on {graph}" if run.spec else "The run was cut off before it began.",
+        [*_unfinished(run.path, run.manifest), *_warnings(run)],
+        {
+            "Results": tables,
+            "Plots": _plots(curves),
+            "Timeline": element("div", None if timelines else none, id="timeline-plot"),
+            "Load per link": _link_loads(run),
+        },
+        details,
+        {"curves": curves, "timelines": timelines},
+    )
+
+
+def _warnings(run: RunFolder) -> list[str]:
+    """Return a run's warnings, each once. The summary also has those that a warnings filter kept out of the manifest."""
+    kept = [text for entry in run.summary["algorithms"].values() for text in entry.get("warnings", ())]
+    return list(dict.fromkeys([*run.manifest.get("warnings", []), *kept]))
+
+
+def _drawn(records: int) -> np.ndarray:
+    return np.unique(np.linspace(0, records - 1, min(records, MOST_RECORDS)).astype(int))
+
+
+def _curves_of_run(results: Iterable[Result]) -> dict[str, Any]:
+    """Every metric against every axis."""
+    curves = {}
+    for result in results:
+        drawn = _drawn(next(iter(result.metrics.values())).shape[1])
+        values = {name: every[:, drawn] for name, every in result.metrics.items()}
+        curves[result.name] = Curve(
+            {axis: values[axis].mean(axis=0) for axis in AXES if axis in values},
+            {metric: mean_interval(every) for metric, every in values.items() if metric not in AXES},
+        )
+    there = {axis for curve in curves.values() for axis in curve.axes}
+    return curves_of(curves, {axis: {"title": title} for axis, title in AXES.items() if axis in there})
+
+
+def _timelines(run: RunFolder) -> list[dict[str, Any]]:
+    """A view of each trace that was kept, called as the algorithms that ran on it."""
+    from decentral.apps.report.timeline import CELLS, SLICES, timeline_view
+
+    ran_on: dict[str, list[str]] = {}
+    for algorithm, trace in run.manifest.get("trace", {}).items():
+        ran_on.setdefault(trace, []).append(algorithm)
+    traces = [(", ".join(names), trace) for names in ran_on.values() if (trace := run.trace(names[0]))]
+    return [
+        timeline_view(trace, slices=SLICES // len(traces), cells=CELLS // len(traces)) | {"name": name}
+        for name, trace in traces
+    ]
+
+
+def _link_loads(run: RunFolder) -> Content:
+    """Return a figure of the load per link for each group of algorithms that have the same load."""
+    from decentral.analysis.link_load import LinkLoad
+
+    file = run.path / "links.npz"
+    if not file.is_file():
+        return element("p", "The load per link is not available. It is stored only with record.trace = true.")
+    arrays, groups = folders.read_arrays(file, "links"), {}
+    for name in dict.fromkeys(key.rpartition("/")[0] for key in arrays):
+        *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
+        same = *(column.tobytes() for column in columns), int(omitted)
+        groups.setdefault(same, (LinkLoad._make([*columns, int(omitted)]), []))[1].append(name)
+    workers = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
+    caption = (
+        "Means over the run of the first seed. Each half of an edge shows the traffic that leaves the node at that end, and "
+        "the color of a node shows the utilization of its NIC. Unused links are dotted, and unlimited capacities are gray."
+    )
+    figures = [_link_load(", ".join(names), load, workers) for load, names in groups.values()]
+    drawn = any(load.bytes_per_s.any() for load, _ in groups.values())
+    return [figures, element("p", caption, class_="small") if drawn else None]
+
+
+def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
+    """Return the figure of one load, with a sentence about its peaks and about the messages that it omits."""
+    import matplotlib
+    from matplotlib.ticker import EngFormatter
+
+    from decentral.plotting.link_load import link_load_figure, node_names
+
+    omitted = (
+        f"The load of {load.omitted_messages:,} messages is not available per link, because the trace does not record the "
+        "routes of collectives or the sizes of exchanges between pipelines and of imported messages."
+    ) * bool(load.omitted_messages)
+    if not load.bytes_per_s.any():
+        return [element("h3", title), element("p", omitted or "No message was transmitted.")]
+    names = node_names(load, workers)
+    link = int(load.bytes_per_s.argmax())
+    text = (
+        f"The busiest link, from {names[load.source[link]]} to {names[load.target[link]]}, carried "
+        f"{EngFormatter('B/s', places=1)(load.bytes_per_s[link])}."
+    )
+    if np.isfinite(load.utilization).any():
+        link = int(np.nanargmax(load.utilization))
+        ends = f"from {names[load.source[link]]} to {names[load.target[link]]}"
+        text += f" The highest utilization of a link is {100 * load.utilization[link]:.3g}%, {ends}."
+    if np.isfinite(load.nic_utilization).any():
+        node = int(np.nanargmax(load.nic_utilization))
+        text += (
+            f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, at {names[node]}."
+        )
+    image = io.BytesIO()
+    with matplotlib.rc_context(STYLE):
+        link_load_figure(load, workers).savefig(image, format="png", dpi=130, metadata={"Software": None})
+    source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
+    return [
+        element("h3", title),
+        element("p", f"{text} {omitted}".strip()),
+        element("img", src=source, alt=f"Load per link of {title}", class_="load"),
+    ]
+
+
+def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
+    """What was tried for each algorithm, and what was taken."""
+    target, seeds = tuning.get("target"), ", ".join(map(str, tuning.get("seeds", [])))
+    for name, entry in tuning.get("algorithms", {}).items():
+        score = f"final {entry['metric']}" if target is None else f"s to {entry['metric']} {target:g}"
+        trials = {
+            ", ".join(f"{key} = {value}" for key, value in trial["values"].items()): {
+                score: trial["score"],
+                "chosen": "yes" if trial["values"] == entry["chosen"] else None,
+            }
+            for trial in entry["trials"]
+        }
+        table = table_markup(comparison_table(trials, "html", first="tried"))
+        yield folded(f"{name}: tuned on seeds {seeds}", table)
+
+
+# -- a sweep -----------------------------------------------------------------------------------------------------------
+
+
+def _sweep(path: Path) -> _Report:
+    sweep = Sweep.load(path)
+    failed, missing = sweep.having("failed"), sweep.having("missing")
+    best, tables, curves = None, [element("p", "No run is finished.")], None
+    if sweep.having("finished"):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # that some are missing is said on the page
+            comparison = load(path)
+        rows = json.loads(comparison.table(format="json"))
+        tables = _tables(comparison, rows)
+        curves = _curves_of_sweep(comparison, rows, joined=sweep.search != "random")
+        by_run = {(row["run"], row["algorithm"]): one for one, row in zip(comparison, rows, strict=True)}
+        if found := [by_run[one.run.id, one.algorithm] for one in sweep.best()]:
+            flatters = "Chosen on the runs' own seeds: the best of many flatters. [tune] chooses on seeds of its own."
+            best = [
+                table_markup(Comparison(found).table(format="html")),
+                element("p", flatters, class_="small"),
+            ]
+    reasons = {run.id: {"settings": run.label, **(run.failure or {})} for run in failed}
+    warned = [
+        element("li", f"{run.id} ({run.label}): {text}")
+        for run in sweep.having("finished")
+        for text in _warnings(RunFolder(run.folder))
+    ]
+    notes = ["To go on, give the same decentral sweep command again."] if missing else []
+    if diverged := sweep.diverged():
+        notes.append(
+            f"{len(diverged)} of the finished runs diverged while staying finite. They are listed under Warnings."
+        )
+    count = Counter(run.status for run in sweep.runs)
+    return _Report(
+        sweep.name,
+        "not finished" if missing else "finished",
+        f"A sweep of {len(sweep.runs)} runs: {', '.join(f'{number} {status}' for status, number in count.items())}.",
+        notes,
+        {
+            "Best settings": best,
+            "Plots": _plots(curves),
+            "Runs": tables,
+            "Warnings": element("ul", warned) if warned else None,
+            "Failed runs": table_markup(comparison_table(reasons, "html", first="run")) if failed else None,
+        },
+        [folded("Spec, before what varies", facts(sweep.source)), _provenance(sweep.provenance)],
+        {"curves": curves},
+    )  # fmt: skip
+
+
+def _curves_of_sweep(
+    comparison: Comparison, rows: Sequence[dict[str, Any]], *, joined: bool
+) -> dict[str, Any] | None:
+    """What the runs came to against each setting; None where nothing varies.
+
+    Args:
+        comparison: of the sweep's results.
+        rows: its table.
+        joined: a line for each algorithm and whatever else varies; False: single points, as random draws share no values.
+    """
+    settings = [list((result.place and result.place.settings) or {}) for result in comparison]
+    axes: dict[str, dict[str, Any]] = {}
+    places: dict[str, dict[Any, float]] = {}
+    for key in dict.fromkeys(key for own in settings for key in own):
+        values = list(dict.fromkeys(row[key] for row, own in zip(rows, settings, strict=True) if key in own))
+        numeric = all(type(value) in (int, float) for value in values)
+        values = sorted(values) if numeric else values
+        words = None if numeric and len(values) > MOST_CATEGORIES else [str(value) for value in values]
+        places[key] = {value: place if words else value for place, value in enumerate(values)}
+        log = words is None and 0 < 8 * values[0] < values[-1]
+        axes[key] = {"title": key, "categories": words, "log": log}
+
+    lines: dict[str, tuple[list[str], list[Mapping[str, Any]]]] = {}
+    for row, own in zip(rows, settings, strict=True):
+        if not joined:
+            lines.setdefault(row["algorithm"], (own, []))[1].extend([row, {}])  # a gap after each
+            continue
+        for key in own:
+            others = ", ".join(f"{other} = {row[other]}" for other in own if other != key)
+            name = f"{row['algorithm']} ({others})" if others else row["algorithm"]
+            lines.setdefault(name, ([key], []))[1].append(row)
+
+    # Times to levels of each run's own say nothing beside each other.
+    unlike = ("_minus_best", *(["_to_target"] if len({row.get("target") for row in rows}) > 1 else []))
+    metrics = [name for name in rows[0] if any(isinstance(row[name], dict) for row in rows)]
+    curves = {}
+    for name, (own, points) in lines.items():
+        if joined:
+            points.sort(key=lambda row: places[own[0]][row[own[0]]])
+        curves[name] = Curve(
+            {key: np.array([places[key].get(row.get(key), np.nan) for row in points]) for key in own},
+            {
+                metric: (_column(points, metric, "mean"), _column(points, metric, "half_width"))
+                for metric in metrics
+                if not metric.endswith(unlike)
+            },
+        )
+    return curves_of(curves, axes) if axes else None
+
+
+def _column(rows: Iterable[Mapping[str, Any]], metric: str, part: str) -> np.ndarray:
+    return np.array([(row.get(metric) or {}).get(part) for row in rows], float)

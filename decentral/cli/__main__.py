@@ -1,0 +1,8 @@
+"""Entry point of ``python -m decentral.cli``."""
+
+import sys
+
+from decentral.cli.main import main
+
+if __name__ == "__main__":
+    sys.exit(main())

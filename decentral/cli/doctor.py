@@ -1,0 +1,52 @@
+"""``decentral doctor``: is this installation sound?"""
+
+from __future__ import annotations
+
+import os
+
+import numpy as np
+
+from decentral.results.folder import provenance
+
+FAULTY = {
+    "0.10.2": "returns wrong rows on CPU (jax-ml/jax #39103)",
+    "0.11.0": "crashes on arrays of rank 7 and 8 (jax-ml/jax #39257)",
+    "0.11.1": "makes scans with per-step outputs quadratic on CPU",
+}
+
+
+def examine() -> tuple[str, bool]:
+    """``(report, healthy)``."""
+    facts = provenance(None)
+    lines = [f"{name:<12}{version or 'not installed'}" for name, version in facts["versions"].items()]
+    device = facts["device"]
+    lines.append(f"{'device':<12}{device['count']} x {device['kind']} ({device['platform']})")
+    lines.append(
+        f"{'threads':<12}OMP_NUM_THREADS={os.environ.get('OMP_NUM_THREADS', 'not set')}, {facts['host']['cpus']} CPUs"
+    )
+    checks = {"jax and jaxlib": _versions(facts["versions"]), "rows of a product": _rows()}
+    lines.append("")
+    lines += [f"{name:<20}{'ok' if fault is None else 'FAULT: ' + fault}" for name, fault in checks.items()]
+    return "\n".join(lines) + "\n", all(fault is None for fault in checks.values())
+
+
+def _versions(versions: dict[str, str | None]) -> str | None:
+    found = {versions.get(package) for package in ("jax", "jaxlib")} & set(FAULTY)
+    advice = "run: pip install --upgrade 'jax!=0.10.2,!=0.11.0,!=0.11.1' 'jaxlib!=0.10.2,!=0.11.0,!=0.11.1'"
+    faults = [f"{version} {FAULTY[version]}" for version in sorted(map(str, found))]
+    return "; ".join([*faults, advice]) if faults else None
+
+
+def _rows() -> str | None:
+    """The shape jax 0.10.2 computes wrongly: vmap of a matrix-vector product, then a sum of squares."""
+    import jax
+    import jax.numpy as jnp
+
+    random = np.random.default_rng(0)
+    matrix, rows = (
+        random.normal(size=(8, 8)).astype(np.float32),
+        random.normal(size=(32769, 8)).astype(np.float32),
+    )
+    got = jax.jit(jax.vmap(lambda row: jnp.sum((jnp.asarray(matrix) @ row) ** 2)))(rows)
+    wrong = int((np.abs(np.asarray(got) - ((rows @ matrix.T) ** 2).sum(1)) > 1e-3).sum())
+    return f"{wrong} of {len(rows)} rows are wrong: this jaxlib must not be used" if wrong else None

@@ -1,0 +1,538 @@
+"""What ``decentral project`` prints: one set of numbers, as JSON or as text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from decentral.cost.algorithms import METHODS, Algorithm
+from decentral.cost.config import Plan
+from decentral.cost.conventions import flops_per_token
+from decentral.cost.optical import verdict
+from decentral.cost.projection import Projection, feedback_task, sensitivity
+from decentral.cost.scaling import LAWS
+from decentral.cost.search import Candidate, pareto, search
+from decentral.cost.workload import Transformer
+from decentral.errors import InvalidInput
+
+WORDS = {
+    "peak": "at peak",
+    "ceiling": "largest product",
+    "shape": "shapes",
+    "attention": "attention",
+    "memory-bound": "memory-bound",
+    "quantization": "quantization",
+    "launches": "launches",
+    "recompute": "recomputation",
+    "routing": "routing",
+    "bubble": "bubble",
+    "tensor parallel": "tensor parallel",
+    "context parallel": "context parallel",
+    "expert parallel": "expert parallel",
+    "sends": "sends between stages",
+    "sharding": "sharding",
+    "data parallel": "data parallel",
+    "optimizer": "optimizer",
+    "projection": "projection of the error",
+    "between workers": "between workers",
+    "stragglers": "stragglers",
+    "data": "data",
+    "failures": "failures",
+}
+"""Part of a step -> what it is called, in the order of the waterfall."""
+SYNCHRONOUS = ("ddp", "fsdp")
+"""Kinds whose samples are those of synchronous SGD, however long messages take."""
+DEGREES = ("tp", "pp", "virtual", "dp", "ep", "cp", "micro_batch")
+SHOWN = 15
+"""Layouts of a search that the text lists; the JSON has all."""
+
+
+@dataclass(frozen=True)
+class Projected:
+    """A plan's projections with what belongs beside them.
+
+    Attributes:
+        plan: what was asked.
+        projections: one for each algorithm.
+        best: the layout of highest MFU of this model, batch and cluster, synchronous; None where no legal layout fits.
+        tried: how many legal layouts fit.
+        found: legal layouts of the first algorithm that fit, quickest first; None where nobody asked for a search.
+        sensitivity: algorithm -> number of the hardware -> d log(time of a step) / d log(number), where it was asked for.
+    """
+
+    plan: Plan
+    projections: list[Projection]
+    best: Candidate | None
+    tried: int
+    found: list[Candidate] | None = None
+    sensitivity: dict[str, dict[str, float]] | None = None
+
+
+def carry_out(plan: Plan, *, searched: bool = False, sensitive: bool = False) -> Projected:
+    """Project a plan, and look for the best attainable MFU.
+
+    Args:
+        plan: what is asked.
+        searched: list the legal layouts of the first algorithm, too.
+        sensitive: say how much each number of the hardware matters, too.
+
+    Raises:
+        InvalidInput: nothing gets anywhere: failures come more often than the job restarts.
+    """
+    done = plan.projections()
+    seconds = [_number(one.step_s) for one in done]
+    if not all(0 < one < np.inf for one in seconds):
+        often = "Failures come more often than the job restarts or saves its state."
+        advice = often if plan.conditions.device_mtbf_s else ""
+        raise InvalidInput("projection", seconds, "steps of finite time", advice)
+    islands = {None} | {one.layout.workers for one in done if one.algorithm.kind in SYNCHRONOUS}
+    tried = [
+        candidate
+        for workers in islands
+        for candidate in search(
+            plan.model, replace(plan.layouts[0], workers=workers), plan.cluster, Algorithm("ddp"), plan.conditions
+        )
+    ]  # fmt: skip
+    best = max(tried, key=lambda one: one.mfu, default=None)
+    asked = plan.model, plan.layouts[0], plan.cluster, plan.algorithms[0], plan.conditions
+    return Projected(
+        plan, done, best, len(tried), search(*asked, devices=plan.devices) if searched else None,
+        {one.algorithm.label: sensitivity(one) for one in done} if sensitive else None,
+    )  # fmt: skip
+
+
+def data(done: Projected) -> dict[str, Any]:
+    """Everything as plain numbers, for JSON: units in the keys."""
+    plan, cluster = done.plan, done.plan.cluster
+    found: dict[str, Any] = {
+        "name": plan.name,
+        "cluster": {
+            "device": cluster.device.name, "devices": cluster.devices, "node_size": cluster.node_size,
+            "peak_flops_per_s": cluster.peak_flops,
+            "node_bytes_per_s": _number(cluster.node_bytes_per_s) if np.isfinite(cluster.node_bytes_per_s) else None,
+        },
+        "model": {"parameters": _number(plan.model.parameters), "active_parameters": _number(plan.model.active_parameters)},
+        "mfu_convention": plan.convention,
+        "best_attainable": None if done.best is None else _candidate(plan, done.best),
+        "notes": list(plan.notes),
+        "algorithms": {one.algorithm.label: _numbers(plan, one) for one in done.projections},
+    }  # fmt: skip
+    if done.found is not None:
+        found["search"] = {
+            "legal": len(done.found),
+            "pareto": [_candidate(plan, one) for one in pareto(done.found)],
+        }
+    return found if done.sensitivity is None else found | {"sensitivity": done.sensitivity}
+
+
+def _numbers(plan: Plan, one: Projection) -> dict[str, Any]:
+    """Of one algorithm; None for what is not known or does not apply."""
+    powered, trusted, n = one.power_known, plan.trust(one), _number(one.layout.n_workers)
+    staleness = METHODS[one.algorithm.kind].staleness
+    if staleness == "delay_steps":
+        staleness = f"{_number(one.algorithm.get('delay_steps')):g} steps"
+    run = None
+    if one.conditions.tokens is not None:
+        run = {
+            "steps": _number(one.steps), "hours": _number(one.run_s) / 3600, "kwh": _number(one.run_kwh) if powered else None,
+            "price": _number(one.run_money), "co2_kg": _number(one.run_co2_kg) if powered else None,
+        }  # fmt: skip
+    interval = None
+    if len(trusted) == 1 and trusted[0].low is not None and trusted[0].high is not None:
+        # of the own step's regime, where nothing else matters
+        interval = [_number(one.step_s) / trusted[0].high, _number(one.step_s) / trusted[0].low]
+    return {
+        "step_s": _number(one.step_s),
+        "step_s_interval": interval,
+        "samples_per_s": _number(one.samples_per_s),
+        "tokens_per_s": _number(one.tokens_per_s) if isinstance(plan.model, Transformer) else None,
+        "mfu": _mfu(plan, one),
+        "hfu": _number(one.hfu),
+        "mfu_by_convention": _each(one.conventions()),
+        "batch_over_asked": _number(one.exchange.batch),
+        "workers": n,
+        "devices_per_worker": _number(one.layout.devices) / n,
+        "message_bits": _number(one.algorithm.get("message_bits")),
+        "staleness": staleness,
+        "parts_s": _each(one.parts),
+        "memory_bytes": _each(one.memory.parts),
+        "memory_fits": bool(one.memory.fits),
+        "memory_verdict": one.memory.verdict,
+        "sent_bytes_per_device_and_step": _each(one.sent_bytes),
+        "link_bytes_per_step": _each(one.link_bytes),
+        "power_w_per_device": _number(one.watts) if powered else None,
+        "energy_j_per_step": _number(one.energy_j) if powered else None,
+        "run": run,
+        "trust": list(map(str, trusted)),
+    }
+
+
+def _mfu(plan: Plan, one: Projection | Candidate) -> float:
+    """In the plan's convention."""
+    if not isinstance(plan.model, Transformer):
+        return _number(one.mfu)
+    again = one.layout.recompute == "full"
+    counted = flops_per_token(plan.model, plan.convention, embedding=False, recomputed=again)
+    return _number(one.mfu * counted / (3 * plan.model.forward_flops))
+
+
+def _candidate(plan: Plan, one: Candidate) -> dict[str, Any]:
+    names = (*DEGREES, "schedule", "sharding", "recompute", "sequence_parallel")
+    values = {name: getattr(one.layout, name) for name in names}
+    return {
+        "devices": one.devices, "tokens_per_s": one.tokens_per_s, "mfu": _mfu(plan, one), "memory_bytes": one.memory_bytes,
+        "device_s_per_million_tokens": one.device_s,
+        "layout": {name: value if isinstance(value, str | bool) else int(value) for name, value in values.items()},
+    }  # fmt: skip
+
+
+def _number(value: Any) -> Any:
+    """A plain number; None of None."""
+    return None if value is None else float(np.asarray(value))
+
+
+def _each(values: Mapping[str, Any]) -> dict[str, float]:
+    return {name: _number(value) for name, value in values.items()}
+
+
+# -- as text ----------------------------------------------------------------------------------------------------------------
+
+
+def counted(plan: Plan) -> str:
+    """What throughput counts."""
+    return "tokens" if isinstance(plan.model, Transformer) else "samples"
+
+
+def text(done: Projected) -> str:
+    """The report, for a terminal: on one screen."""
+    plan, numbers = done.plan, data(done)
+    algorithms, known = numbers["algorithms"], {}
+    for name, one in algorithms.items():
+        for words in one["trust"]:
+            known.setdefault(words, []).append(name)
+    lines = [
+        *_head(done, numbers),
+        *_table(algorithms, _rows(plan, algorithms)),
+        "",
+        _best(numbers["best_attainable"], done.tried),
+        *_too_large(algorithms),
+        "",
+        "How sure:",
+        *(f"  {', '.join(names)}: {words}" for words, names in known.items()),
+    ]
+    if any(one.algorithm.kind not in SYNCHRONOUS for one in done.projections):
+        lines.append("  What averages rarely has a high MFU whatever it learns: a simulated run shows that.")
+    lines += [f"  {note}" for note in plan.notes]
+    lines += [f"\n{words}" for words in (*_optical(done), *_other_counts(plan, algorithms))]
+    lines += [
+        "",
+        "Ask on: --why, --search, --against KEY=VALUE, --most KEY, --sensitivity (decentral project --help)",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def why(done: Projected) -> str:
+    """Where a step's time goes, and what the best layout would reach."""
+    numbers = data(done)
+    algorithms = numbers["algorithms"]
+    name, first = next(iter(algorithms.items()))
+    lost = {part: seconds / first["step_s"] for part, seconds in first["parts_s"].items() if part != "peak"}
+    most = sorted(lost.items(), key=lambda item: -item[1])[:4]
+    words = ", ".join(f"{WORDS[part]} {_percent(share)}" for part, share in most)
+    lines = [
+        *_head(done, numbers),
+        f"{name} has an MFU of {_percent(first['mfu'])}. Of its time it loses most to: {words}.",
+        "",
+        "Seconds, share of the step, and the MFU that is left of the peak:",
+        *_table(algorithms, _waterfall(algorithms)),
+        "",
+        _best(numbers["best_attainable"], done.tried),
+        *_too_large(algorithms),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def layouts(done: Projected) -> str:
+    """The legal layouts that nothing beats."""
+    numbers = data(done)
+    return "\n".join([*_head(done, numbers), *_search(numbers["search"], counted(done.plan))]) + "\n"
+
+
+def sensitivities(done: Projected) -> str:
+    """What each number of the hardware is worth."""
+    numbers, found = data(done), done.sensitivity or {}
+    hardware = dict.fromkeys(name for one in found.values() for name in one)
+    cells = {name: [f"{one.get(name, 0.0):+.3f}" for one in found.values()] for name in hardware}
+    told = "d log(time of a step) / d log(number): -0.5 means that twice of it saves 29 % of the time"
+    return "\n".join([*_head(done, numbers), told, *_table(numbers["algorithms"], cells)]) + "\n"
+
+
+def against(done: Projected, changed: Projected, words: str) -> str:
+    """The same plan with something else in it, beside it.
+
+    Args:
+        done: as it is.
+        changed: with the change.
+        words: what was changed.
+
+    Raises:
+        InvalidInput: there is another number of algorithms.
+    """
+    before, after = (data(one)["algorithms"] for one in (done, changed))
+    if len(before) != len(after):
+        raise InvalidInput("--against", words, "a change that leaves as many algorithms")
+    rows = {}
+    for (name, one), (other, two) in zip(before.items(), after.items(), strict=True):
+        ratio = two["step_s"] / one["step_s"]
+        sides = [
+            f"{_seconds(side['step_s'])}, MFU {_percent(side['mfu'])}, {sum(side['memory_bytes'].values()) / 1e9:.1f} GB"
+            + ("" if side["memory_fits"] else ": does not fit")
+            for side in (one, two)
+        ]
+        rows[name if name == other else f"{name}, {other}"] = [*sides, f"{1 / ratio:.2f} times as fast"]
+    return "\n".join([*_head(done, data(done)), *_table(("as it is", words, ""), rows)]) + "\n"
+
+
+def most(load: Callable[..., Plan], key: str) -> str:
+    """How much of something fits into memory: it is doubled until it does not, or halved until it does.
+
+    Args:
+        load: ``"key=value"``, ... -> the plan with these changes.
+        key: a whole number of the plan, such as ``model.moe.experts``.
+
+    Raises:
+        InvalidInput: no such number, or nothing of it fits.
+    """
+    plan = load()
+    room, *names = key.split(".")
+    value: Any = {"model": plan.model, "parallelism": plan.layouts[0]}.get(room)
+    for name in names:
+        value = getattr(value, name, None)
+    if not isinstance(value, int | float) or isinstance(value, bool) or value < 1 or value % 1:
+        allowed = "a whole number of the model or the layout that is set, e.g. model.moe.experts"
+        raise InvalidInput("--most", key, allowed)
+    value, lines, limit = int(value), [], ""
+
+    def fits(value: int) -> bool:
+        nonlocal limit
+        try:
+            plan = load(f"{key}={value}")
+        except InvalidInput as error:
+            limit = str(error).splitlines()[-1].strip()
+            lines.append(f"{key} = {value:,}: cannot be")
+            return False
+        one = plan.projections()[0]
+        lines.append(
+            f"{key} = {value:,}: {_number(plan.model.parameters) / 1e9:.3g} B parameters, step {_seconds(_number(one.step_s))}, "
+            f"memory {one.memory.verdict}"
+        )
+        limit = limit if one.memory.fits else "memory"
+        return bool(one.memory.fits)
+
+    if fits(value):
+        while value < 2**40 and fits(2 * value):
+            value *= 2
+    else:
+        value //= 2
+        while value and not fits(value):
+            value //= 2
+        if not value:
+            raise InvalidInput("--most", key, "something that fits when it is small", lines[-1])
+    return (
+        "\n".join([*lines, "", f"The most, in steps of two: {key} = {value:,}. What limits it: {limit}"])
+        + "\n"
+    )
+
+
+def _head(done: Projected, numbers: Mapping[str, Any]) -> list[str]:
+    """Model, machine and layout."""
+    plan, lay = done.plan, done.plan.layouts[0]
+    total, active = numbers["model"].values()
+    size = f"{total / 1e9:.3g} B parameters" if total >= 1e8 else f"{total:,.0f} parameters"
+    size += f", {active / 1e9:.3g} B active" if active < 0.99 * total else ""
+    device, devices, node_size, _, rate = numbers["cluster"].values()
+    network = "" if rate is None else f", {rate * 8 / 1e9:,.0f} Gb/s achieved per node"
+    name = f" ({plan.cluster.name})" if plan.cluster.name else ""
+    degrees = ", ".join(f"{key} {_number(getattr(lay, key)):g}" for key in ("tp", "pp", "cp", "dp", "ep"))
+    experts = (
+        f", experts cut by {_number(lay.etp):g}, sent by {lay.dispatcher}" if active < 0.99 * total else ""
+    )
+    return [
+        f"{plan.name}: {size}",
+        f"{devices} {device}, {node_size} to a node{network}{name}",
+        f"{degrees}{experts}; batch {_number(lay.global_batch):g} in micro-batches of {_number(lay.micro_batch):g}; "
+        f"{lay.precision}, sharding {lay.sharding}, recompute {lay.recompute}, schedule {lay.schedule}",
+        "",
+    ]
+
+
+def _too_large(algorithms: Mapping[str, dict[str, Any]]) -> list[str]:
+    """A line for each algorithm that needs more memory than there is."""
+    return [
+        f"{name}: memory {one['memory_verdict']}"
+        for name, one in algorithms.items()
+        if not one["memory_fits"]
+    ]
+
+
+def _rows(plan: Plan, algorithms: Mapping[str, dict[str, Any]]) -> dict[str, list[str]]:
+    """What is said -> a cell for each algorithm; without what is known of none."""
+    node = _number(plan.cluster.node_size)
+
+    def worker(one: Mapping[str, Any]) -> str:
+        size = one["devices_per_worker"]
+        what = f"{size:g} GPU" if size < node else "a node" if size == node else f"{size / node:g} nodes"
+        return f"{one['workers']:g} x {what}"
+
+    def run(key: str, shown: Callable[[float], str]) -> Callable[[Any], str | None]:
+        return lambda one: shown(one["run"][key]) if one["run"] and one["run"][key] is not None else None
+
+    sent = "sent_bytes_per_device_and_step"
+    shown: dict[str, Callable[[Any], str | None]] = {
+        "workers": worker,
+        "numbers sent between them": lambda one: f"{one['message_bits']:g} bits",
+        "step": lambda one: _seconds(one["step_s"]),
+        "  80 % of measurements": lambda one: " - ".join(map(_seconds, one["step_s_interval"] or ())) or "not known",
+        f"{counted(plan)}/s": lambda one: f"{one['tokens_per_s'] or one['samples_per_s']:,.0f}",
+        f"MFU ({plan.convention})" if isinstance(plan.model, Transformer) else "MFU": lambda one: _percent(one["mfu"]),
+        "batch / batch asked for": lambda one: f"{one['batch_over_asked']:.2f}",
+        "memory of a device": lambda one: f"{sum(one['memory_bytes'].values()) / 1e9:.1f} GB",
+        "sent by a device per step": lambda one: _bytes(sum(one[sent].values())),
+        "  between workers": lambda one: _bytes(one[sent]["between workers"]),
+        "staleness": lambda one: one["staleness"],
+        "energy of a step": lambda one: one["energy_j_per_step"] and f"{one['energy_j_per_step'] / 3.6e6:.3g} kWh",
+        "energy of the run": run("kwh", lambda kwh: f"{kwh / 1e3:,.4g} MWh"),
+        "the run": run("hours", lambda hours: _seconds(3600 * hours)),
+        "price of the run": run("price", lambda price: f"{price:,.0f}"),
+        "CO2 of the run": run("co2_kg", lambda kg: f"{kg / 1e3:,.3g} t"),
+    }  # fmt: skip
+    if all(f"{one['batch_over_asked']:.2f}" == "1.00" for one in algorithms.values()):
+        del shown["batch / batch asked for"]
+    rows = {name: [cell(one) for one in algorithms.values()] for name, cell in shown.items()}
+    return {name: [cell or "not known" for cell in cells] for name, cells in rows.items() if any(cells)}
+
+
+def _waterfall(algorithms: Mapping[str, dict[str, Any]]) -> dict[str, list[str]]:
+    rows: dict[str, list[str]] = {words: [] for words in WORDS.values()}
+    for one in algorithms.values():
+        reached_s = 0.0
+        for part, words in WORDS.items():
+            seconds = one["parts_s"].get(part, 0.0)
+            reached_s += seconds
+            share, left = seconds / one["step_s"], one["mfu"] * one["step_s"] / reached_s
+            cell = f"{_seconds(seconds):>9} {100 * share:5.1f} %  {_percent(left):>7}"
+            rows[words].append(cell if share >= 5e-4 else "")
+    return {words: cells for words, cells in rows.items() if any(cells)}
+
+
+def _best(best: Mapping[str, Any] | None, tried: int) -> str:
+    """The best that this cluster can do."""
+    if best is None:
+        return "Best attainable MFU: no legal synchronous layout of this batch fits into memory."
+    lay = best["layout"]
+    extra = f", {lay['virtual']} virtual stages" if lay["virtual"] > 1 else ""
+    return (
+        f"Best attainable MFU of this cluster, model and batch (synchronous, best of {tried:,} legal layouts that fit): "
+        f"{_percent(best['mfu'])} with tp {lay['tp']}, pp {lay['pp']}{extra}, dp {lay['dp']}, ep {lay['ep']}, cp {lay['cp']}, "
+        f"micro-batch {lay['micro_batch']}, sharding {lay['sharding']}, recompute {lay['recompute']}."
+    )
+
+
+def _optical(done: Projected) -> list[str]:
+    """Of each algorithm that has optical units, what its projections take there and on their digital rivals.
+
+    A number of an optical unit depends on its generation, the batch, the mode and the kind of rows, and on whom it is compared
+    with: none is reported without them.
+    """
+    lines = []
+    for one in done.projections:
+        if one.algorithm.kind == "dfa" and one.algorithm.get("projector") == "optical":
+            task, rivals = feedback_task(one)
+            try:
+                said = verdict(task, rivals)
+            except InvalidInput as error:  # the GPU's power is not known: no energy, so no verdict
+                said = f"{rivals.unit.name}, {task.words(rivals.unit)}. No comparison: {error}"
+            lines.append(
+                f"{one.algorithm.label} (a model of an optical unit; none was measured by us):\n{said}"
+            )
+    return lines
+
+
+def _other_counts(plan: Plan, algorithms: Mapping[str, dict[str, Any]]) -> list[str]:
+    """Loss as scaling laws have it, and MFU in other conventions, of a transformer."""
+    if not isinstance(plan.model, Transformer):
+        return []
+    lines, tokens, active = [], plan.conditions.tokens, _number(plan.model.active_parameters)
+    if tokens is not None:
+        laws = ", ".join(f"{name} {float(law.loss(active, tokens)):.3f}" for name, law in LAWS.items())
+        lines.append(
+            f"Loss that scaling laws (constants recalled) give {active:.3g} parameters and {tokens:.3g} tokens, nats per token, "
+            f"whatever the algorithm: {laws}"
+        )
+    first, one = next(iter(algorithms.items()))
+    named = ", ".join(f"{name} {_percent(value)}" for name, value in one["mfu_by_convention"].items())
+    return [
+        *lines,
+        f"MFU of {first} in other conventions (16-bit peak, input embedding not counted): {named}",
+    ]
+
+
+def _search(found: Mapping[str, Any], counts: str) -> list[str]:
+    """The layouts that nothing beats."""
+    best = found["pareto"]
+    if not best:
+        return ["No legal layout of this batch fits into memory."]
+    heads = ("devices", f"{counts}/s", "MFU", "memory", "device-hours/M", "tp", "pp", "virtual", "dp", "ep", "cp", "micro",
+             "sharding", "recompute")  # fmt: skip
+    rows: list[Sequence[str]] = [heads]
+    for one in best[:SHOWN]:
+        lay = one["layout"]
+        rows.append(
+            (f"{one['devices']}", f"{one['tokens_per_s']:,.0f}", _percent(one["mfu"]), f"{one['memory_bytes'] / 1e9:.1f} GB",
+             f"{one['device_s_per_million_tokens'] / 3600:.3f}", *(str(lay[name]) for name in DEGREES), lay["sharding"],
+             lay["recompute"])
+        )  # fmt: skip
+    words = "legal layouts that fit; {} that no other beats in throughput, memory and cost at once"
+    more = [f"... and {len(best) - SHOWN} more"] if len(best) > SHOWN else []
+    return [f"{found['legal']} {words.format(len(best))}", *_aligned(rows), *more]
+
+
+def _table(heads: Sequence[str] | Mapping[str, Any], rows: Mapping[str, Sequence[str]]) -> list[str]:
+    return _aligned([("", *heads), *((name, *cells) for name, cells in rows.items())])
+
+
+def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Lines of columns, the first to the left."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return [
+        "  ".join(
+            [f"{first:<{widths[0]}}", *(f"{cell:>{width}}" for cell, width in zip(rest, widths[1:], strict=True))]
+        ).rstrip()
+        for first, *rest in rows
+    ]  # fmt: skip
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.1f} %"
+
+
+def _seconds(seconds: float) -> str:
+    for unit, least, size in (
+        ("days", 86400 * 3, 86400),
+        ("h", 3600 * 2, 3600),
+        ("s", 1, 1),
+        ("ms", 1e-3, 1e-3),
+    ):
+        if seconds >= least:
+            return f"{seconds / size:.3g} {unit}"
+    return f"{seconds / 1e-6:.3g} us" if seconds >= 1e-6 else f"{seconds:.3g} s"
+
+
+def _bytes(value: float) -> str:
+    for unit, size in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if value >= size:
+            return f"{value / size:.3g} {unit}"
+    return f"{value:.3g} B"

@@ -1,0 +1,352 @@
+"""A chart of a run's time: who computed and communicated when, how busy, how stale, and what went over each link."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from decentral.analysis.activity import (
+    Activity,
+    Intervals,
+    Outcome,
+    Staleness,
+    Traffic,
+    Utilisation,
+    activity,
+    bytes_per_link,
+    served,
+    staleness,
+    utilisation,
+)
+from decentral.analysis.events import where
+from decentral.analysis.pipeline import broadcasts_errors, changes_of
+from decentral.engine.ops import SERVER, UNKNOWN
+from decentral.engine.trace import Trace
+from decentral.errors import InvalidInput
+from decentral.plotting.metrics import BLUE, OTHERS, PURPLE, RED, STYLE
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+    from decentral.plotting.figure import ShownFigure
+
+_COMPUTE, _COMMUNICATION, _LOST, _IDLE, _GREY = BLUE, OTHERS[1], RED, "#dcdcdc", "#6b6b6b"
+_FRAMES = "#3f7f3f"
+_MOST_WORKERS, _MOST_LINES, _MOST_LINKS = 32, 200, 32
+
+
+# -- what is drawn, here and in reports --------------------------------------------------------------------------------
+
+
+class Lane(NamedTuple):
+    """One kind of bars.
+
+    Attributes:
+        label: what it is called.
+        colour: hexadecimal.
+        top: where bars begin in their row, from 0 to 1.
+        height: of a bar, as a share of its row.
+        bars: what they show, with the row instead of the worker; what takes no time has no length.
+    """
+
+    label: str
+    colour: str
+    top: float
+    height: float
+    bars: Intervals
+
+
+class Chart(NamedTuple):
+    """What is drawn of one replica.
+
+    Attributes:
+        names: of the rows: workers, then optical units.
+        workers: int64, those that have a row, in this order.
+        lanes: the bars.
+        lines: messages between rows (sender and receiver), in order of their start. Both ends of an exchange are busy: its lines
+            take no time.
+        beginning_s: until the slowest worker that computes at all has done 12 gradients, or the fastest 24.
+        note: which workers have a row, if not all have.
+    """
+
+    names: list[str]
+    workers: np.ndarray
+    lanes: list[Lane]
+    lines: Intervals
+    beginning_s: float
+    note: str
+
+
+def chart_of(trace: Trace, most: int = _MOST_WORKERS) -> Chart:
+    """What is drawn of a trace with one replica.
+
+    Args:
+        trace: the events.
+        most: rows of workers, and of optical units. Of more workers, so many evenly between the slowest and the fastest.
+    """
+    done, horizon_s = activity(trace), trace.horizon_s
+    drawn, note = _drawn(trace.gradients_of_workers, most)
+    row_of = np.full(trace.n_workers + 2, -1)  # the last two are the server and nobody
+    row_of[drawn] = np.arange(drawn.size)
+
+    def bars(part: Intervals, chosen: np.ndarray | bool = True) -> Intervals:
+        rows = part._replace(worker=row_of[part.worker])
+        return rows.where((rows.worker >= 0) & chosen)
+
+    if trace.has_stages:
+        up = where(trace, lambda op: op.computes == "after")[done.compute.event]
+        back = (
+            "update, from the broadcast error"
+            if broadcasts_errors(trace)
+            else "backward (the last stage: with forward)"
+        )
+        lanes = [
+            Lane("forward", _COMPUTE, 0.1, 0.38, bars(done.compute, up)),
+            Lane(back, PURPLE, 0.52, 0.38, bars(done.compute, ~up)),
+        ]
+    else:
+        lanes = [
+            Lane("computes", _COMPUTE, 0.1, 0.5, bars(done.compute)),
+            Lane("communicates", _COMMUNICATION, 0.63, 0.27, bars(done.communication)),
+        ]
+    frames = served(trace)
+    units = min(most, int(frames.unit.max(initial=-1)) + 1)
+    if units:
+        outcome = np.where(frames.end_s > horizon_s, Outcome.UNDER_WAY, Outcome.DONE)
+        ends_s, nobody = np.minimum(frames.end_s, horizon_s), np.full(outcome.size, UNKNOWN)
+        shown = Intervals(
+            drawn.size + frames.unit, frames.start_s, ends_s, frames.event, outcome, nobody, nobody
+        )
+        shown = shown.where((frames.unit < units) & (frames.start_s < horizon_s))
+        lanes.append(Lane("optical unit takes frames", _FRAMES, 0.2, 0.6, shown))
+
+    sent = done.messages
+    arrives_s = np.where(sent.worker != sent.sender, sent.start_s, sent.end_s)
+    lines = sent._replace(sender=row_of[sent.sender], receiver=row_of[sent.receiver], end_s=arrives_s)
+    of_group = where(trace, lambda op: op.is_group)[sent.event]  # all go at once, and their bars show when
+    lines = lines.where((lines.sender >= 0) & (lines.receiver >= 0) & ~of_group)
+    lines = lines.where(np.argsort(lines.start_s, kind="stable"))
+    names = [trace.names[worker] for worker in drawn] + [f"unit {unit}" for unit in range(units)]
+    return Chart(names, drawn, lanes, lines, _beginning_s(trace, done), note)
+
+
+def _drawn(gradients: np.ndarray, most: int) -> tuple[np.ndarray, str]:
+    """The workers that have a row, and what is said about it."""
+    if gradients.size <= most:
+        return np.arange(gradients.size), ""
+    evenly = np.linspace(0, gradients.size - 1, most).round().astype(int)
+    words = "from the one with the fewest gradients (top) to the one with the most, evenly between."
+    return np.argsort(gradients, kind="stable")[evenly], f"{most} of {gradients.size} workers, {words}"
+
+
+def _beginning_s(trace: Trace, done: Activity) -> float:
+    gradients, ends_s = trace.gradients_of_workers, [trace.horizon_s]
+    slowest = np.argmin(np.where(gradients > 0, gradients, np.iinfo(np.int64).max))
+    for worker, number in ((slowest, 12), (np.argmax(gradients), 24)):
+        mine = np.sort(done.compute.end_s[done.compute.worker == worker])
+        ends_s += mine[number - 1 : number].tolist()
+    return min(1.02 * min(ends_s), trace.horizon_s) or 1.0
+
+
+# -- the figure --------------------------------------------------------------------------------------------------------
+
+
+def gantt_figure(
+    trace: Trace,
+    *,
+    until_s: float | None = None,
+    title: str = "",
+    message_bytes: float | None = None,
+    model_bytes: float | None = None,
+) -> ShownFigure:
+    """The first seconds of a run, and a summary of the whole of it.
+
+    Above: bars for what workers (at most 32) and optical units did at the beginning, and how workers spent the whole run.
+    Below, of the whole run: staleness of the gradients, or of messages to a server, and what was sent over each link.
+
+    Args:
+        trace: of several replicas the first one is drawn.
+        until_s: end of the bars; by default 12 gradients of the slowest worker, or 24 of the fastest if that is earlier.
+        title: of the figure.
+        message_bytes: bytes of a message; without it links are counted in messages.
+        model_bytes: as of :func:`~decentral.analysis.activity.bytes_per_link`.
+
+    Returns:
+        A figure that a notebook shows and pyplot does not know; :func:`~decentral.plotting.save_figure` writes it.
+
+    Raises:
+        InvalidInput: a time that is not positive.
+    """
+    import matplotlib
+    from matplotlib.layout_engine import ConstrainedLayoutEngine
+    from matplotlib.patches import Patch
+
+    from decentral.plotting.figure import ShownFigure
+
+    if until_s is not None and not 0 < until_s < np.inf:
+        raise InvalidInput("until_s", until_s, "seconds > 0")
+    replicas, trace = trace.replicas, trace.replica(0)
+    chart = chart_of(trace)
+    until_s = min(until_s or chart.beginning_s, trace.horizon_s) or 1.0
+    height = min(0.32 * len(chart.names), 6.4)
+    with matplotlib.rc_context(STYLE):
+        layout = ConstrainedLayoutEngine(w_pad=0.08, h_pad=0.09, wspace=0.02, hspace=0.03)
+        figure = ShownFigure(figsize=(10.5, 4.6 + height), layout=layout)
+        grid = figure.add_gridspec(2, 8, height_ratios=(0.5 + height, 2.6))
+        bars = figure.add_subplot(grid[0, :6])
+        _draw_bars(bars, chart, until_s)
+        bars.set_ylabel("node" if trace.replicas[0].labels else "worker")
+        bars.set_title("The beginning of the run" if until_s < trace.horizon_s else "The whole run")
+        notes = [f"Seed {replicas[0].seed}, the first of {len(replicas)}." * (len(replicas) > 1), chart.note]
+        notes.append(_draw_lines(bars, chart, until_s))
+        notes.append(
+            "Communicating while computing counts as computing in the shares."
+            * (trace.duration_s is not None)
+        )
+        _draw_shares(figure.add_subplot(grid[0, 6:], sharey=bars), utilisation(trace), chart.workers)
+        _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
+        traffic = bytes_per_link(trace, message_bytes or 1, model_bytes)
+        _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, "B" if message_bytes else "")
+        named = [(lane.colour, lane.label) for lane in chart.lanes]
+        named += [(_LOST, "lost")] * any(
+            (lane.bars.outcome == Outcome.LOST).any() for lane in chart.lanes
+        ) + [(_IDLE, "neither")]
+        figure.legend(
+            handles=[Patch(color=colour, label=label) for colour, label in named], loc="outside upper left", ncols=6,
+            title=title or None, title_fontproperties={"size": 11, "weight": "bold"}, alignment="left",
+        )  # fmt: skip
+        figure.supxlabel(
+            textwrap.fill(" ".join(filter(None, notes)), width=185),
+            x=0.01, ha="left", fontsize=7.5, color=_GREY, linespacing=1.4,
+        )  # fmt: skip
+    return figure
+
+
+def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
+    """What takes no time is a tick."""
+    for lane in chart.lanes:
+        bars = lane.bars.where(lane.bars.start_s <= until_s)
+        width, top = bars.end_s - bars.start_s, bars.worker + lane.top - 0.5
+        colours = np.where(bars.outcome == Outcome.LOST, _LOST, lane.colour)
+        # A white edge tells neighbours apart, and would hide a narrow bar.
+        is_wide = width > until_s / 200
+        axes.bar(
+            bars.start_s, lane.height, np.maximum(width, until_s / 500), top, align="edge", color=colours,
+            linewidth=np.where(is_wide, 0.5, 0.0), edgecolor="white",
+        )  # fmt: skip
+    rows = len(chart.names)
+    axes.set_xlim(0, until_s)
+    axes.set_ylim(rows - 0.4, -0.6)
+    axes.set_yticks(np.arange(rows), chart.names, parse_math=False)
+    axes.tick_params(axis="y", length=0, labelsize=min(9, 5 + 90 / rows))
+    axes.grid(axis="y", visible=False)
+    axes.set_xlabel("simulated time (s)")
+
+
+def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
+    """Messages, if they are few; returns what the caption says about them."""
+    from matplotlib.collections import LineCollection
+
+    number = int(np.searchsorted(chart.lines.start_s, until_s, side="right"))
+    if not 0 < number <= _MOST_LINES:
+        return "There are too many messages to draw a line for each." * (number > 0)
+    lines = chart.lines.where(slice(number))
+    ends = np.stack([lines.start_s, lines.sender + 0.26, lines.end_s, lines.receiver + 0.26], axis=1).reshape(
+        -1, 2, 2
+    )
+    colours = np.where(lines.outcome == Outcome.LOST, _LOST, "#404040")
+    axes.add_collection(LineCollection(list(ends), colors=list(colours), linewidths=0.7, alpha=0.7))
+    return "A thin line joins who sent a message and who got it."
+
+
+def _draw_shares(axes: Axes, busy: Utilisation, drawn: np.ndarray) -> None:
+    """How each drawn worker spent the whole run, and the mean over all workers."""
+    axes.set_title("Share of the whole run")
+    if not (busy.idle_share < 1).any():
+        _say(axes, "no durations")
+        return
+    compute = busy.compute_s / busy.horizon_s
+    shares = np.stack([compute, np.maximum(1 - compute - busy.idle_share, 0), busy.idle_share])
+    for share, left, colour in zip(
+        shares, np.cumsum(shares, 0) - shares, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True
+    ):
+        axes.barh(np.arange(drawn.size), share[drawn], 0.72, left[drawn], color=colour)
+    axes.set_xlim(0, 1)
+    axes.set_xticks([0, 0.5, 1], ["0", "50 %", "100 %"])
+    axes.set_xlabel(
+        f"mean: computing {100 * compute.mean():.3g} %,\nneither {100 * busy.idle_share.mean():.3g} %"
+    )
+    axes.tick_params(axis="y", labelleft=False, length=0)
+    axes.grid(visible=False)
+
+
+def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
+    from matplotlib.ticker import MaxNLocator
+
+    updates, what, since = stale.updates, "gradients", f"other {changes} between reading and applying"
+    if stale.server_steps.size:  # which is what asynchronous methods with local steps pay with
+        updates, what, since = (
+            stale.server_steps,
+            "messages to the server",
+            "its other answers since the last one",
+        )
+    axes.set_title(f"Staleness of {what}")
+    if not updates.size:
+        _say(axes, "no gradients")
+        return
+    top = int(updates.max())
+    wide = top // 40 + 1  # whole numbers to a bar
+    shares = np.bincount(updates // wide) / updates.size
+    axes.bar(np.arange(shares.size) * wide + (wide - 1) / 2, shares, 0.85 * wide, color=PURPLE)
+    axes.axvline(updates.mean(), color="#262626", linewidth=1, linestyle=(0, (3, 1.5)))
+    high = np.percentile(updates, 95, method="inverted_cdf")
+    words = f"mean {updates.mean():.3g}, 95 % at most {high:.0f}, most {top}"
+    axes.annotate(words, (0.98, 0.95), xycoords="axes fraction", ha="right", va="top")
+    axes.set_xlim(-0.7, max(shares.size * wide, 3) - 0.3)
+    axes.set_ylim(0, 1.22 * shares.max())
+    axes.set_xlabel(since)
+    axes.set_ylabel(f"share of {what}")
+    axes.xaxis.set_major_locator(MaxNLocator(integer=True))
+    axes.yaxis.set_major_formatter(lambda share, _: f"{100 * share:.4g} %" if share <= 1 else "")
+    axes.grid(axis="x", visible=False)
+
+
+def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], unit: str) -> None:
+    """A bar per link; of many links some, evenly between the busiest and the quietest. Without a unit, messages."""
+    from matplotlib.ticker import EngFormatter
+
+    what, amount = ("Bytes", "bytes") if unit else ("Messages", "messages")
+    sent, lost = (traffic.bytes_sent, traffic.bytes_lost) if unit else (traffic.messages, traffic.lost)
+    short = EngFormatter(unit, places=1 if unit else None, sep=" " * len(unit))
+    all_reduces = "; ".join(
+        f"{each['events']} all-reduces: {short(each[amount])}" for each in traffic.collectives.values()
+    )
+    axes.set_title(f"{what} per link" + f", and {all_reduces}" * bool(all_reduces and sent.size))
+    if not sent.size:
+        _say(axes, f"no messages between pairs\n{all_reduces}".strip())
+        return
+    order = np.argsort(-sent, kind="stable")
+    order = order[np.linspace(0, sent.size - 1, min(sent.size, _MOST_LINKS)).round().astype(int)]
+    place, called = np.arange(order.size), {SERVER: "server", **dict(enumerate(names))}
+    axes.bar(place, sent[order], 0.8, color=_COMMUNICATION)
+    axes.bar(place, lost[order], 0.8, color=_LOST)
+    ends = traffic.sender[order].tolist(), traffic.receiver[order].tolist()
+    labels = [f"{called[sender]}→{called[receiver]}" for sender, receiver in zip(*ends, strict=True)]
+    upright = order.size > 8 or len("".join(labels)) > 64
+    axes.set_xticks(
+        place, labels, rotation=90 * upright, fontsize=9 if order.size < 16 else 7, parse_math=False
+    )
+    some = f" ({order.size} of {sent.size} links, evenly between the busiest and the quietest)"
+    axes.set_xlabel("from → to" + some * (order.size < sent.size))
+    axes.set_ylim(0, 1.05 * sent.max())
+    axes.set_ylabel(f"{amount} sent")
+    axes.yaxis.set_major_formatter(EngFormatter(unit, sep=" " * len(unit)))
+    axes.grid(axis="x", visible=False)
+
+
+def _say(axes: Axes, words: str) -> None:
+    axes.annotate(words, (0.5, 0.5), xycoords="axes fraction", ha="center", va="center", color=_GREY)
+    axes.set_axis_off()

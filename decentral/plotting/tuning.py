@@ -1,0 +1,76 @@
+"""The figure of a hyperparameter search."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from decentral.plotting.metrics import STYLE, save_figure, styles
+
+if TYPE_CHECKING:
+    pass
+
+_TALLEST = 1e6
+"""Of the axis of a figure: the highest value over the lowest."""
+
+
+def plot_tuning(record: Mapping[str, Any], path: Path) -> Path:
+    """The best score at every value that was tried, a panel for each key.
+
+    Args:
+        record: the contents of ``tuning.json``.
+        path: a PNG, PDF or SVG file.
+    """
+    import matplotlib
+    from matplotlib.figure import Figure
+
+    algorithms, target = record["algorithms"], record["target"]
+    metric = next(iter(algorithms.values()))["metric"]
+    keys = list(dict.fromkeys(key for entry in algorithms.values() for key in entry["chosen"]))
+    look = styles(algorithms)
+    with matplotlib.rc_context(STYLE):
+        figure = Figure(figsize=(0.6 + 3.7 * len(keys), 3.4), layout="constrained")
+        for axes, key in zip(figure.subplots(1, len(keys), squeeze=False)[0], keys, strict=True):
+            xs, ys = list[Any](), list[float]()
+            for name, entry in algorithms.items():
+                curve = _best_scores(entry, key, timed=target is not None)
+                xs, ys = [*xs, *curve], [*ys, *curve.values()]
+                axes.plot(list(curve), list(curve.values()), label=name, marker=".", **look[name])
+                if (x := _place(entry["chosen"].get(key))) in curve:
+                    colour = look[name]["color"]
+                    axes.plot(x, curve[x], "o", ms=10, mfc="none", color=colour, clip_on=False)
+            if _spans_decades(xs):
+                axes.set_xscale("log")
+            if _spans_decades(ys):
+                axes.set_yscale("log")
+                axes.set_ylim(top=min(2 * max(ys), _TALLEST * min(ys)))  # above is what all but diverged
+            axes.set_xlabel(key)
+            axes.set_ylabel(f"final {metric}" if target is None else f"time to {metric} {target:g} (s)")
+        handles, names = figure.axes[0].get_legend_handles_labels()
+        figure.legend(handles, names, loc="outside upper left", ncols=4, title="Tuning")
+        note = "Mean over the tuning seeds; ring: chosen. Points without a result on some seed are left out."
+        figure.supxlabel(note, x=0.01, ha="left", fontsize=7.5, color="#6b6b6b")
+    return save_figure(figure, path)
+
+
+def _best_scores(entry: Mapping[str, Any], key: str, *, timed: bool) -> dict[Any, float]:
+    """Value of a key -> the best score that a trial with it has, in order; without those that have none."""
+    better = max if entry["direction"] == "above" and not timed else min
+    curve: dict[Any, float] = {}
+    for trial in entry["trials"]:
+        if key in trial["values"] and trial["score"] is not None:
+            value = _place(trial["values"][key])
+            curve[value] = better(trial["score"], curve.get(value, trial["score"]))
+    numbers = all(isinstance(value, int | float) for value in curve)
+    return dict(sorted(curve.items())) if numbers else curve
+
+
+def _place(value: Any) -> Any:
+    """Where a value stands on an axis: words have places of their own."""
+    return value if isinstance(value, int | float) else str(value)
+
+
+def _spans_decades(values: Sequence[Any]) -> bool:
+    numbers = all(isinstance(value, int | float) for value in values)
+    return bool(values) and numbers and min(values) > 0 and max(values) > 5 * min(values)

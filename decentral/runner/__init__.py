@@ -1,0 +1,1 @@
+"""Running specs into run folders: single runs, checkpoints, resuming, tuning and sweeps."""

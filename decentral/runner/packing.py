@@ -1,0 +1,76 @@
+"""Serialization of task arguments, including the user's own classes, for worker processes.
+
+Packed values travel only from a caller to the processes that it starts. They are never read from a run folder.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+from dataclasses import dataclass
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from decentral.config.plugins import home_of, make_importable
+from decentral.errors import InvalidInput
+
+
+@dataclass(frozen=True, repr=False)
+class Packed:
+    """A value serialized with cloudpickle.
+
+    Attributes:
+        data: The pickle. It contains the code of classes and functions from a script, a notebook or ``exec``.
+        homes: For each module that the pickle refers to by name, the directory from which the caller imported it.
+    """
+
+    data: bytes
+    homes: dict[str, str]
+
+
+class _Pickler(cloudpickle.Pickler):
+    """A pickler that records the modules of the classes and functions that it encounters."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.modules: set[str] = set()
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, ModuleType):
+            self.modules.add(obj.__name__)
+        elif isinstance(obj, type | FunctionType) and isinstance(obj.__module__, str):
+            self.modules.add(obj.__module__)
+        return super().reducer_override(obj)
+
+
+def pack(value: Any) -> Any:
+    """Return a form of ``value`` that any executor can send. Strings, numbers and paths are returned unchanged.
+
+    Raises:
+        InvalidInput: The value holds something that cannot be serialized, such as an open file.
+    """
+    if type(value) in (str, int, float, bool, type(None)) or isinstance(value, Path):
+        return value
+    file = io.BytesIO()
+    pickler = _Pickler(file)
+    try:
+        pickler.dump(value)
+    except (pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError) as error:
+        advice = f"Serialization failed: {error}. Create files, locks and connections inside the methods that use them."
+        raise InvalidInput(
+            "task argument", type(value).__name__, "an object that can be pickled", advice
+        ) from error
+    homes = {name: home_of(name) for name in sorted(pickler.modules - {"__main__"})}
+    return Packed(file.getvalue(), {name: home for name, home in homes.items() if home})
+
+
+def unpack(value: Any) -> Any:
+    """Return the value that was given to :func:`pack`."""
+    if not isinstance(value, Packed):
+        return value
+    for name, home in value.homes.items():
+        make_importable(name, home)
+    return pickle.loads(value.data)

@@ -1,0 +1,169 @@
+"""Divergence: an error for a state that became NaN or infinite, and a warning for one that grew but stayed finite."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import jax
+import numpy as np
+
+from decentral.errors import RunFailed
+from decentral.results.result import Result
+from decentral.simulation.sharding import fetched
+from decentral.timing import Faults
+from decentral.topology.nodes import worker_name
+
+if TYPE_CHECKING:
+    from decentral.algorithm import Algorithm
+    from decentral.protocol import Network
+    from decentral.simulation.simulation import Simulation
+
+GROWTH = 1e3
+"""The factor by which an error must grow for its run to count as diverged."""
+HUGE = 1e7
+"""A value that counts as diverged if neither the start nor the early part of a run shows which values are normal."""
+_NEAR_ZERO = 1e-2
+"""An initial error below this may come from a start near the optimum, far below the noise floor."""
+
+
+class Diverged(RunFailed):
+    """A state became NaN or infinite.
+
+    Attributes:
+        event, time_s: how many events were done, and the simulated time, when it was found: at the first record after it.
+        worker, seed: whose state, in which replica; the first one's where there are several.
+        result: everything recorded before. Pickling keeps its metrics and constants, but not its states or its problem.
+    """
+
+    def __init__(
+        self, message: str, event: int, time_s: float, worker: int, seed: int | None, result: Result
+    ) -> None:
+        super().__init__(message)
+        self.event, self.time_s, self.worker, self.seed, self.result = event, time_s, worker, seed, result
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The session holds the problem, whose functions are often closures and cannot be pickled.
+        return super().__getstate__() | {"result": dataclasses.replace(self.result, session=None)}
+
+
+def diverged(run: Simulation) -> Diverged:
+    """The error for a run in which some replica is bad, at the record that is due or at the end."""
+    sizes = magnitude(run.held())
+    model = int(np.argmax(np.where(np.repeat(run.bad, run.models), sizes, -1.0)))
+    replica, worker = run.trace.replicas[model // run.models], model % run.models
+    # A state that is finite still may be too large for its loss, a sum of squares.
+    what = "too large for a finite loss" if np.isfinite(sizes[model]) else "NaN or infinite"
+    records = len(run.recorded)
+    since_s = run.times_s[model // run.models, records - 1] if records else 0.0
+    at_end = records == len(run.events)
+    time_s = float(replica.horizon_s if at_end else run.times_s[model // run.models, records])
+    whose = {
+        "worker": worker_name(replica.labels, worker),
+        "server": "the server",
+        "stage": f"pipeline {worker}",
+    }[run.holder]
+    index = model // run.models
+    return Diverged(
+        f"{run.name}: the state of {whose} (seed {replica.seed}) became {what} between {since_s:.6g} and {time_s:.6g} s. "
+        + remedy(run.algorithms[index], run.networks[index], run.holder),
+        len(run.trace) if at_end else int(run.events[records]),
+        time_s,
+        worker,
+        replica.seed,
+        run.result(),
+    )
+
+
+def remedy(algorithm: Algorithm, network: Network | None, holder: str) -> str:
+    """Return sentences that name the likely cause of a divergence and what to change.
+
+    Args:
+        algorithm: The algorithm that diverged.
+        network: Its rates and its cluster, if they are known.
+        holder: Where the model is stored: ``"worker"``, ``"server"`` or ``"stage"``.
+    """
+    optimizer = getattr(algorithm, "optimizer", None)
+    if getattr(optimizer, "kind", None) == "learned":
+        smaller = "a smaller step (optimizer.step_multiplier; epsilons of 0 make NaN of zero gradients)"
+    elif optimizer is not None:
+        smaller = "a smaller step size (optimizer.learning_rate)"
+    else:
+        smaller = f"smaller step sizes (the arguments of {type(algorithm).__name__})"
+    more = {"worker": ", or more frequent exchanges", "stage": ", or a larger algorithm.accumulate"}
+    advice = f"Try {smaller}{more.get(holder, '')}."
+    if network is None or network.cluster is None:
+        return f"The steps are probably too large. {advice}"
+    if getattr(algorithm, "step_sizes", None) == "paper":
+        return (
+            'The likely cause is step_sizes="paper", which assumes that gradients and messages take no time. Use '
+            f'step_sizes="cluster", which accounts for delays. {advice.replace("Try", "Otherwise try")}'
+        )
+    if hasattr(algorithm, "time_unit"):
+        advice = f"Try a larger algorithm.time_unit{more.get(holder, '')}."
+    causes = "delays" if network.cluster.faults == Faults() else "delays and faults"
+    return f"The steps are probably too large for this problem, or for the {causes} of this cluster. {advice}"
+
+
+class Growth(NamedTuple):
+    """A quantity that grew by orders of magnitude during the run of one seed.
+
+    Attributes:
+        quantity: The name of a metric, or a description of what was measured.
+        initial: Its value at the start of the run.
+        final: Its value at the end.
+    """
+
+    quantity: str
+    initial: float
+    final: float
+
+
+def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: float) -> Growth | None:
+    """Return the error that grew by orders of magnitude in one seed, or None if no error did.
+
+    Only the final value is judged, so an overshoot that recovers is not reported. It counts as diverged in two cases:
+
+    * It is ``GROWTH`` times the largest magnitude in the first quarter of the run. This test does not depend on units, and an
+      error that settles at a noise floor, or drifts like a low power of time, passes it.
+    * It is ``GROWTH`` times both the initial magnitude and 1. This test finds an error that exploded early or between few
+      records. An initial error near zero says nothing about the noise floor, and the limit is then ``HUGE``.
+
+    Args:
+        curves: Metrics of shape ``(points,)``, from the start of the run to its end.
+        progress: The time of each point as a share of the run, shape ``(points,)``.
+        rounding: The machine epsilon of the run. Errors below it are rounding errors.
+    """
+    early = progress <= 0.25
+    # An error that starts at zero needs time to reach its normal level.
+    early_is_known = progress[early].max(initial=0.0) >= 0.125
+    for name in error_metrics(curves) or ["consensus_distance"]:
+        values = curves[name]
+        initial, final, level = abs(values[0]), values[-1], np.abs(values[early]).max(initial=0.0)
+        if name == "consensus_distance":
+            # It legitimately rises by any factor between two synchronizations, or during a partition.
+            level = max(level, 1.0)
+        kept_growing = early_is_known and level > rounding and final > GROWTH * level
+        if kept_growing or final > (GROWTH * max(initial, 1.0) if initial >= _NEAR_ZERO else HUGE):
+            return Growth(name, float(values[0]), float(final))
+    return None
+
+
+def error_metrics(metrics: Mapping[str, np.ndarray]) -> list[str]:
+    """Return the names of the recorded metrics that measure how far a run is from a solution."""
+    names = ["distance_to_optimum"] if "distance_to_optimum" in metrics else ["loss", "loss_workers"]
+    return [name for name in names if name in metrics]
+
+
+def magnitude(states) -> np.ndarray:
+    """``(models,)``: the largest number of each model's state, without its sign; infinite where one is not finite."""
+    leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if np.issubdtype(leaf.dtype, np.inexact)]
+    largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in leaves]
+    return np.nan_to_num(np.max(largest, axis=0), nan=math.inf, posinf=math.inf)
+
+
+def finite(states) -> np.ndarray:
+    """Bool ``(models,)``: every number of the model's state is finite."""
+    return np.isfinite(magnitude(states))

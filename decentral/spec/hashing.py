@@ -1,0 +1,114 @@
+"""Hashes that identify a spec, its input files and the user code that it names."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import inspect
+import json
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.algorithm import Optimizer
+from decentral.algorithm.compression import COMPRESSORS
+from decentral.algorithm.optimizer import SCHEDULES, Schedule, optimizers
+from decentral.config.plugins import code_of
+from decentral.optical.newma import DETECTORS
+from decentral.spec.input_files import hashes_under, input_hashes
+from decentral.spec.registry import ROOMS
+from decentral.spec.spec import Spec
+from decentral.timing.compute import COMPUTE
+from decentral.timing.links import LINKS
+from decentral.topology import named
+
+
+def source_hash(spec: Spec) -> str:
+    """Of what a spec says, before step sizes are resolved: 1 and 1.0 are one number, a default said is one left out.
+
+    A file that it names counts by its contents, as do modules of one's own. A class counts by its registered kind.
+    """
+    tables, algorithms, protocols = (spec.topology, spec.problem), spec.algorithms(), spec.protocols()
+    given = [
+        spec.cluster_object(),
+        spec.stop_object(),
+        spec.record_object(),
+        spec.tune_object(),
+        spec.devices_object(),
+    ]
+    given += [
+        [name, algorithm, protocols[name], spec.constants_of(name)] for name, algorithm in algorithms.items()
+    ]
+    said = _said([spec.name, spec.seed, spec.seeds, *tables, *given, *code_of(spec.as_dict())])
+    return hash_of(json.dumps(said, sort_keys=True, default=str).encode())
+
+
+def _said(value: Any) -> Any:
+    """A value as plain data, without what is so by default."""
+    if isinstance(value, Mapping):
+        return {str(key): _contents(str(key), item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_said(item) for item in value]
+    if isinstance(value, np.ndarray | jax.Array):
+        return hash_of(np.asarray(value).tobytes())
+    if isinstance(value, Optimizer | Schedule):
+        kind, arguments, build = value.kind, value.arguments, (SCHEDULES | optimizers())[value.kind]
+    elif dataclasses.is_dataclass(value):
+        arguments = {
+            field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.init
+        }
+        kind, build = _registered_kind(type(value)), type(value)
+    else:
+        return int(value) if isinstance(value, float) and value.is_integer() else value
+    plain, usual = _said(arguments), _usual(build)
+    return [
+        kind,
+        {name: item for name, item in plain.items() if item is not None and item != usual.get(name)},
+    ]
+
+
+def _registered_kind(cls: type) -> str | None:
+    """Return the ``kind`` that selects a class in a spec. Unlike the name of the class, it survives a renaming.
+
+    The package's other classes need no label, because their place in the spec and their fields identify them.
+    """
+    for kinds in (*ROOMS.values(), COMPRESSORS, DETECTORS, COMPUTE, LINKS):
+        for kind, registered in kinds.items():
+            if registered is cls:
+                return kind
+    is_users = cls.__module__.partition(".")[0] != "decentral" and "kind" not in cls.__dataclass_fields__  # type: ignore[attr-defined]
+    return cls.__name__ if is_users else None
+
+
+def _contents(key: str, value: Any) -> Any:
+    """Like :func:`_said`, but replace the name of a file or folder by the hashes of its contents."""
+    if isinstance(value, str):
+        return list(hashes_under(key, value).values()) or value
+    if isinstance(value, list | tuple):
+        return [_contents(key, item) for item in value]
+    return _said(value)
+
+
+@cache
+def _usual(build: Callable) -> dict[str, Any]:
+    """The defaults of a class or function; of a spec's table, those of what it names."""
+    tables = {f"{kind}_{room}": made for room, kinds in ROOMS.items() for kind, made in kinds.items()}
+    functions = (named, tables[build.__name__]) if build.__name__ in tables else (build,)
+    parameters = [one for function in functions for one in inspect.signature(function).parameters.values()]
+    return {parameter.name: _said(parameter.default) for parameter in parameters}
+
+
+def fingerprints(spec: Spec) -> dict[str, Any]:
+    """Return the entries of a manifest that identify a run's spec, its input files and the user's own code."""
+    tables = spec.as_dict()
+    hashes = {"source_hash": source_hash(spec), "input_hashes": input_hashes(tables)}
+    code = code_of(tables)
+    return hashes | ({"code_hash": hash_of("\n".join(code).encode())} if code else {})
+
+
+def hash_of(content: bytes) -> str:
+    """SHA-256 in hexadecimal digits."""
+    return hashlib.sha256(content).hexdigest()

@@ -1,0 +1,93 @@
+"""The classes and functions that a spec can name with ``kind``, and the decorator that adds your own."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections import ChainMap
+from collections.abc import Callable, MutableMapping
+from typing import Any, TypeVar
+
+from decentral.algorithm import ALGORITHMS
+from decentral.algorithm.optimizer import optimizers
+from decentral.config.plugins import NAMED, _code, _registered
+from decentral.cost.cluster_config import projected
+from decentral.errors import (
+    InvalidInput,
+    check_choice,
+)
+from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
+from decentral.problem import PROBLEMS
+from decentral.protocol import PROTOCOLS, STOPS
+from decentral.simulation.record import Record
+from decentral.simulation.sharding import Devices
+from decentral.spec.tune import Tune
+from decentral.timing.cluster import CLUSTERS
+from decentral.topology import DIRECTED, TOPOLOGIES
+
+ROOMS: dict[str, MutableMapping[str, Any]] = {
+    "topology": ChainMap(TOPOLOGIES, DIRECTED),
+    "problem": ChainMap(PROBLEMS, OPTICAL_PROBLEMS),
+    "protocol": PROTOCOLS,
+    "cluster": ChainMap(CLUSTERS, {"projection": projected}),
+    "stop": STOPS,
+    "record": {"uniform": Record},
+    "tune": {"grid": Tune},
+    "devices": {"blocks": Devices},
+    "algorithm": ALGORITHMS,
+}
+"""Table -> what its ``kind`` may be -> the class or function whose arguments are its other keys."""
+DEFAULT_KINDS = {
+    "protocol": "poisson",
+    "record": "uniform",
+    "cluster": "uniform",
+    "tune": "grid",
+    "devices": "blocks",
+}
+
+Thing = TypeVar("Thing", bound=Callable[..., Any])
+
+
+def register(room: str, name: str | None = None) -> Callable[[Thing], Thing]:
+    """A decorator: specs can then ask for a class or function of yours by its name, as for those of the package.
+
+    Its arguments are the keys of the spec's table. From a shell the module has to be named as well: ``--import my_module``.
+
+    Args:
+        room: ``"algorithm"`` or ``"protocol"`` for a class; ``"topology"`` for a function of ``n`` that returns an undirected
+            networkx graph; ``"problem"`` for one of ``n`` that returns a :class:`decentral.Problem`; ``"optimizer"`` for one of
+            ``learning_rate`` that returns an ``optax.GradientTransformation``.
+        name: the ``kind`` in a spec; by default the class's or function's own name.
+
+    Raises:
+        InvalidInput: no such room, or the package has something of this name.
+
+    Example:
+        >>> import decentral
+        >>> import networkx
+        >>> @decentral.register("topology")
+        ... def kite(n, stick=2):
+        ...     return networkx.lollipop_graph(n - stick, stick)
+        >>> runs = decentral.run("quickstart", topology={"kind": "kite"}, smoke=True)
+    """
+    check_choice("register", room, NAMED)
+
+    def named(given: Thing) -> Thing:
+        thing: Any = given
+
+        kind = name or thing.__name__
+        known = optimizers() if room == "optimizer" else ROOMS[room]
+        if kind in known and (room, kind) not in _registered:
+            raise InvalidInput("register", kind, f"a name that no {room} of the package has")
+        if room in ("algorithm", "protocol") and not hasattr(thing, "__dataclass_fields__"):
+            raise InvalidInput("register", kind, "a frozen dataclass", "Runs are told apart by its fields.")
+        known[kind] = _registered[room, kind] = thing
+        try:  # now: the file may change while this process goes on with what it has read
+            _code[thing] = inspect.getsource(
+                thing if thing.__module__ == "__main__" else sys.modules[thing.__module__]
+            )
+        except (OSError, TypeError):  # typed at a prompt
+            _code[thing] = thing.__qualname__
+        return given
+
+    return named
