@@ -392,6 +392,8 @@ def ring(table: Table, quick: bool) -> None:
     """The A2CiD2 ring: rows, NumPy, eager, a synchronous scan."""
     import decentral
     from decentral.engine.execute import executor
+    from decentral.simulation.setup import replay_setup
+    from decentral.simulation.simulation import Simulation
 
     table.section(
         f"A2CiD2 on a ring, logistic regression, d={DIMENSION}, {SAMPLES} samples per worker, float32"
@@ -438,7 +440,7 @@ def ring(table: Table, quick: bool) -> None:
             "",
         )
         if n == 64:
-            simulation = decentral.Simulation(trace, problem, algorithm, network=network)
+            simulation = Simulation(replay_setup(trace, problem, algorithm, network=network))
             table.add("n=64: time to compile run and record", first_compile, "s")
             compiled = executor(simulation.program).run_rows._cache_size()
             table.add("n=64: compilations of the row loop in all of these runs", compiled, "", at_most=1)
@@ -831,6 +833,9 @@ def network_loop(trace, problem, algorithm, keys) -> Callable[[], tuple[float, n
 def networks(table: Table, quick: bool) -> None:
     """A network on every worker, beside the loop over jitted steps that one would write."""
     import decentral
+    from decentral.simulation.driver import run_to_end
+    from decentral.simulation.setup import replay_setup
+    from decentral.simulation.simulation import Simulation
 
     n, time_s = 64, 30.0 if quick else 60.0
     table.section(
@@ -842,14 +847,14 @@ def networks(table: Table, quick: bool) -> None:
 
     def simulation():
         once = decentral.Record(count=1)
-        return decentral.Simulation(trace, problem, algorithm, network=network, record=once)
+        return Simulation(replay_setup(trace, problem, algorithm, network=network, record=once))
 
     begun = simulation()
     loop = network_loop(trace, problem, begun.algorithms[0], begun.context.keys)
     results: dict[str, Any] = {}
 
     def ours() -> float:
-        results["ours"] = simulation().run()
+        results["ours"] = run_to_end(simulation())
         return results["ours"].wall_s["run"]
 
     def theirs() -> float:
@@ -935,7 +940,9 @@ def beside_scan(
 
     import decentral
     from decentral.engine.instructions import Draw
-    from decentral.simulation.api import network_of
+    from decentral.simulation.environment import network_of
+    from decentral.simulation.setup import replay_setup
+    from decentral.simulation.simulation import Simulation
 
     protocol, graph, algorithm, problem, time_s = simulation
     network = network_of(protocol, graph, algorithm, problem)
@@ -944,7 +951,7 @@ def beside_scan(
     trace = protocol.timeline(network, decentral.Time(time_s), 0)
     timeline_s = time.perf_counter() - began
     once = decentral.Record(count=1, evaluate=False)
-    keys = decentral.Simulation(trace, problem, algorithm, network=network).context.keys
+    keys = Simulation(replay_setup(trace, problem, algorithm, network=network)).context.keys
     start = problem.initial(jax.random.fold_in(jax.random.key(0), int(Draw.INITIAL_POINT)))
     by_hand, results = scan(trace, keys), {}
 

@@ -96,6 +96,9 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
     import decentral
     from decentral import Network, Time, topology
     from decentral.engine.execute import executor
+    from decentral.simulation.driver import run_to_end
+    from decentral.simulation.setup import replay_setup
+    from decentral.simulation.simulation import Simulation
 
     if (needed := needed_bytes(name, n, smoke)) > 0.8 * free_bytes():
         return {"workload": name, "n": n, "needs_gib": needed / 2**30}
@@ -106,7 +109,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
     record = decentral.Record(events=(0, len(trace)), evaluate=False)
 
     def simulation():
-        return decentral.Simulation(trace, problem, algorithm, network=network, record=record)
+        return Simulation(replay_setup(trace, problem, algorithm, network=network, record=record))
 
     best: dict[str, float] = {}
     rounds = 1 if smoke else ROUNDS
@@ -117,9 +120,9 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
             compiled = _memory(executor(run.program), run)
         if profile and attempt == rounds - 1:
             with jax.profiler.trace(profile):
-                result = run.run()
+                result = run_to_end(run)
         else:
-            result = run.run()
+            result = run_to_end(run)
         best["compile_s"] = max(best.get("compile_s", 0.0), result.wall_s["compile"])
         best["run_s"] = min(best.get("run_s", np.inf), result.wall_s["run"])
         distance = result.metrics["consensus_distance"][0]

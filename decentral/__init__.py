@@ -114,8 +114,9 @@ if TYPE_CHECKING:
         Time,
     )
     from decentral.results.comparison import Comparison, load
-    from decentral.results.result import Result
+    from decentral.results.result import Evaluation, Result
     from decentral.results.sweep import Sweep
+    from decentral.runner.resume import resume
     from decentral.runner.run import run
     from decentral.runner.sweep import sweep
     from decentral.simulation.api import replay, simulate
@@ -139,7 +140,8 @@ _HOMES = {
     "decentral.engine.trace": "Trace",
     "decentral.errors": "DecentralError InvalidInput ProtocolError RunFailed RunWarning",
     "decentral.results.comparison": "Comparison load",
-    "decentral.results.result": "Result",
+    "decentral.results.result": "Evaluation Result",
+    "decentral.runner.resume": "resume",
     "decentral.results.sweep": "Sweep",
     "decentral.simulation.api": "replay simulate",
     "decentral.simulation.divergence": "Diverged",
@@ -203,6 +205,7 @@ __all__ = [
     "DiLoCo",
     "DirectedTopology",
     "Diverged",
+    "Evaluation",
     "EventTriggered",
     "Faults",
     "FedBuff",
@@ -269,6 +272,7 @@ __all__ = [
     "pytree",
     "register",
     "replay",
+    "resume",
     "run",
     "simulate",
     "static",

@@ -177,6 +177,10 @@ class DivergenceWarning(RunWarning):
     """The error of a run grew by orders of magnitude while staying finite."""
 
 
+class RestartWarning(UserWarning):
+    """A run that was to be extended is computed again from its beginning. Its result is correct, but takes longer."""
+
+
 class GridEdgeWarning(UserWarning):
     """The best value of a tuning grid is the smallest or the largest that was tried."""
 

@@ -24,7 +24,7 @@
 import os
 
 import decentral
-from decentral import analysis, problem, topology
+from decentral import plotting, problem, topology
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # a size for tests
 workers, seconds, seeds = (4, 10.0, 2) if smoke else (16, 250.0, 5)
@@ -37,7 +37,7 @@ workers, seconds, seeds = (4, 10.0, 2) if smoke else (16, 250.0, 5)
 
 # %%
 ring = topology.named("ring", n=workers)
-analysis.topology_figure(ring)
+plotting.topology_figure(ring)
 
 # %% [markdown]
 # The task: 1,797 images of handwritten digits, and a linear classifier. `partition="label"` sorts the images by label before it

@@ -27,7 +27,7 @@ import jax
 import jax.numpy as jnp
 
 import decentral
-from decentral import analysis, problem, topology
+from decentral import plotting, problem, topology
 from decentral.testing import AlgorithmCheckFailed, check_algorithm
 from decentral.timing.compute import LogNormal
 
@@ -211,7 +211,7 @@ for result in race:
 # Who did what when? Two rows are slow: their gradients take four times as long, and the others work on.
 
 # %%
-analysis.gantt_figure(clipped.trace, until_s=min(seconds, 4.0), title="Clipped gossip on the cluster")
+plotting.gantt_figure(clipped.trace, until_s=min(seconds, 4.0), title="Clipped gossip on the cluster")
 
 # %% [markdown]
 # ## Is clipping worth it?

@@ -23,13 +23,13 @@ import os
 import matplotlib.pyplot as plt
 
 import decentral
-from decentral import analysis, problem, topology
+from decentral import analysis, plotting, problem, topology
 from decentral.timing.compute import LogNormal
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # a size for tests
 workers, seconds, seeds = (8, 3.0, 1) if smoke else (32, 12.0, 3)
 factors = (4.0,) if smoke else (1.0, 4.0, 8.0)
-plt.rcParams.update(analysis.STYLE)
+plt.rcParams.update(plotting.STYLE)
 
 # %% [markdown]
 # ## The cluster
@@ -99,14 +99,14 @@ races[4.0]
 # The first two seconds of an all-reduce with workers four times slower. Blue: it computes. White: it waits for somebody.
 
 # %%
-analysis.gantt_figure(races[4.0]["all-reduce"].trace, until_s=min(seconds, 2.0), title="all-reduce")
+plotting.gantt_figure(races[4.0]["all-reduce"].trace, until_s=min(seconds, 2.0), title="all-reduce")
 
 # %% [markdown]
 # And of gossip, on the same machines: no white. But look at the staleness below: a gradient now meets parameters that have moved
 # since it was begun, because a neighbour came by in between. Not to wait has a price.
 
 # %%
-analysis.gantt_figure(races[4.0]["gossip"].trace, until_s=min(seconds, 2.0), title="gossip")
+plotting.gantt_figure(races[4.0]["gossip"].trace, until_s=min(seconds, 2.0), title="gossip")
 
 # %% [markdown]
 # ## Two clocks
@@ -129,7 +129,7 @@ races[4.0].plot("suboptimality", against="gradients", title="In gradients")
 # %%
 figure, axes = plt.subplots(figsize=(6.2, 3.8), layout="constrained")
 target = 1.5 if smoke else 0.15
-looks = analysis.styles(methods)
+looks = plotting.styles(methods)
 times = {
     name: [races[factor][name].time_to_target("suboptimality", target) for factor in factors]
     for name in methods

@@ -27,11 +27,11 @@ import os
 import matplotlib.pyplot as plt
 import numpy as np
 
-from decentral import analysis, cost, hardware
+from decentral import cost, hardware, plotting
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # a size for tests
 points = 3 if smoke else 25
-plt.rcParams.update(analysis.STYLE)
+plt.rcParams.update(plotting.STYLE)
 
 # %%
 model = cost.Transformer(layers=24, hidden=2048, heads=16, ffn=8192, vocab=50368, sequence=2048)
@@ -65,7 +65,7 @@ methods = [
     cost.Algorithm("sgp", name="SGP"),
 ]
 slow = {one.label: cost.project(model, layout, cluster(10.0), one) for one in methods}
-analysis.breakdown_figure(
+plotting.breakdown_figure(
     "Where a step's time goes, 10 Gb/s", {name: one.parts for name, one in slow.items()}
 )
 
@@ -99,7 +99,7 @@ for name, one in slow.items():
 # %%
 gigabits = np.geomspace(1, 3200, points)
 figure, axes = plt.subplots(figsize=(7.2, 4.2), layout="constrained")
-looks = analysis.styles([one.label for one in methods])
+looks = plotting.styles([one.label for one in methods])
 for one in methods:
     mfu = np.broadcast_to(cost.project(model, layout, cluster(gigabits), one).mfu, gigabits.shape)
     axes.plot(gigabits, 100 * mfu, label=one.label, **looks[one.label])

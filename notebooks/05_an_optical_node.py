@@ -31,14 +31,14 @@ from sklearn.model_selection import train_test_split
 from sklearn.pipeline import make_pipeline
 
 import decentral
-from decentral import analysis, hardware, problem, topology
+from decentral import hardware, plotting, problem, topology
 from decentral.cost import of_device
 from decentral.cost.optical import RandomProjection, Rivals, crossover, dense, hadamard, optical
 from decentral.optical import Camera, OpticalUnit
 from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # a size for tests
-plt.rcParams.update(analysis.STYLE)
+plt.rcParams.update(plotting.STYLE)
 
 # %% [markdown]
 # ## A picture through fog
@@ -184,7 +184,7 @@ trained.plot("test_accuracy", against="gradients", title="Digits on a ring of ei
 # A topology can hold units as nodes that workers queue for: `topology.load_network("opu_rack")` has eight workers and one.
 
 # %%
-analysis.topology_figure(topology.load_network("opu_rack").topology())
+plotting.topology_figure(topology.load_network("opu_rack").topology())
 
 # %% [markdown]
 # The square is no worker: it computes projections for those it is joined to, one after another.

@@ -23,11 +23,11 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import decentral
-from decentral import analysis, problem, topology
+from decentral import plotting, problem, topology
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # a size for tests
 n = 8 if smoke else 16
-plt.rcParams.update(analysis.STYLE)
+plt.rcParams.update(plotting.STYLE)
 
 # %%
 names = (
@@ -35,7 +35,7 @@ names = (
     "exponential", "complete", "barbell", "lollipop", "random_geometric", "watts_strogatz",
 )  # fmt: skip
 graphs = {name: topology.named(name, n=n) for name in names}
-analysis.topology_figure(graphs, columns=6)
+plotting.topology_figure(graphs, columns=6)
 
 # %% [markdown]
 # ## Two numbers
@@ -84,7 +84,7 @@ agreed = {
 
 # %%
 figure, panels = plt.subplots(1, 2, figsize=(10.0, 3.9), sharey=True, layout="constrained")
-looks = analysis.colours(shown)
+looks = plotting.colours(shown)
 rates = {method: [] for method in algorithms}
 for axes, method in zip(panels, algorithms, strict=True):
     for name in shown:
@@ -143,7 +143,7 @@ bells = {
     for rates in ("uniform", "optimal")
     for bell in [topology.named("barbell", n=8 if smoke else 12, rates=rates)]
 }
-analysis.topology_figure(bells)
+plotting.topology_figure(bells)
 
 # %% [markdown]
 # ## Real networks
@@ -155,7 +155,7 @@ analysis.topology_figure(bells)
 real = {name: topology.load_network(name) for name in topology.network_names()}
 for name, network in real.items():
     print(f"{name:16s}{network.n:4d} workers at {network.n_sites} places: {network.description}")
-analysis.topology_figure({name: network.topology() for name, network in real.items()}, columns=6)
+plotting.topology_figure({name: network.topology() for name, network in real.items()}, columns=6)
 
 # %% [markdown]
 # Your own: any connected networkx graph is a topology, `topology.Topology.from_graph(graph)`.

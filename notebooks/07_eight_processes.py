@@ -24,13 +24,13 @@ import jax
 import matplotlib.pyplot as plt
 
 import decentral
-from decentral import analysis, problem, topology
+from decentral import plotting, problem, topology
 from decentral.analysis.fit_cluster import write_cluster
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Gamma
 
 workers, seconds = (2, 2.0) if "DECENTRAL_SMOKE" in os.environ else (8, 15.0)  # the first is a size for tests
-plt.rcParams.update(analysis.STYLE)
+plt.rcParams.update(plotting.STYLE)
 
 # %% [markdown]
 # ## The idea

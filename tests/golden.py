@@ -477,7 +477,7 @@ def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) ->
         start = jax.tree.map(lambda leaf: np.cos(np.arange(1.0 * leaf.size)).reshape(leaf.shape), shapes)
     return prepare(
         problem(staged), graph, algorithm, protocol, cluster=cluster, stop=HORIZON_S, initial=start, seeds=seeds,
-        record=Record(count=9, trace=trace), stream=not trace,
+        record=Record(count=9, trace=trace), may_stream=not trace,
     )  # fmt: skip
 
 

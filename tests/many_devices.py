@@ -10,6 +10,8 @@ import decentral
 from decentral import Cluster, Faults, InvalidInput, Links, Record, Simulation, problem
 from decentral.engine.execute import executor
 from decentral.simulation.api import prepare
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.setup import replay_setup
 from decentral.timing.compute import Exponential
 from decentral.topology import named
 
@@ -63,11 +65,11 @@ def resumed():
         cluster=FAULTS, stop=12.0, record=Record(count=4), devices=4,
     )  # fmt: skip
     whole, first, second = make(), make(), make()
-    result = whole.run()
+    result = run_to_end(whole)
     first.step()
     first.step()
     second.restore({key: value.copy() for key, value in first.snapshot().items()})
-    again = second.run()
+    again = run_to_end(second)
     pairs = [(result.metrics[key], again.metrics[key]) for key in result.metrics]
     pairs += zip(jax.tree.leaves(result.final), jax.tree.leaves(again.final), strict=True)
     return all(np.array_equal(one, other) for one, other in pairs)
@@ -78,7 +80,7 @@ def refused(algorithm, protocol=None, **options):
     quadratic = problem.quadratic(n=8, d=3)
     run = prepare(quadratic, named("ring", n=8), algorithm, protocol, stop=5.0)
     try:
-        Simulation(run.trace, quadratic, algorithm, network=run.networks, **options)
+        Simulation(replay_setup(run.trace, quadratic, algorithm, network=run.networks, **options))
     except InvalidInput as error:
         return str(error)
 

@@ -27,7 +27,7 @@ from decentral import (
 from decentral.errors import InvalidInput
 from decentral.problem import least_squares, logistic, quadratic
 from decentral.protocol import Network
-from decentral.simulation.api import network_of
+from decentral.simulation.environment import network_of
 from decentral.timing import Cluster, Links
 from decentral.topology import SCHEDULES, named
 

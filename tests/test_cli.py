@@ -41,7 +41,7 @@ SPEC = {
 def _in_a_folder_of_its_own(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "tiny.toml").write_text(tomli_w.dumps(SPEC))
-    monkeypatch.setattr(running, "plot_metric", lambda curves, title: Figure())
+    monkeypatch.setattr("decentral.Comparison.plot", lambda results, title: Figure())
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def finished(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("finished")
     (folder / "tiny.toml").write_text(tomli_w.dumps(SPEC))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(running, "plot_metric", lambda curves, title: Figure())
+        patch.setattr("decentral.Comparison.plot", lambda results, title: Figure())
         patch.chdir(folder)
         assert main(["run", "tiny.toml", "--out", "run"]) == 0
     return folder / "run"
@@ -183,7 +183,7 @@ def test_a_run_that_fails_is_exit_1(decentral):
     assert decentral("resume", "wild").err == said.err
     refused(
         decentral("compare", "wild"),
-        "DIR: got 'wild (failed)'; allowed: finished runs. It failed: Diverged: gossip: the state",
+        "DIR: got 'wild (failed)'; allowed: runs that have recorded metrics and have not failed. It failed: gossip: the state",
     )
 
 
@@ -198,18 +198,18 @@ def test_ctrl_c_is_exit_130_and_says_how_to_go_on(decentral, monkeypatch):
         said = decentral("run", "tiny.toml", "--smoke", "--out", "here")
         assert said.status == 130
         assert said.err == "decentral: Interrupted. To go on: decentral resume here\n"
-        patch.setattr(running, "prepare_run", lambda spec, **_: interrupted(None))
+        patch.setattr(running, "build_setups", lambda spec, **_: interrupted(None))
         said = decentral("run", "tiny.toml", "--smoke", "--out", "there")
         assert (said.status, said.err) == (130, "decentral: interrupted\n")
         assert not Path("there").exists()
     refused(
         decentral("compare", "here"),
-        "DIR: got 'here (interrupted)'; allowed: finished runs. To finish it: decentral resume here",
+        "DIR: got 'here (interrupted)'; allowed: runs that have recorded metrics",
     )
     said = decentral("resume", "here")
     assert said.status == 0
     assert "run folder  here" in said.out
-    refused(decentral("resume", "here"), "This one is; decentral compare shows it.")
+    refused(decentral("resume", "here"), "--stop")
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
     script = f"""
         import signal, sys, time
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background has it ignored
-        from decentral.cli.main import main as cli
+        from decentral.cli import main as cli
         from decentral.runner.interrupt import interruptible
 
         def doctor(options):

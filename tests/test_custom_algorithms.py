@@ -15,6 +15,7 @@ from decentral import InvalidInput, Record, Trace, problem, replay, simulate, to
 from decentral.algorithm import PETRA, Faulty
 from decentral.protocol import AllReduce, Demand, Federated, Mailbox, Pipeline, Rounds
 from decentral.simulation.api import prepare
+from decentral.simulation.driver import run_to_end
 
 N = 4
 RING = topology.named("ring", n=N)
@@ -292,7 +293,7 @@ def test_a_checkpoint_restores_keys():
     for _ in range(60):
         stopped.step()
     resumed.restore(stopped.snapshot())
-    assert_keys_advanced(resumed.run().final)
+    assert_keys_advanced(run_to_end(resumed).final)
 
 
 @pytest.mark.slow

@@ -13,7 +13,9 @@ from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback
 from decentral.problem import Stage, from_stages
 from decentral.protocol import Gradients, Time
-from decentral.simulation.api import network_of
+from decentral.simulation.environment import network_of
+from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Links
 from decentral.timing.compute import LogNormal
 
@@ -105,7 +107,7 @@ def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     record = Record(events=(0, *(1 + done[:flushes]).tolist()), states=True, evaluate=False)
     states = replay(trace, task, algorithm, record=record).states
     assert len(states) == flushes + 1
-    simulation = decentral.Simulation(trace, task, algorithm)
+    simulation = Simulation(replay_setup(trace, task, algorithm))
     key, unit = jax.random.fold_in(simulation.context.keys[0], 1), simulation.context.feedback_keys[0]
     oracle, optimizer = jax.jit(feedback.oracle(task), static_argnums=2), as_optimizer(MOMENTUM)
     params = model(states[0])
@@ -161,7 +163,7 @@ def test_without_a_flush_it_is_what_the_events_say(keep_weights):
     found = replay(trace, task, algorithm, record=Record(count=2, states=True, evaluate=False))
     resolved = algorithm.resolve(task, None)
     expected = by_hand(
-        trace, task, resolved, model(found.states[0]), decentral.Simulation(trace, task, algorithm)
+        trace, task, resolved, model(found.states[0]), Simulation(replay_setup(trace, task, algorithm))
     )
     after = model(found.final)
     for j, own in enumerate(expected):

@@ -34,7 +34,9 @@ from decentral.engine.import_trace import export_csv, import_trace
 from decentral.engine.plan import make_plan
 from decentral.engine.trace import merge
 from decentral.problem import Quadratic
-from decentral.simulation.api import network_of
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.environment import network_of
+from decentral.simulation.setup import replay_setup
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
 
@@ -65,8 +67,8 @@ def events(trace):
 
 def servers_of(trace, algorithm=ALGORITHM, network=None):
     """The algorithm with its step sizes, and every server's parameters at the end."""
-    simulation = Simulation(trace, PROBLEM, algorithm, network=network, record=Record(count=3))
-    return simulation.run().algorithm, np.asarray(simulation.banks["server"].x)
+    simulation = Simulation(replay_setup(trace, PROBLEM, algorithm, network=network, record=Record(count=3)))
+    return run_to_end(simulation).algorithm, np.asarray(simulation.banks["server"].x)
 
 
 class PlainServer:

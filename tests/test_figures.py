@@ -8,7 +8,7 @@ import pytest
 
 import decentral
 from decentral.analysis.activity import throughput
-from decentral.cli.main import main as cli
+from decentral.cli import main as cli
 from decentral.errors import InvalidInput, RunFailed
 from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Gradients, Pipeline, Time

@@ -26,7 +26,9 @@ from decentral.learned.meta_parameters import load_meta_parameters
 from decentral.problem.data import libsvm
 from decentral.protocol import Recorded
 from decentral.results import folder as folders
+from decentral.runner import resume as resuming
 from decentral.runner import run as running
+from decentral.spec.spec import load_spec
 from decentral.timing.compute import Recorded as RecordedTimes
 from decentral.topology import load_network
 
@@ -135,7 +137,7 @@ def test_overwriting_knows_its_files_by_name(tmp_path):
     run = make_run(tmp_path / "run")
     theirs = ["my_own_photo.png", "trace_of_mine.npz", "notes.tmp", "checkpoint/notes.txt"]
     (run / "checkpoint").mkdir()
-    for name in ("trace_gossip.npz", "gantt_gossip.png", "overview.png", *theirs):
+    for name in ("trace_gossip.npz", "model_gossip.safetensors", "overview.png", *theirs):
         (run / name).write_text("x")
     folders.create(run, "next", {"status": "running"}, overwrite=True)
     left = {path.relative_to(run).as_posix() for path in run.rglob("*") if path.is_file()}
@@ -200,7 +202,7 @@ def test_a_terminal_takes_no_orders(tmp_path, capsys):
     assert main(["run", str(tmp_path / "s.toml")]) == 2
     assert r"- \x1b]0;title\x07: unknown key" in capsys.readouterr().err
     with pytest.raises(InvalidInput, match=r"\\x1b\]0;title\\x07"):
-        running.load_spec(tmp_path / "s.toml")
+        load_spec(tmp_path / "s.toml")
 
 
 # -- damage ------------------------------------------------------------------------------------------------------------
@@ -287,11 +289,11 @@ def damage(path, luck):
 def folder_of(tmp_path, monkeypatch):
     """A run that is finished, and one that is to go on; none computes anything."""
 
-    def begun(path, manifest, begin, *_):
-        running.write_inputs(path, manifest, begin(path).prepared)
+    def begun(*arguments, **options):
         raise RunFailed("It would run.")
 
-    monkeypatch.setattr(running, "_execute", begun)
+    for module in (running, resuming):
+        monkeypatch.setattr(module, "execute", begun)
     (tmp_path / "tiny.toml").write_text(tomli_w.dumps(TINY))
     assert main(["run", str(tmp_path / "tiny.toml"), "--out", str(tmp_path / "begun")]) == 1
     return {"finished": make_run(tmp_path / "finished", seeds=2), "begun": tmp_path / "begun"}

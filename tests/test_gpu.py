@@ -15,6 +15,8 @@ import pytest
 import decentral
 from decentral import topology
 from decentral.problem import Quadratic
+from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 
 ROOT = Path(__file__).parents[1]
 
@@ -30,7 +32,7 @@ def test_rows_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
     def rows():
         record = decentral.Record(events=(0, len(trace)), evaluate=False)
         algorithm = decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1})
-        return decentral.Simulation(trace, problem, algorithm, network=network, record=record).plan
+        return Simulation(replay_setup(trace, problem, algorithm, network=network, record=record)).plan
 
     on_cpu = rows()
     assert max(on_cpu.widths) == 5  # of two states of 200 kB each, in 2 MiB

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import decentral
-from decentral.cli.main import main as cli
+from decentral.cli import main as cli
 from decentral.config import plugins as imports
 from decentral.errors import InvalidInput
 from decentral.spec.registry import ROOMS

@@ -25,7 +25,7 @@ from decentral.learned.meta_parameters import (
     save_meta_parameters,
 )
 from decentral.learned.optimizer import learned, time_features
-from decentral.spec.build import resolved_arguments
+from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
 
 pytestmark = pytest.mark.slow
@@ -323,7 +323,7 @@ def test_a_spec_takes_it_with_overrides_and_a_grid():
     ]
     table = TABLE | {"exponent_multiplier": 0.5}
     assert chosen.optimizer == as_optimizer(table)
-    assert resolved_arguments([chosen, chosen])["optimizer"] == table
+    assert hyperparameters([chosen, chosen])["optimizer"] == table
     grid = {"algorithm": {"gossip": {"optimizer": {"step_multiplier": [0.1, 0.2]}}}}
     assert load_spec(spec | {"tune": grid}).grids() == {"gossip": {"optimizer.step_multiplier": [0.1, 0.2]}}
     with pytest.raises(

@@ -21,7 +21,8 @@ from decentral.protocol import (
     Server,
     Time,
 )
-from decentral.simulation.api import network_of, prepare
+from decentral.simulation.api import prepare
+from decentral.simulation.environment import network_of
 from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Exponential, LogNormal
 

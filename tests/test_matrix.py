@@ -13,6 +13,7 @@ from cases import mostly_slow
 
 from decentral.algorithm import ALGORITHMS
 from decentral.engine import stream
+from decentral.simulation.driver import run_to_end
 
 RESULTS = json.loads(golden.RESULTS.read_text())
 QUICK = (
@@ -51,12 +52,12 @@ def test_numbers_are_those_of_before(cell, monkeypatch):
     for _ in range(5):
         cut_off.step()
     again.restore(cut_off.snapshot())
-    assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.numbers(again.run())})
+    assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.numbers(run_to_end(again))})
 
     algorithm, protocol = cell.split(" | ")
     if algorithm in KEEP_THE_MEAN and protocol != "mailbox":
         still = {"optimizer": golden.MOMENTUM | {"learning_rate": 0.0}}
-        metrics = golden.prepared(cell, golden.SEEDS, trace=False, **still).run().metrics
+        metrics = run_to_end(golden.prepared(cell, golden.SEEDS, trace=False, **still)).metrics
         loss, distance = metrics["loss"], metrics["consensus_distance"]  # the loss is that of the mean
         np.testing.assert_allclose(loss, loss[:, :1].repeat(10, axis=1), rtol=1e-12)
         assert (distance[:, -1] < 0.5 * distance[:, 0]).all()

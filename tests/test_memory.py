@@ -20,7 +20,7 @@ ALGORITHM = ADPSGD({"kind": "sgd", "learning_rate": 0.01}, reply=False)
 
 def run(bytes_per_s, *, trace=True):
     cluster = Cluster(links=Links(nic_bytes_per_s=bytes_per_s))
-    ring, record = topology.named("ring", n=N), Record(count=2, trace=trace)
+    ring, record = topology.named("ring", n=N), Record(count=2, trace=trace, final="model")
     return simulate(QUADRATIC, ring, ALGORITHM, Mailbox(), cluster=cluster, stop=100.0, record=record)
 
 

@@ -18,7 +18,7 @@ from decentral.algorithm.optimizer import Optimizer, Schedule, as_optimizer, opt
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
 from decentral.problem import moe
-from decentral.spec.build import resolved_arguments
+from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
 from decentral.topology import named
 
@@ -186,7 +186,7 @@ def test_a_spec_makes_it_and_gets_it_back():
         "algorithm": [{"kind": "gossip", "optimizer": table}],
     }
     (algorithm,) = load_spec(tables).algorithms().values()
-    given = resolved_arguments([algorithm])["optimizer"]
+    given = hyperparameters([algorithm])["optimizer"]
     assert given == table
     again = load_spec(tables | {"algorithm": [{"kind": "gossip", "optimizer": given}]})
     assert again.algorithms()["gossip"] == algorithm

@@ -15,7 +15,7 @@ from decentral.cost import optimizers as cost
 from decentral.learned.meta_parameters import initial_meta_parameters
 from decentral.problem.workload import parameters_of, product_flops
 from decentral.protocol import PROTOCOLS, Gradients
-from decentral.simulation.api import network_of
+from decentral.simulation.environment import network_of
 from decentral.timing.compute import Constant, Device
 
 pytestmark = pytest.mark.slow

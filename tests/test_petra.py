@@ -13,7 +13,10 @@ from decentral import PETRA, Pipeline, Record, problem, replay, simulate, topolo
 from decentral.algorithm.pipeline import VARIANTS
 from decentral.errors import InvalidInput
 from decentral.protocol import Gradients, Time
-from decentral.simulation.api import network_of
+from decentral.simulation.environment import network_of
+from decentral.simulation.outcome import Outcome
+from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 
 pytestmark = pytest.mark.slow
 
@@ -147,7 +150,7 @@ def test_a_flush_is_one_step_of_the_mean_gradient(schedule):
     last = np.flatnonzero(trace.op == [op.name for op in trace.ops].index("backward:stem"))[[2, 5, 8]]
     record = Record(events=(0, *(1 + last).tolist()), states=True, evaluate=False)
     states = replay(trace, task, algorithm, record=record).states
-    simulation = decentral.Simulation(trace, task, algorithm)
+    simulation = Simulation(replay_setup(trace, task, algorithm))
     key = jax.random.fold_in(simulation.context.keys[0], 1)
     for flush, (before, after) in enumerate(itertools.pairwise(states)):
         batches = range(3 * flush, 3 * flush + 3)
@@ -210,7 +213,7 @@ def test_memory_of_each_stage():
     """J = 4 in lock-step: parameters and momentum twice, the samples of the stem not at all, what lies between two stages."""
     task = small(4, dtype="float32")
     trace = timeline(task, LOCK_STEP, Gradients(20))
-    constants = decentral.Simulation(trace, task, PETRA(optimizer=SGD)).result().constants
+    constants = Outcome(Simulation(replay_setup(trace, task, PETRA(optimizer=SGD)))).result().constants
     (held,) = constants["memory_bytes"]["stages"]
     parameters = [(16 + 1) * 8, (4 + 1) * 4, (4 + 1) * 4, (8 + 1) * 10]
     token = 2 * 8 * 4 * 4
@@ -224,7 +227,7 @@ def test_what_a_variant_keeps(variant):
     """Memory is what lies in the stashes: nothing for PETRA's reversible stages."""
     task = small(4)
     trace = timeline(task, LOCK_STEP, Gradients(20))
-    simulation = decentral.Simulation(trace, task, PETRA(optimizer=SGD, variant=variant))
+    simulation = Simulation(replay_setup(trace, task, PETRA(optimizer=SGD, variant=variant)))
     kept = {
         kind: sum(leaf.nbytes for leaf in jax.tree.leaves(simulation.banks[f"stash:{kind}"]))
         for kind in ("stem", "block")

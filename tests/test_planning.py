@@ -18,7 +18,7 @@ from decentral.cost.cluster_config import projected
 from decentral.cost.config import load_plan, model_from
 from decentral.problem import Quadratic
 from decentral.runner.executors import executor_from
-from decentral.spec.build import prepare_run
+from decentral.runner.run import checked_setups
 from decentral.spec.spec import validate
 from decentral.timing.compute import Constant
 from decentral.topology import network_names
@@ -90,7 +90,7 @@ def test_the_proxy_has_the_times_of_the_real_run_and_the_closed_form_knows_them(
     trial = Trial(one, SMALL, estimate(question, one).pass_s, length=1.0, learning_rate=0.01)
     assert question.stride > 5
     for stride in (1.0, question.stride):
-        (trace,) = prepare_run(validate(trial.spec(question, stride))).traces.values()
+        trace = checked_setups(validate(trial.spec(question, stride)))[0].trace
         tokens = trace.gradients_of_workers.sum() * stride * one.gradient_batch(question) * 2048
         assert tokens == pytest.approx(question.tokens, rel=0.05)
 

@@ -13,6 +13,7 @@ from decentral.cost.config import CLUSTERS, load_plan
 from decentral.cost.report import WORDS, carry_out, data, text, why
 from decentral.hardware import device
 from decentral.plotting.cost import COLOURS
+from decentral.spec.build import measured_workload
 
 SMALL = {
     "model": {"layers": 8, "hidden": 512, "heads": 8, "ffn": 2048, "vocab": 32000, "sequence": 1024},
@@ -27,7 +28,7 @@ def with_(**tables):
 
 def wrong(tables):
     with pytest.raises(InvalidInput) as caught:
-        carry_out(load_plan(tables))
+        carry_out(load_plan(tables, measure=measured_workload))
     return str(caught.value)
 
 
@@ -180,7 +181,7 @@ def test_a_device_that_does_not_exist_yet():
     ],
 )
 def test_workloads_without_tokens_are_priced(tables):
-    done = carry_out(load_plan(with_(**{"model": None} | tables)))
+    done = carry_out(load_plan(with_(**{"model": None} | tables), measure=measured_workload))
     assert "samples/s" in text(done)
     assert "not validated" in text(done)
     if tables == {"problem": {"kind": "mlp"}}:

@@ -38,7 +38,9 @@ from decentral.engine.execute import executor, scan_rows
 from decentral.engine.plan import make_plan
 from decentral.engine.trace import Trace, merge
 from decentral.problem import Quadratic, quadratic
-from decentral.simulation.api import network_of
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.environment import network_of
+from decentral.simulation.setup import replay_setup
 from decentral.timing.compute import Exponential
 from decentral.topology import named
 
@@ -102,9 +104,9 @@ def test_row_widths_do_not_matter():
     algorithm = A2CiD2(optimizer=MOMENTUM)
     trace = timeline(algorithm)
     record = Record(events=(len(trace),), evaluate=False)
-    simulation = Simulation(trace, noisy(), algorithm, network=clocks(algorithm), record=record)
+    simulation = Simulation(replay_setup(trace, noisy(), algorithm, network=clocks(algorithm), record=record))
     start = jax.tree.map(jnp.copy, simulation.banks)
-    expected = simulation.run().final
+    expected = run_to_end(simulation).final
     for widths in ((1, 1), (16, 9)):
         plan = make_plan(trace, widths=widths)
         rows = plan.rows(0, plan.n_rows, plan.n_rows, simulation.dtype)
@@ -199,15 +201,17 @@ def test_compiled_once_per_shape(small_chunks):
     algorithm, problem = A2CiD2(optimizer=MOMENTUM), noisy.__wrapped__()  # nobody else's
     trace, record = timeline(algorithm), Record(events=(100, 300), evaluate=False)
     for _ in range(2):
-        simulation = Simulation(trace, problem, algorithm, network=clocks(algorithm), record=record)
+        simulation = Simulation(
+            replay_setup(trace, problem, algorithm, network=clocks(algorithm), record=record)
+        )
         chunks = [last - first for first, last, *_ in simulation.pieces]
         assert len(chunks) > 5
         assert len(set(chunks)) > 1, "the last chunk of a segment is shorter"
-        simulation.run()
+        run_to_end(simulation)
     assert executor(simulation.program).run_rows._cache_size() == 1
     other = dataclasses.replace(algorithm, optimizer=MOMENTUM | {"learning_rate": 0.01})
-    simulation = Simulation(trace, problem, other, network=clocks(algorithm), record=record)
-    simulation.run()
+    simulation = Simulation(replay_setup(trace, problem, other, network=clocks(algorithm), record=record))
+    run_to_end(simulation)
     assert executor(simulation.program).run_rows._cache_size() == 1, "another step size is no other program"
 
 
@@ -217,8 +221,10 @@ def test_chunks_do_not_matter(small_chunks, monkeypatch):
     runs = []
     for events in (64, 2**16):
         monkeypatch.setattr(inspect.getmodule(Simulation), "CHUNK_EVENTS", events)
-        simulation = Simulation(trace, problem, algorithm, network=clocks(algorithm), record=Record(count=3))
-        runs.append((len(simulation.pieces), simulation.run()))
+        simulation = Simulation(
+            replay_setup(trace, problem, algorithm, network=clocks(algorithm), record=Record(count=3))
+        )
+        runs.append((len(simulation.pieces), run_to_end(simulation)))
     assert runs[0][0] > runs[1][0]
     assert_close(runs[0][1].final, runs[1][1].final, 1e-12)
     assert_metrics_close(runs[0][1].metrics, runs[1][1].metrics, 1e-12)
@@ -229,14 +235,14 @@ def test_a_restored_run_is_the_same_run(small_chunks):
     algorithm = A2CiD2(optimizer=MOMENTUM)
     arguments = timeline(algorithm), noisy(), algorithm
     options = {"network": clocks(algorithm), "record": Record(count=3)}
-    whole = Simulation(*arguments, **options)
+    whole = Simulation(replay_setup(*arguments, **options))
     snapshots = [whole.snapshot()]
-    uninterrupted = whole.run(after_step=lambda: snapshots.append(whole.snapshot()))
+    uninterrupted = run_to_end(whole, after_step=lambda: snapshots.append(whole.snapshot()))
     assert len(snapshots) > 7
     for snapshot in snapshots:
-        again = Simulation(*arguments, **options)
+        again = Simulation(replay_setup(*arguments, **options))
         again.restore(snapshot)
-        resumed = again.run()
+        resumed = run_to_end(again)
         for name, values in uninterrupted.metrics.items():
             np.testing.assert_array_equal(resumed.metrics[name], values, err_msg=name)
         for one, other in zip(
@@ -247,9 +253,9 @@ def test_a_restored_run_is_the_same_run(small_chunks):
 
 def test_snapshots_of_another_run_are_refused():
     algorithm = Gossip(optimizer=MOMENTUM)
-    simulation = Simulation(timeline(algorithm), noisy(), algorithm)
+    simulation = Simulation(replay_setup(timeline(algorithm), noisy(), algorithm))
     snapshot = simulation.snapshot()
-    other = Simulation(timeline(algorithm), noisy(d=2), algorithm)
+    other = Simulation(replay_setup(timeline(algorithm), noisy(d=2), algorithm))
     with pytest.raises(InvalidInput, match="checkpoint: got 'states of another shape'"):
         other.restore(snapshot)
 
@@ -259,7 +265,7 @@ def test_snapshots_of_another_run_are_refused():
 
 def core(algorithm, problem, trace):
     """``(loss(algorithm), numbers)``: mean squared distance to the optimum after all rows of a trace."""
-    simulation = Simulation(trace, problem, algorithm, network=clocks(algorithm))
+    simulation = Simulation(replay_setup(trace, problem, algorithm, network=clocks(algorithm)))
     plan = make_plan(trace)
     rows = plan.rows(0, plan.n_rows, plan.n_rows, simulation.dtype)
 
@@ -433,7 +439,9 @@ def test_a_row_copies_no_bank(protocol, algorithm, d):
     cluster = None if isinstance(protocol, Poisson) else Cluster(Exponential(), Links(latency_s=0.3))
     network = network_of(protocol, named("ring", n=n), algorithm, problem, cluster)
     trace = merge([protocol.timeline(network, Time(10.0), seed) for seed in range(seeds)])
-    run = Simulation(trace, problem, algorithm, network=network, record=Record(count=1, evaluate=False))
+    run = Simulation(
+        replay_setup(trace, problem, algorithm, network=network, record=Record(count=1, evaluate=False))
+    )
     rows, compiled = run.plan.rows(0, 0, run.capacity, run.dtype), executor(run.program)
     if run.program.active_groups():
         groups = run.plan.group_rows(0, 0, run.group_capacity, run.dtype)

@@ -26,11 +26,12 @@ import decentral
 from decentral.engine.trace import Trace
 from decentral.errors import Interrupted, InvalidInput, InvalidInputs, MissingExtra, RunFailed
 from decentral.results import folder as folders
-from decentral.runner import run as running
-from decentral.runner.run import resume, run
+from decentral.runner.checkpoints import Checkpoints
+from decentral.runner.output import manifest_events
+from decentral.runner.resume import resume
+from decentral.runner.run import checked_setups, run
 from decentral.simulation import memory
 from decentral.simulation.simulation import Simulation
-from decentral.spec.build import prepare_run
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec
 from decentral.testing import AlgorithmCheckFailed
@@ -61,7 +62,7 @@ def tables(**changes) -> dict:
 def _quick_plots():
     """A figure takes as long as a small run; only the test that looks at it draws it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(running, "plot_metric", lambda curves, title: Figure())
+        patch.setattr("decentral.Comparison.plot", lambda results, title: Figure())
         yield
 
 
@@ -102,6 +103,7 @@ def test_metrics_and_manifest(three):
     assert set(contents(three)) == {
         "spec.toml", "manifest.json", "metrics.npz", "summary.json", "trace_plain.npz", "trace_dadao.npz", "overview.png",
         "links.npz",
+        *(file.format(name) for file in ("model_{}.safetensors", "final_{}.npz") for name in ("plain", "a2cid2", "dadao")),
     }  # fmt: skip
     with np.load(three / "metrics.npz", allow_pickle=False) as file:
         metrics = dict(file)
@@ -216,7 +218,7 @@ def test_a_trace_is_shared_where_the_clocks_agree():
         ([GOSSIP, dadao], {"protocol": {"exchanges_per_s": 50}}, "trace", {"gossip": "gossip", "dadao": "gossip"}),
         ([GOSSIP], {}, None, {"gossip": "gossip"}),
     ):  # fmt: skip
-        pairing = prepare_run(load_spec(tables(algorithm=algorithms, **changes))).pairing
+        pairing = manifest_events(checked_setups(load_spec(tables(algorithm=algorithms, **changes))))
         assert (pairing["paired"], pairing["trace"]) == (paired, traces)
         assert set(pairing["trace_hash"]) == set(traces.values())
 
@@ -262,9 +264,7 @@ def test_killed_and_resumed(whole, tmp_path):
     assert manifest_of(folder)["status"] == "finished"
     assert len(manifest_of(folder)["resumed"]) == 1
     before = contents(folder)
-    with pytest.raises(
-        InvalidInput, match=r"allowed: a run that is not finished\. This one is; decentral compare"
-    ):
+    with pytest.raises(InvalidInput, match=r"allowed: a run that is not finished\. This one is finished"):
         resume(folder)
     assert contents(folder) == before
     with pytest.raises(InvalidInput, match=r"allowed: a run folder \(one with a manifest.json\)"):
@@ -428,9 +428,9 @@ def test_checkpoints_take_a_tenth_of_the_time(tmp_path, monkeypatch):
         written.append(clock[0])
         clock[0] += 3.0
 
-    monkeypatch.setattr(running.time, "perf_counter", lambda: clock[0])
+    monkeypatch.setattr("time.perf_counter", lambda: clock[0])
     monkeypatch.setattr(folders, "write_arrays", write)
-    checkpoints = running.Checkpoints(tmp_path, 10.0)
+    checkpoints = Checkpoints(tmp_path, 10.0)
     while clock[0] < 100:
         clock[0] += 1.0
         checkpoints.after_step(Slow())
@@ -622,7 +622,7 @@ def test_a_folder_that_is_taken(whole, tmp_path):
 def test_overwriting_replaces_what_the_run_wrote_and_nothing_else(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     (folder / "notes.txt").write_text("precious")
-    (folder / "gantt_gossip.png").write_text("of the run")
+    (folder / "model_gossip.safetensors").write_text("of the run")
     run(
         tables(algorithm=[{"kind": "a2cid2"}], record={"count": 2, "trace": False}),
         out=folder,
@@ -630,6 +630,7 @@ def test_overwriting_replaces_what_the_run_wrote_and_nothing_else(cut, tmp_path)
     )
     assert set(contents(folder)) == {
         "spec.toml", "manifest.json", "metrics.npz", "summary.json", "overview.png", "notes.txt",
+        "model_a2cid2.safetensors", "final_a2cid2.npz",
     }  # fmt: skip
     assert (folder / "notes.txt").read_text() == "precious"
     with np.load(folder / "metrics.npz") as metrics:

@@ -20,6 +20,7 @@ from decentral.cli.main import main
 from decentral.engine import stream
 from decentral.errors import DivergenceWarning
 from decentral.simulation.api import prepare
+from decentral.simulation.driver import run_to_end
 from decentral.timing.compute import LogNormal
 from paper_figures._lib.runs import Experiment
 
@@ -125,7 +126,7 @@ def test_a_resumed_run_remembers_its_unrecorded_start():
     first.warm_up()
     first.step()
     second.restore(first.snapshot())
-    assert "loss grew from 0.5 " in warning_of(second.run)[1]
+    assert "loss grew from 0.5 " in warning_of(lambda: run_to_end(second))[1]
 
 
 @pytest.mark.parametrize("record", [Record(), Record(count=1), Record(spacing="log")])
@@ -182,7 +183,7 @@ def test_starved_edges_are_named(monkeypatch):
     events(arguments[0], Rendezvous(), *arguments[2:])  # The remedy works.
 
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 1000)
-    streamed, again = warning_of(lambda: events(*arguments, record=Record(trace=False), stream=True))
+    streamed, again = warning_of(lambda: events(*arguments, record=Record(trace=False), may_stream=True))
     assert streamed.stream is not None
     assert again == message
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import analysis, problem, topology
+from decentral import analysis, plotting, problem, topology
 from decentral.apps.report.timeline import timeline_view
 from decentral.engine.metrics import better_direction
 from decentral.errors import MissingExtra
@@ -62,7 +62,7 @@ def test_what_a_notebook_shows(both):
     assert "gossip" in image["alt"]
     mean, half_width = result.interval("suboptimality")
     shown = analysis.format_interval(mean[-1], half_width[-1])
-    for said in ("quadratic", "Poisson", "ring", result.trace.hash, shown):
+    for said in ("quadratic", "Poisson", "ring", result.trace.hashes[0], shown):
         assert said in page.text, said
     assert "http" not in page.text
     counts = result.trace.counts
@@ -199,7 +199,7 @@ def test_data_frame(both, monkeypatch):
 
 def test_topologies_are_drawn():
     graphs = {"a barbell": topology.named("barbell", n=8), "ring": topology.named("ring", n=6)}
-    figure = analysis.topology_figure(graphs, columns=2)
+    figure = plotting.topology_figure(graphs, columns=2)
     assert [axes.get_title() for axes in figure.axes] == list(graphs)
     for axes, graph in zip(figure.axes, graphs.values(), strict=True):
         workers = axes.collections[-1].get_offsets()
@@ -207,10 +207,10 @@ def test_topologies_are_drawn():
         assert len(np.unique(np.round(workers, 6), axis=0)) == graph.n  # none on another
     ring = figure.axes[1].collections[-1].get_offsets()
     np.testing.assert_allclose(np.linalg.norm(ring, axis=1), 1.0, atol=1e-6)
-    with_unit = analysis.topology_figure(topology.load_network("opu_rack").topology())
+    with_unit = plotting.topology_figure(topology.load_network("opu_rack").topology())
     assert len(with_unit.axes[0].collections[-1].get_offsets()) == 1  # the unit, a square
     with pytest.raises(decentral.InvalidInput, match="at most 400"):
-        analysis.topology_figure(topology.named("ring", n=401))
+        plotting.topology_figure(topology.named("ring", n=401))
 
 
 def test_charts_call_workers_what_the_user_calls_them(tmp_path):
@@ -222,10 +222,10 @@ def test_charts_call_workers_what_the_user_calls_them(tmp_path):
     )  # fmt: skip
     result.trace.save(tmp_path / "trace.npz")
     trace = decentral.Trace.load(tmp_path / "trace.npz")
-    figure = analysis.gantt_figure(trace, title="four workers")
+    figure = plotting.gantt_figure(trace, title="four workers")
     assert [label.get_text() for label in figure.axes[0].get_yticklabels()] == names
     assert timeline_view(trace)["rows"] == names
-    drawn = analysis.topology_figure(graph).axes[0]
+    drawn = plotting.topology_figure(graph).axes[0]
     assert [text.get_text() for text in drawn.texts] == names
     assert figure._repr_png_()[0].startswith(PNG)
 

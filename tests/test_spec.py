@@ -88,7 +88,7 @@ def test_every_field_of_record_is_reachable_but_states():
     """A run folder keeps no states, so a spec cannot ask for them."""
     values = {
         "count": 3, "spacing": "log", "evaluate": False, "trace": False, "target": 0.5, "target_metric": "loss",
-        "target_direction": "below", "gradient_norm": False, "workers": 2,
+        "target_direction": "below", "gradient_norm": False, "workers": 2, "final": "model",
     }  # fmt: skip
     assert load_spec(tables(record=values)).record_object() == Record(**values)
     assert load_spec(tables(record={"times_s": [1, 2.5]})).record_object() == Record(times_s=(1.0, 2.5))

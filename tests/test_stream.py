@@ -36,8 +36,8 @@ from decentral.protocol import (
     synchronous,
 )
 from decentral.protocol.service import Service
-from decentral.runner.run import resume, run
-from decentral.simulation.conditions import Conditions
+from decentral.runner.resume import resume
+from decentral.runner.run import run
 from decentral.simulation.memory import check_memory
 from decentral.simulation.record import Record
 from decentral.simulation.simulation import Simulation
@@ -307,7 +307,7 @@ def test_a_run_in_windows_is_the_run_bit_for_bit(windows):
     assert kept.metrics.keys() == streamed.metrics.keys()
     for name, values in kept.metrics.items():
         np.testing.assert_array_equal(streamed.metrics[name], values, err_msg=name)
-    for name in kept.constants.keys() - {"rows"}:
+    for name in kept.constants.keys() - {"rows", "timeline"}:
         assert streamed.constants[name] == kept.constants[name], name
     for one, other in zip(jax.tree.leaves(streamed.final), jax.tree.leaves(kept.final), strict=True):
         np.testing.assert_array_equal(one, other)
@@ -373,8 +373,7 @@ def test_events_that_are_not_kept_need_no_memory():
     network = Poisson().network(RING, Demand())
 
     def check(time_s, *, kept):
-        run = Conditions(Poisson(), None, Time(time_s), Record(trace=kept), [0], stream=True)
-        check_memory(run, network)
+        check_memory(Poisson(), Time(time_s), Record(trace=kept), network, may_stream=True)
 
     with pytest.raises(InvalidInput, match="memory"):
         check(1e8, kept=True)

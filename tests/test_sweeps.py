@@ -15,7 +15,7 @@ import tomli_w
 
 import decentral
 from decentral import Sweep
-from decentral.cli.main import main as cli
+from decentral.cli import main as cli
 from decentral.config.grid import parse_axes, points_of, read_points
 from decentral.errors import InvalidInput, InvalidInputs
 from decentral.results.folder import exclusive, write_json

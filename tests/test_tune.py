@@ -13,7 +13,7 @@ import pytest
 import decentral
 from decentral.errors import Interrupted, InvalidInput, InvalidInputs, RunFailed
 from decentral.plotting.tuning import plot_tuning
-from decentral.runner.run import resume
+from decentral.runner.resume import resume
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import load_spec
 
@@ -248,7 +248,7 @@ def test_the_best_scores_are_drawn(tmp_path, monkeypatch):
     ]
     entry = {"metric": "loss", "direction": "below", "trials": trials, "chosen": trials[2]["values"]}
     figures = []
-    monkeypatch.setattr("decentral.runner.tuning.save_figure", lambda figure, path: figures.append(figure))
+    monkeypatch.setattr("decentral.plotting.tuning.save_figure", lambda figure, path: figures.append(figure))
     plot_tuning({"algorithms": {"a2cid2": entry}, "target": None}, tmp_path / "a.png")
     panel, words = figures[0].axes
     assert (panel.get_xlabel(), words.get_xlabel(), panel.get_ylabel()) == (RATE, "order", "final loss")

@@ -22,7 +22,8 @@ from decentral.optical.feedback import Feedback
 from decentral.plotting import gantt_figure
 from decentral.protocol import Demand, Gradients, Mailbox, Poisson, Rendezvous, Rounds, Time
 from decentral.protocol.service import Service, gradient_rate, turn_of
-from decentral.simulation.api import network_of
+from decentral.simulation.environment import network_of
+from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import Constant, Exponential
@@ -334,7 +335,9 @@ def test_workers_have_the_matrix_of_their_unit(layered):
         topology = named("ring", n=4, units=units)
         network = network_of(Mailbox(), topology, algorithm, layered, cluster)
         trace = Mailbox().timeline(network, Time(0.5), 7)
-        return jax.random.key_data(Simulation(trace, layered, algorithm).context.feedback_keys).tolist()
+        return jax.random.key_data(
+            Simulation(replay_setup(trace, layered, algorithm)).context.feedback_keys
+        ).tolist()
 
     one, none = keys({"device": GEN_3}), keys(None)
     assert one == none

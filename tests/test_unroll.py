@@ -14,7 +14,9 @@ from decentral.apps.meta_training.tasks import trace_task
 from decentral.engine.trace import merge
 from decentral.learned.meta_parameters import load_meta_parameters
 from decentral.problem import from_loss, quadratic
-from decentral.simulation.api import network_of
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.environment import network_of
+from decentral.simulation.setup import replay_setup
 from decentral.simulation.unroll import Unroll
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
@@ -36,7 +38,13 @@ def prepared(algorithm, protocol=None, record=None, problem=None, cluster=None, 
     network = network_of(protocol, named(kind, n=problem.n_workers), algorithm, problem, cluster)
     traces = [protocol.timeline(network, Gradients(gradients), seed) for seed in seeds]
     return Simulation(
-        merge(traces), problem, algorithm, network=network, record=record or Record(count=3, evaluate=False)
+        replay_setup(
+            merge(traces),
+            problem,
+            algorithm,
+            network=network,
+            record=record or Record(count=3, evaluate=False),
+        )
     )
 
 
@@ -72,7 +80,7 @@ def test_an_unrolled_run_is_the_run(case):
     if simulation.holder == "server":
         metric = "distance_to_optimum"
     values = jax.jit(lambda own: unroll.values(own, unroll.start(own), metric))(unroll.algorithm)
-    result = simulation.run()
+    result = run_to_end(simulation)
     at = np.isin(result.metrics["time_s"][0], unroll.times_s[0])
     assert unroll.n_chunks == at.sum() >= 2
     assert values.std() > 0
@@ -125,8 +133,8 @@ def test_a_trace_as_a_task():
 def test_what_cannot_be_unrolled():
     algorithm = decentral.Gossip(optimizer=SGD)
     trace = prepared(algorithm, gradients=12).trace
-    eager = Simulation(trace, noisy(), algorithm, executor="eager")
-    nothing = Simulation(trace, noisy(), algorithm, record=Record(events=(0,)))
+    eager = Simulation(replay_setup(trace, noisy(), algorithm, executor="eager"))
+    nothing = Simulation(replay_setup(trace, noisy(), algorithm, record=Record(events=(0,))))
     for words, call in (
         ("allowed: 'rows'", lambda: Unroll(eager)),
         ("nothing after the first event", lambda: Unroll(nothing)),

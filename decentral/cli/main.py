@@ -76,6 +76,7 @@ def run(options: argparse.Namespace, processes: Any = None) -> None:
         live=processes,
         progress=sys.stderr.isatty(),
         command_line=options.command_line,
+        plot=False,
     )
     _report(finished)
     if processes is not None:
@@ -150,22 +151,24 @@ def league(options: argparse.Namespace) -> int:
 
 
 def resume(options: argparse.Namespace) -> None:
-    """Take up a run, or a meta-training, that was cut off."""
-    from decentral.results.folder import META_TRAINING, read_manifest, require_run
+    """Finish an interrupted run or meta-training, or extend a finished run."""
+    from decentral.results.folder import META_TRAINING
+    from decentral.results.result import RunFolder
     from decentral.results.sweep import is_sweep
 
-    if is_sweep(options.dir):
-        advice = "A sweep goes on when it is asked for again: decentral sweep with the same words."
-        raise InvalidInput("DIR", options.dir, "a run folder", advice)
-    manifest = read_manifest(require_run(options.dir))
-    if manifest.get("kind") == META_TRAINING:
+    folder = None if is_sweep(options.dir) else RunFolder(options.dir)
+    if folder and folder.manifest.get("kind") == META_TRAINING and options.stop is None:
         from decentral.apps.meta_training.run import resume_meta_training
 
         _report_meta_training(resume_meta_training(options.dir, progress=sys.stderr.isatty()))
         return
-    from decentral.runner.run import resume as resume_run
+    from decentral.protocol import Gradients
+    from decentral.runner.resume import resume as resume_run
 
-    _report(resume_run(options.dir, progress=sys.stderr.isatty()))
+    stop = options.stop
+    if stop is not None and folder and "gradients" in folder.spec.get("stop", {}):
+        stop = Gradients(int(stop) if stop.is_integer() else stop)
+    _report(resume_run(options.dir, stop=stop, progress=sys.stderr.isatty(), plot=False))
 
 
 def meta_train(options: argparse.Namespace) -> None:
@@ -327,7 +330,7 @@ def project(options: argparse.Namespace) -> None:
     from decentral.cost.config import load_plan
 
     def load(*changes: str) -> Any:
-        return load_plan(options.spec, overrides=[*(options.set or ()), *changes])
+        return load_plan(options.spec, overrides=[*(options.set or ()), *changes], measure=_measure)
 
     if options.most or options.against:
         alone = "--most" if options.most else "--against"
@@ -543,8 +546,9 @@ def parser() -> argparse.ArgumentParser:
         "--devices N: JAX devices to share the perturbations (default: all that can)",
     )  # fmt: skip
     command(
-        resume, "resume", "take up a run or a meta-training that was cut off, from its last checkpoint",
+        resume, "resume", "finish an interrupted run or meta-training from its last checkpoint, or extend a finished run",
         "dir DIR: the run folder",
+        "--stop R: extend a finished run to this stop, in the unit of its own (simulated seconds or gradients)",
         own_code=True,
     )  # fmt: skip
     command(
@@ -697,11 +701,17 @@ def _show_once():
     return show
 
 
+def _measure(table: Any, notes: list[str]) -> Any:
+    from decentral.spec.build import measured_workload  # Only this part of the command needs JAX.
+
+    return measured_workload(table, notes)
+
+
 def _report(finished) -> None:
+    """Print the results of a run, and only then draw its figures."""
+    from decentral.runner.output import write_figures
+
     print(finished.table(), end="")
-    print(f"\nrun folder  {finished.folder}\nplot        {finished.folder / 'overview.png'}")
-    if (finished.folder / "tuning.png").exists():
-        print(f"tuning      {finished.folder / 'tuning.png'} (the values chosen are in spec.toml)")
     for name, result in finished.results.items():
         if cost := result.constants.get("optimizer"):
             share, meeting_s = cost["share_of_gradient"], cost["after_meeting_s"]
@@ -715,8 +725,11 @@ def _report(finished) -> None:
             )
         for unit in next(iter(result.units), ()):
             print(f"{name}: {unit.words}" + " (first seed)" * (len(result.units) > 1))
-    if charts := len(list(finished.folder.glob("gantt_*.png"))):
-        print(f"timelines   {finished.folder / 'gantt_*.png'} ({charts}: who computed and communicated when)")
+    print(f"\nrun folder  {finished.folder}", flush=True)
+    overview, *tuning = write_figures(finished)
+    print(f"plot        {overview}")
+    for path in tuning:
+        print(f"tuning      {path} (the values chosen are in spec.toml)")
 
 
 def _report_sweep(found, asked: Container[str]) -> int:

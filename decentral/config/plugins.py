@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import importlib.machinery
 import importlib.util
+import inspect
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from functools import reduce
@@ -21,6 +22,17 @@ _code: dict[Any, str] = {}
 """Class or function -> the text that it was made from: its module's, or its own in a script or notebook."""
 _imported: dict[str, str] = {}
 """Module that was asked for by :func:`import_module` -> the folder it was imported from."""
+
+
+def remember(room: str, kind: str, thing: Any) -> None:
+    """Note that a class or function was registered under a name, together with its source text."""
+    _registered[room, kind] = thing
+    try:  # now: the file may change while this process goes on with what it has read
+        _code[thing] = inspect.getsource(
+            thing if thing.__module__ == "__main__" else sys.modules[thing.__module__]
+        )
+    except (OSError, TypeError):  # typed at a prompt
+        _code[thing] = thing.__qualname__
 
 
 def registered(room: str) -> list[str]:

@@ -114,12 +114,19 @@ class Plan:
         return trust_of(one.algorithm.kind, self.cluster.device.name, one.layout.precision, sparse, exposed)
 
 
-def load_plan(source: str | Path | Mapping[str, Any], *, overrides: Sequence[str] = ()) -> Plan:
+Measure = Callable[[Any, list[str]], Workload]
+"""A function that turns a ``[problem]`` table into a workload. It needs JAX, which this package does not import."""
+
+
+def load_plan(
+    source: str | Path | Mapping[str, Any], *, overrides: Sequence[str] = (), measure: Measure | None = None
+) -> Plan:
     """Read, override and check a file.
 
     Args:
         source: a TOML file, the name of a packaged projection, or the tables themselves.
         overrides: ``"dotted.key=TOML value"``.
+        measure: :func:`decentral.spec.build.measured_workload`, which is needed for a file with a ``[problem]`` table.
 
     Raises:
         InvalidInputs: everything that is wrong, at once.
@@ -132,7 +139,7 @@ def load_plan(source: str | Path | Mapping[str, Any], *, overrides: Sequence[str
     if "evidence" in tables:
         wrong = ["evidence: no longer read. Leave it out, and compare the samples that simulated runs need."]
     notes: list[str] = []
-    model = attempt(lambda: _model(tables, wrong, notes), wrong)
+    model = attempt(lambda: _model(tables, wrong, notes, measure), wrong)
     layout = _built("parallelism", tables.get("parallelism", {}), Layout, wrong)
     machine = tables.get("cluster", {})
     precision = "bf16" if layout is None else layout.precision
@@ -191,11 +198,18 @@ def _impossible(algorithm: Algorithm, layout: Layout, model: Workload | None) ->
     return []
 
 
-def _model(tables: Mapping[str, Any], wrong: list[str], notes: list[str]) -> Workload | None:
+def _model(
+    tables: Mapping[str, Any], wrong: list[str], notes: list[str], measure: Measure | None = None
+) -> Workload | None:
     if "problem" in tables:
         if "model" in tables:
             wrong.append("model: a projection has a [model] or a [problem], not both")
-        return _measured(tables["problem"], notes)
+        if measure is None:
+            advice = "Pass measure=decentral.spec.build.measured_workload, or use the command."
+            raise InvalidInput(
+                "problem", "a table", "a [model] table, unless the problem can be measured", advice
+            )
+        return measure(tables["problem"], notes)
     table = tables.get("model")
     if not isinstance(table, Mapping):
         raise InvalidInput("model", table, "a table [model], or a table [problem]")
@@ -271,32 +285,6 @@ def _alone(read: Callable[[list[str]], Any]) -> Any:
     if wrong:
         raise InvalidInputs("cluster", wrong)
     return found
-
-
-def _measured(table: Any, notes: list[str]) -> Workload:
-    """A problem of the simulator, measured by compiling its gradient."""
-    from decentral.problem.workload import computed_samples, measure
-    from decentral.runner.run import precision  # only here: the rest of the command needs no JAX
-    from decentral.spec.spec import validate
-
-    if not isinstance(table, Mapping):
-        raise InvalidInput("problem", table, "a table [problem]")
-    kind, table = table.get("kind"), dict(table)
-    run = {
-        "name": "problem", "topology": {"kind": "complete", "n": table.pop("n", 2)}, "algorithm": {"kind": "sgd"},
-        "stop": {"kind": "gradients", "gradients": 1}, "problem": table,
-    }  # fmt: skip
-    spec = validate(run, "problem")
-    with precision(spec.dtype == "float64"):
-        problem = spec.problem_of(spec.seed)
-        if problem.workers_per_model > 1:
-            raise InvalidInput("problem.pipeline", True, "false in a projection, which takes the whole model")
-        numbers, samples = measure(problem), computed_samples(problem)
-    notes.append(
-        f"problem {kind}: {numbers.flops * samples:.4g} FLOPs in one worker's gradient of {samples:g} samples "
-        f'(in a run: cluster.compute = {{ kind = "device", name = "...", flops = {numbers.flops * samples:.4g} }})'
-    )
-    return Measured(numbers.parameters, numbers.flops / 3, numbers.bytes / 3, str(kind))
 
 
 def _cluster(table: Any, precision: str, wrong: list[str], notes: list[str]) -> Cluster | None:

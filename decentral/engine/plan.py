@@ -60,6 +60,7 @@ class Plan:
         barriers: int64 ``(barriers,)``: events done before each barrier.
         last_write_s: float64 ``(barriers, elements that stay)``: when each was last written before the barrier (0 if never);
             workers, then servers, then the trace's other banks.
+        final_write_s: Float64 ``(elements that stay,)``. The same after the last event.
         group_entries: of the largest table of every group op that occurs, here or in another window.
     """
 
@@ -79,6 +80,7 @@ class Plan:
     entry_count: np.ndarray
     barriers: np.ndarray
     last_write_s: np.ndarray
+    final_write_s: np.ndarray
     group_entries: dict[str, int]
 
     @property
@@ -324,6 +326,7 @@ def make_plan(
         _entry_count(trace, carry.gradients),
         barriers_array,
         clocks.last_write_s,
+        carry.last_write_s[: clocks.last_write_s.shape[1]].copy(),
         carry.group_entries,
     )
 

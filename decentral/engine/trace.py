@@ -620,6 +620,12 @@ class ColumnHash:
     def __init__(self) -> None:
         self._digests: dict[str, Any] = {}
 
+    def copy(self) -> ColumnHash:
+        """Return an independent hash of the same events."""
+        other = ColumnHash()
+        other._digests = {name: digest.copy() for name, digest in self._digests.items()}
+        return other
+
     def add(self, piece: Trace) -> None:
         """The next events."""
         columns = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import base64
+import os
 import warnings
 from collections import Counter
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, Sequence, ValuesView
@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral import files
-from decentral.errors import InvalidInput, MissingExtra, suggest
+from decentral.errors import InvalidInput, suggest
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
-from decentral.results.result import Result, RunFolder
+from decentral.results.result import Result, RunFolder, details_html
 from decentral.results.sweep import Sweep, is_sweep
 from decentral.results.table import renamed, table
+from decentral.results.writer import save_results
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -198,44 +199,24 @@ class Comparison:
         Raises:
             MissingExtra: pandas is not installed.
         """
-        try:
-            import pandas
-        except ImportError:
-            raise MissingExtra("to_dataframe()", "pandas", "notebooks") from None
-        parts = []
-        for result in self:
-            seeds, records = next(iter(result.metrics.values())).shape
-            columns: dict[str, Any] = {
-                "algorithm": np.repeat(result.name, seeds * records),
-                "seed": np.repeat(np.array(result.seeds), records),
-                "record": np.tile(np.arange(records), seeds),
-            }
-            columns |= {metric: values.ravel() for metric, values in result.metrics.items()}
-            settings = (result.place and result.place.settings) or {}
-            columns |= {
-                key: [value] * (seeds * records) for key, value in settings.items() if key not in columns
-            }
-            parts.append(pandas.DataFrame(columns))
+        parts = [result.to_dataframe() for result in self]
+        import pandas
+
         return pandas.concat(parts, ignore_index=True)
 
-    def _repr_html_(self) -> str:
-        from decentral.analysis.html import element, facts, folded
+    def save(self, out: str | os.PathLike, *, overwrite: bool = False) -> Path:
+        """Write all results to one run folder and return its path, as :meth:`Result.save` does. They must have the same seeds."""
+        return save_results(list(self), out, overwrite=overwrite)
 
-        parts = [self.table(format="html")]
-        parts += [folded(f"{result.name}: how it ran", facts(how_it_ran(result))) for result in self]
-        if any(values.size for result in self for values in result.metrics.values()):
-            content, size = plot_metric(self.metrics)._repr_png_()
-            says = f"Metrics of {' and '.join(self.results)} against simulated time"
-            source = f"data:image/png;base64,{base64.b64encode(content).decode()}"
-            parts.append(element("img", src=source, alt=says, style="max-width:100%;height:auto", **size))
-        return "\n".join(parts)
+    def _repr_html_(self) -> str:
+        return self.table(format="html") + "\n" + details_html(list(self))
 
 
 def load(*directories: str | Path) -> Comparison:
-    """Read finished runs: all results of all folders, side by side.
+    """Read the results of run folders and sweep folders, without importing JAX.
 
-    It costs no JAX. Events are read when they are asked for (:attr:`Result.trace`); what a folder does not hold, such as final
-    states, says so then.
+    Events and models are read when they are first needed. A run that is still in progress, or was interrupted, gives the
+    metrics that it has recorded so far, with a warning.
 
     Args:
         directories: run folders, and sweep folders; of the latter the runs that are finished.
@@ -245,7 +226,7 @@ def load(*directories: str | Path) -> Comparison:
         names clash the folder's stands before them: ``"a: gossip"``.
 
     Raises:
-        InvalidInput: a folder is not a run or a sweep, not finished, damaged, or given twice.
+        InvalidInput: a folder is not a run or a sweep, has failed or recorded nothing yet, is damaged, or given twice.
 
     Example:
         >>> import decentral
@@ -262,7 +243,7 @@ def load(*directories: str | Path) -> Comparison:
     found: list[Result] = []
     for path in paths:
         if not is_sweep(path):
-            found += _finished(path)
+            found += _results_of(path)
             continue
         sweep = Sweep.load(path)
         runs = sweep.having("finished")
@@ -271,21 +252,36 @@ def load(*directories: str | Path) -> Comparison:
         if left := len(sweep.having("missing")):
             warnings.warn(f"{path}: {left} of its {len(sweep.runs)} runs have not run yet", stacklevel=2)
         for run in runs:
-            found += _finished(run.folder, run.varied_of)
+            found += _results_of(run.folder, run.varied_of)
     return Comparison(_told_apart(found), paths[0] if len(paths) == 1 else None)
 
 
-def _finished(path: Path, settings_of: Callable[[str], dict[str, Any]] | None = None) -> Iterator[Result]:
-    """The results of a finished run; ``settings_of`` an algorithm its run has of its own in a sweep.
+def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None = None) -> Iterator[Result]:
+    """Yield the results of a run; ``settings_of`` an algorithm its run has of its own in a sweep.
 
     Raises:
-        InvalidInput: it is not finished, or damaged.
+        InvalidInput: It has failed, has recorded nothing, or is damaged.
     """
     run = RunFolder(path)
     if not run.finished:
         status, error = run.manifest.get("status"), run.manifest.get("error")
-        advice = f"It failed: {error}" if status == "failed" else f"To finish it: decentral resume {path}"
-        raise InvalidInput("DIR", f"{path} ({status})", "finished runs", advice)
+        if status == "failed" or not run.results:
+            advice = (
+                f"It failed: {error}"
+                if status == "failed"
+                else f"If it is not running any more: decentral resume {path}"
+            )
+            raise InvalidInput(
+                "DIR", f"{path} ({status})", "runs that have recorded metrics and have not failed", advice
+            )
+        reached = ", ".join(
+            f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
+        )
+        warnings.warn(
+            f"{path} has not finished (its status is {status!r}). These are the metrics so far: {reached}. "
+            f"If it is not running any more: decentral resume {path}",
+            stacklevel=3,
+        )
     for name, result in run.results.items():
         if settings_of is None:
             yield result
@@ -307,15 +303,3 @@ def _told_apart(results: Sequence[Result]) -> list[Result]:
         else result
         for result in results
     ]
-
-
-def how_it_ran(result: Result) -> dict[str, Any]:
-    """What a reader asks next: what it ran on, and its constants."""
-    entries: dict[str, Any] = {"problem": result.problem, "topology": result.topology, "seeds": result.seeds}
-    if session := result.session:
-        entries |= {"algorithm": str(result.algorithm), "protocol": str(session.protocol or "")}
-        entries |= {"trace_hash": session.trace.hash} if session.trace else {}
-    entries |= {
-        key: value for key, value in result.constants.items() if key not in ("to_target", "units", "warnings")
-    }
-    return entries | {"wall_s": result.wall_s}

@@ -1,7 +1,8 @@
 """Run folders: what a run leaves behind. Every file is written under a temporary name and renamed.
 
 ``spec.toml`` (resolved), ``manifest.json`` (provenance and status), ``metrics.npz`` (``ALGORITHM/METRIC``, arrays (seeds,
-records)), ``summary.json``, ``trace_NAME.npz``, PNG plots, and ``checkpoint/`` while unfinished. All of it is readable
+records)), ``summary.json``, ``trace_NAME.npz``, ``model_NAME.safetensors``, ``final_NAME.npz`` (the checkpoint from which
+the run can be extended), PNG plots, and ``checkpoint/`` while unfinished. All of it is readable
 without this package.
 """
 
@@ -40,10 +41,12 @@ WRITTEN = (
     "meta_loss.png",
     "report.html",
 )
-"""What a run leaves in its folder, beside ``manifest.json``, ``checkpoint/`` and the files of each trace that it names."""
-OF_TRACES = ("trace_{}.npz", "gantt_{}.png", "states_{}.npz")
+"""What a run leaves in its folder, beside ``manifest.json``, ``checkpoint/`` and the files of each algorithm that it names."""
+OF_ALGORITHMS = ("trace_{}.npz", "states_{}.npz", "model_{}.safetensors", "final_{}.npz")
 META_TRAINING = "meta-training"
 """The kind that the manifest of a meta-training says; that of a run says none."""
+SAVED = "saved"
+"""The kind in the manifest of results that were saved from Python, which have no runnable spec."""
 PACKAGES = ("jax", "jaxlib", "optax", "networkx", "numpy", "scipy", "numba", "matplotlib")
 
 
@@ -132,8 +135,8 @@ def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
         folder: which has a manifest.
         manifest: of the run that comes; it has the names of its own files for itself.
     """
-    traces = {*read_manifest(folder).get("trace", {}).values(), *manifest.get("trace", {}).values()}
-    names = {*WRITTEN, *(form.format(trace) for form in OF_TRACES for trace in traces)}
+    algorithms = {*read_manifest(folder).get("trace", {}), *manifest.get("trace", {})}
+    names = {*WRITTEN, *(form.format(name) for form in OF_ALGORITHMS for name in algorithms)}
     there = [path for path in folder.iterdir() if path.name in names]
     return [*there, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
 
@@ -271,7 +274,7 @@ def read_json(path: Path, what: str) -> dict[str, Any]:
 
 KINDS = {"flags": dict, "trace": dict, "trace_hash": dict, "steps": dict, "wall_s": dict, "tuning_wall_s": dict, "versions": dict,
          "device": dict, "warnings": list, "resumed": list, "seeds": list, "diverged": bool, "input_hashes": dict,
-         "warning_kinds": dict}  # fmt: skip
+         "warning_kinds": dict, "extended": list}  # fmt: skip
 """Key of a manifest -> what it holds, where it is there."""
 
 
@@ -333,6 +336,15 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
     return known | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
 
 
+def check_name(key: str, name: Any) -> None:
+    """Raise :class:`InvalidInput` for a name that cannot be part of the name of a file or folder."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        allowed = (
+            "a string of letters, digits, '.', '_' and '-', at most 100 of them, the first a letter or digit"
+        )
+        raise InvalidInput(key, name, allowed, "It names files or folders.")
+
+
 def now() -> str:
     """The time, UTC, ISO 8601."""
     return datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
@@ -352,6 +364,7 @@ def _commit() -> dict[str, Any] | None:
     return {"hash": commit, "modified": bool(dirty)}
 
 
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _INFINITE = re.compile(r'"(?:[^"\\]|\\.)*"|(-?)Infinity')
 
 
@@ -363,4 +376,10 @@ def in_json(value: Any) -> Any:
         return [in_json(item) for item in value]
     if isinstance(value, float | np.floating):
         return None if np.isnan(value) else float(value)
-    return value.item() if isinstance(value, np.generic) else value
+    if value is None or isinstance(value, str | int):
+        return value
+    if hasattr(value, "tolist"):
+        return in_json(value.tolist())
+    return getattr(
+        value, "__qualname__", type(value).__qualname__
+    )  # A hyperparameter can be a function or any object.

@@ -1,9 +1,10 @@
-"""What a run gave, in memory or as it lies in its folder. Reading a folder costs no JAX."""
+"""The result of one algorithm's run, in memory or in a run folder. Reading a folder does not import JAX."""
 
 from __future__ import annotations
 
-import hashlib
+import base64
 import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -12,10 +13,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from decentral import files
+from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_name, final_metrics, mean_interval, time_to_target
+from decentral.analysis.tables import comparison_table
 from decentral.engine.metrics import require_direction, require_recorded
-from decentral.errors import NotHeld
+from decentral.errors import InvalidInput, MissingExtra, NotHeld
+from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
+from decentral.results.model import FinalModels
+from decentral.results.writer import save_results
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -25,43 +31,102 @@ if TYPE_CHECKING:
     from decentral.plotting.figure import ShownFigure
 
 
+class Evaluation(NamedTuple):
+    """The metrics of one record, as a callback receives them while a run is in progress.
+
+    Attributes:
+        name: The name of the algorithm in the run.
+        record: The number of the record, which is the column in :attr:`Result.metrics`.
+        seeds: The seeds of the run.
+        metrics: For each key of :attr:`Result.metrics`, such as ``"time_s"`` or ``"loss"``, a float64 array ``(seeds,)``.
+    """
+
+    name: str
+    record: int
+    seeds: tuple[int, ...]
+    metrics: dict[str, np.ndarray]
+
+
+Callback = Callable[[Evaluation], Any]
+"""A function that receives the metrics of every record. An exception that it raises ends the run."""
+
+
+class Info(Mapping[str, Any]):
+    """A read-only mapping of JSON data, some of which is computed when it is first read.
+
+    Args:
+        values: The entries that are known. If this is an ``Info``, its deferred entries stay deferred.
+        deferred: For each group of keys, a function that returns their entries.
+    """
+
+    def __init__(
+        self, values: Mapping[str, Any], deferred: Mapping[Any, Callable[[], Mapping[str, Any]]] | None = None
+    ) -> None:
+        known, pending = (values._known, values._pending) if isinstance(values, Info) else (values, {})
+        self._known: dict[str, Any] = folders.in_json(known)
+        self._pending = {
+            **pending,
+            **{key: compute for keys, compute in (deferred or {}).items() for key in keys},
+        }
+
+    def __getitem__(self, key: str) -> Any:
+        if key in self._pending:
+            entries = folders.in_json(self._pending[key]())
+            self._known |= entries
+            self._pending = {
+                other: compute for other, compute in self._pending.items() if other not in entries
+            }
+        return self._known[key]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._known or key in self._pending
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(sorted({*self._known, *self._pending}))
+
+    def __len__(self) -> int:
+        return len({*self._known, *self._pending})
+
+    def __repr__(self) -> str:
+        return repr(dict(self))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Info, (dict(self),)  # The deferred functions hold problems, which often cannot be pickled.
+
+
 @dataclass(frozen=True, eq=False)
 class Session:
-    """What only the Python session that ran an algorithm has of it: see the properties of :class:`Result`."""
+    """The Python objects of a run, which only the process that ran it has. :class:`Result` has a property for each.
 
-    algorithms: tuple[Any, ...]
-    problems: tuple[Any, ...]
-    protocol: Any
+    Attributes:
+        setup: The setup of the run, without its events.
+        trace: The events, if they were kept.
+        states: The states at each record, if they were kept.
+        final: The final states.
+        models: A function that computes the final models.
+        checkpoint: A function that returns the arrays from which the run can be extended, if it can be.
+        link_load: A function that computes the load per link, if the trace and the protocol are known.
+        kept: For a live run, the states that its processes logged, by seed.
+    """
+
+    setup: Any
     trace: Trace | None
     states: list[Any]
     final: Any
-    networks: tuple[Any, ...] = ()
-    kept: dict[int, Any] | None = None  # of a live run: seed -> what its processes held
-    record: Any = None  # of a live run: the Record with which verify recomputes its metrics
+    models: Callable[[], FinalModels]
+    checkpoint: Callable[[], dict[str, np.ndarray]] | None
+    link_load: Callable[[], dict[str, np.ndarray]] | None
+    kept: dict[int, Any] | None = None
 
-    @cached_property
-    def problem_hash(self) -> str:
-        """The same for problems that compute the same of the same data, whatever they are called."""
-        import jax
-        import jax.numpy as jnp
-
-        from decentral.engine.arrays import unwrap_keys
-        from decentral.problem.base import take
-
-        digest, zero = hashlib.sha256(), jnp.int32(0)
-        for problem in {id(one): one for one in self.problems}.values():
-
-            def compute(shards: Any, key: jax.Array, problem: Any = problem) -> Any:
-                params, shard = problem.initial(key), take(problem.measured(shards), zero)
-                gradient = problem.gradient(params, shards, zero, key, jnp.uint32(0))
-                return params, problem.loss(params, shard), gradient
-
-            with jax.enable_x64(bool(problem.dtype == np.float64)):
-                program = jax.make_jaxpr(compute)(problem.shards, jax.random.key(0))
-            digest.update(str(program.jaxpr).encode())
-            for array in jax.tree.leaves((program.consts, problem.shards, problem.held_out)):
-                digest.update(np.asarray(unwrap_keys(array)).tobytes())
-        return digest.hexdigest()
+    @property
+    def message_sizes(self) -> tuple[float, ...] | None:
+        """The bytes of a message, a reply and a model, or None if a trace was replayed without a topology."""
+        network = self.setup.networks[0]
+        return network and (
+            network.demand.message_bytes,
+            network.demand.reply_bytes,
+            network.demand.model_bytes,
+        )
 
 
 class Place(NamedTuple):
@@ -80,9 +145,10 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Result:
-    """One algorithm's run: from ``simulate``, from ``decentral.run``, or read from a folder by ``decentral.load``.
+    """The result of one algorithm on all its seeds. ``simulate``, ``run``, ``sweep`` and ``load`` all give the same kind.
 
-    A folder holds numbers and events. What it does not hold (final states, for example) says so when it is asked for.
+    Metrics, summary values, events and the final model are available however the result was obtained. Python objects, such as
+    the problem and the algorithm's states, exist only in the process that ran it, and raise ``NotHeld`` elsewhere.
 
     Attributes:
         name: the algorithm's name in the run; among results of several folders with the folder's where names clash.
@@ -90,8 +156,8 @@ class Result:
         metrics: metric -> float64 array ``(seeds, records)``; ``time_s``, ``gradients``, ``samples``, ``messages``, ``bytes``
             and, where workers meet in pairs, ``exchanges`` are axes to draw against, the others are listed in
             ``decentral.engine.record``.
-        constants: numbers about the run: rates as assumed and as realised, noise and heterogeneity, rows and their fill; of a run
-            folder also ``hyper_parameters``, ``timeline`` (utilisation, staleness) and ``to_target``.
+        constants: A read-only mapping of JSON data about the run. It has event counts, assumed and realized rates, ``chi_1`` and
+            ``chi_2``, ``hyper_parameters``, ``timeline`` (utilization and staleness), ``to_target`` and ``trace_hash``.
         wall_s: wall times by stage (timeline, plan, compile, run, record).
         problem: what the problem calls itself.
         topology: what the topology calls itself; empty where a trace was replayed without one.
@@ -102,7 +168,7 @@ class Result:
     name: str
     seeds: tuple[int, ...]
     metrics: dict[str, np.ndarray]
-    constants: dict[str, Any]
+    constants: Mapping[str, Any]
     wall_s: dict[str, float]
     problem: str = ""
     topology: str = ""
@@ -125,22 +191,22 @@ class Result:
         """The same for every seed; they differ where the seeds draw different problems or graphs."""
         return self._session(
             "the algorithm as an object (constants['hyper_parameters'] has its numbers)"
-        ).algorithms
+        ).setup.algorithms
 
     @property
     def problems(self) -> tuple[Any, ...]:
         """The problem of every seed."""
-        return self._session("its data").problems
+        return self._session("its data").setup.problems
 
     @property
     def networks(self) -> tuple[Any, ...]:
         """The :class:`~decentral.Network` of every seed, which has the edge rates and the exchange weights that were used."""
-        return self._session("the network as an object").networks
+        return self._session("the network as an object").setup.networks
 
     @property
     def protocol(self) -> Any:
         """What decided when things happened; None where a trace was replayed."""
-        return self._session("the protocol as an object").protocol
+        return self._session("the protocol as an object").setup.protocol
 
     @property
     def states(self) -> list[Any]:
@@ -161,6 +227,84 @@ class Result:
         if self.session is None and self.place is not None:
             return self.place.run.trace(self.place.algorithm)
         return self._session("events").trace
+
+    def model(self, worker: int | None = None, *, seed: int | None = None, like: Any = None) -> Any:
+        """Return the parameters at the end of the run, as a pytree of NumPy arrays with the structure of the problem's.
+
+        Args:
+            worker: The index of a worker. The default is the average over all workers, on which the metric ``loss`` is
+                measured. An algorithm with a server has one model, with index 0, and a pipeline counts as one worker.
+            seed: One of :attr:`seeds`. The default is the first.
+            like: A pytree whose structure the parameters are given. A run folder stores dictionaries, lists and tuples, but
+                no classes. After :func:`decentral.load`, a node of another class is a dictionary unless you pass ``like``.
+
+        Raises:
+            InvalidInput: There is no such worker or seed, ``like`` has other shapes, or the file is damaged.
+            NotHeld: The folder has no model, because the run has not finished or had ``record.final = "none"``.
+
+        Example:
+            >>> from decentral import Gossip, problem, simulate, topology
+            >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+            >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0)
+            >>> result.model().shape, result.model(worker=3).shape
+            ((5,), (5,))
+        """
+        if seed is not None and seed not in self.seeds:
+            raise InvalidInput("seed", seed, f"one of the seeds {list(self.seeds)}")
+        if self.final_models is None:
+            raise NotHeld(
+                f'{self.name} has no final model. It has not finished, or it ran with record.final = "none".'
+            )
+        return self.final_models.select(0 if seed is None else self.seeds.index(seed), worker, like)
+
+    @cached_property
+    def final_models(self) -> FinalModels | None:
+        """The models of all workers and seeds, from which :meth:`model` selects, or None if they were not stored."""
+        if self.session is not None:
+            return self.session.models()
+        file = self._stored("model_{}.safetensors")
+        return file and FinalModels.load(file, self.seeds)
+
+    def checkpoint(self) -> dict[str, np.ndarray] | None:
+        """Return the arrays from which :func:`decentral.resume` extends the run, or None if they were not kept."""
+        if self.session is not None and self.session.checkpoint is not None:
+            return self.session.checkpoint()
+        file = self._stored("final_{}.npz")
+        return file and folders.read_arrays(file, "checkpoint")
+
+    def link_load(self) -> dict[str, np.ndarray] | None:
+        """Return the fields of the first seed's ``analysis.link_load.LinkLoad``, or None if the load is not known."""
+        if self.session is not None:
+            return self.session.link_load and self.session.link_load()
+        if self.place is None or (file := self._stored("links.npz")) is None:
+            return None
+        arrays, prefix = folders.read_arrays(file, "links"), f"{self.place.algorithm}/"
+        return {key.removeprefix(prefix): values for key, values in arrays.items() if key.startswith(prefix)}
+
+    def save(self, out: str | os.PathLike, *, overwrite: bool = False) -> Path:
+        """Write the result to a run folder, which :func:`decentral.load`, ``decentral compare`` and ``decentral report`` read.
+
+        The folder has the metrics, the summary, the events, the final models as safetensors and a checkpoint. It does not have
+        the Python objects. To extend the run later, call ``simulate`` again with ``resume_from=decentral.load(out)[0]``.
+
+        Args:
+            out: The folder, which must be new or empty.
+            overwrite: Whether to replace a run that the folder holds.
+
+        Returns:
+            The path of the folder.
+
+        Raises:
+            InvalidInput: The folder holds something else, or the name of the result cannot be part of a file name.
+        """
+        return save_results([self], out, overwrite=overwrite)
+
+    def _stored(self, pattern: str) -> Path | None:
+        """Return the path of one of this result's files in its finished run folder, or None if there is none."""
+        if self.place is None or not self.place.run.finished:
+            return None
+        file = self.place.run.path / pattern.format(self.place.algorithm)
+        return file if file.is_file() else None
 
     def _session(self, what: str) -> Session:
         if self.session is None:
@@ -199,6 +343,7 @@ class Result:
 
         if "timeline" in self.constants:
             return self.constants["timeline"]["idle_mean"]
+        # The folder of an unfinished run has its trace, but no summary.
         if (trace := self.trace) is None or trace.duration_s is None or not trace.horizon_s:
             return None
         found = [utilisation(trace.replica(index)) for index in range(len(trace.replicas))]
@@ -231,7 +376,8 @@ class Result:
     def summary(self) -> dict[str, Any]:
         """Final metrics with mean and interval, counts and rates, as plain JSON-able data."""
         final = final_metrics(self.metrics)
-        return {"seeds": list(self.seeds), "final": final, **self.constants}
+        described = {"problem": self.problem, "topology": self.topology}
+        return {"seeds": list(self.seeds), **described, "final": final, **self.constants}
 
     # -- to look at ----------------------------------------------------------------------------------------------------
 
@@ -251,7 +397,20 @@ class Result:
             >>> result.to_dataframe().groupby("record")["loss"].agg(["mean", "std"]).shape
             (101, 2)
         """
-        return self._alone().to_dataframe()
+        try:
+            import pandas
+        except ImportError:
+            raise MissingExtra("to_dataframe()", "pandas", "notebooks") from None
+        seeds, records = next(iter(self.metrics.values())).shape
+        columns: dict[str, Any] = {
+            "algorithm": np.repeat(self.name, seeds * records),
+            "seed": np.repeat(np.array(self.seeds), records),
+            "record": np.tile(np.arange(records), seeds),
+        }
+        columns |= {metric: values.ravel() for metric, values in self.metrics.items()}
+        settings = (self.place and self.place.settings) or {}
+        columns |= {key: [value] * (seeds * records) for key, value in settings.items() if key not in columns}
+        return pandas.DataFrame(columns)
 
     def plot(
         self, metric: str | None = None, against: str = "seconds", *, log: bool | None = None
@@ -265,15 +424,52 @@ class Result:
         Raises:
             InvalidInput: a metric that was not recorded, or an axis that is none.
         """
-        return self._alone().plot(metric, against, log=log)
+        return plot_metric({self.name: self.metrics}, metric, against, log=log)
 
     def _repr_html_(self) -> str:
-        return self._alone()._repr_html_()
+        final = final_metrics(self.metrics)
+        shown = {name: final[name] for name in _SHOWN_METRICS if name in final}
+        return comparison_table({self.name: shown}, "html") + "\n" + details_html([self])
 
-    def _alone(self):
-        from decentral.results.comparison import Comparison
 
-        return Comparison([self])
+_SHOWN_METRICS = (
+    "loss",
+    "suboptimality",
+    "test_accuracy",
+    "consensus_distance",
+    "time_s",
+    "gradients",
+    "bytes",
+)
+
+
+def details_html(results: Sequence[Result]) -> str:
+    """Return the HTML that a notebook shows below the table of some results: their settings and an overview figure."""
+    parts = [folded(f"{result.name}: how it ran", facts(how_it_ran(result))) for result in results]
+    metrics = {result.name: result.metrics for result in results}
+    if any(values.size for own in metrics.values() for values in own.values()):
+        content, size = plot_metric(metrics)._repr_png_()
+        caption = f"Metrics of {' and '.join(metrics)} against simulated time"
+        source = f"data:image/png;base64,{base64.b64encode(content).decode()}"
+        parts.append(element("img", src=source, alt=caption, style="max-width:100%;height:auto", **size))
+    return "\n".join(parts)
+
+
+def how_it_ran(result: Result) -> dict[str, Any]:
+    """Return what a result ran on, and its summary values."""
+    entries: dict[str, Any] = {"problem": result.problem, "topology": result.topology, "seeds": result.seeds}
+    if result.session:
+        entries |= {"algorithm": str(result.algorithm), "protocol": str(result.protocol or "")}
+    hidden = ("to_target", "units", "warnings", "problem_hash")
+    return (
+        entries
+        | {key: result.constants[key] for key in result.constants if key not in hidden}
+        | {"wall_s": result.wall_s}
+    )
+
+
+_NOT_INFO = ("seeds", "problem", "topology", "final", "trace")
+"""The entries of an algorithm in ``summary.json`` that are not part of ``Result.constants``."""
 
 
 class RunFolder:
@@ -380,10 +576,10 @@ class RunFolder:
                     name,
                     tuple(entry["seeds"]),
                     self.metrics[name],
-                    {key: value for key, value in entry.items() if key not in ("seeds", "final")},
+                    {key: value for key, value in entry.items() if key not in _NOT_INFO},
                     dict(wall_s.get(name, {})),
-                    problem=str(spec.get("problem", {}).get("kind", "")),
-                    topology=str(spec.get("topology", {}).get("kind", "")),
+                    problem=str(entry.get("problem", spec.get("problem", {}).get("kind", ""))),
+                    topology=str(entry.get("topology", spec.get("topology", {}).get("kind", ""))),
                     place=Place(self, name),
                 )
                 for name, entry in self.summary["algorithms"].items()

@@ -14,6 +14,7 @@ from decentral.analysis.statistics import AXES, final_metrics, paired, time_to_t
 from decentral.analysis.tables import comparison_table, in_words
 from decentral.engine.metrics import DECIDING, better_direction, require_direction
 from decentral.errors import InvalidInput, printable, suggest
+from decentral.results.folder import SAVED
 from decentral.results.result import Result
 
 COLUMNS = {
@@ -83,8 +84,6 @@ class Row(NamedTuple):
     def unlike(self, other: Row) -> str:
         """In what they differ, so that they cannot be compared seed by seed."""
         mine, theirs = self.common, other.common
-        if mine["from"] != theirs["from"]:
-            return "how they were started (from a spec, or in Python)"
         return " and ".join(key for key in sorted(mine | theirs) if mine.get(key) != theirs.get(key))
 
 
@@ -188,24 +187,31 @@ def _own_name(result: Result) -> str:
 
 def _rows(results: Sequence[Result], machine: bool) -> list[Row]:
     """Each result with its cells, and with what tells whether it can be compared with the others."""
-    one_problem = len({tuple(map(id, result.problems)) for result in results if result.place is None}) == 1
+    runs = [result.place.run if result.place else None for result in results]
+    # Spec tables are preferred, because the hash of a problem depends on the version of JAX.
+    have_specs = all(run and run.manifest.get("kind") != SAVED for run in runs)
+    in_memory = all(result.session for result in results)
+    one_problem = in_memory and len({tuple(map(id, result.problems)) for result in results}) == 1
     rows = []
-    for result in results:
-        common: dict[str, Any] = {"from": "Python", "seeds": [*result.seeds]}
-        if result.place is None:
-            assert result.session is not None  # what has no folder has a session
-            common["problem"] = "the same" if one_problem else result.session.problem_hash
-            common["workers"] = result.problems[0].n_workers
-            events = result.constants["trace_hash"] if result.trace is None else result.trace.hashes
+    for result, run in zip(results, runs, strict=True):
+        common: dict[str, Any] = {"seeds": [*result.seeds]}
+        if run and have_specs:
+            common |= {"problem": run.spec.get("problem"), "workers": run.spec.get("topology", {}).get("n")}
         else:
-            run, name = result.place.run, result.place.algorithm
-            workers = run.spec.get("topology", {}).get("n")
-            common |= {"from": "spec", "problem": run.spec.get("problem"), "workers": workers}
-            if not run.finished:  # one may have come further than another
+            common["problem"] = (
+                "the same" if one_problem else result.constants.get("problem_hash", result.name)
+            )
+            common["workers"] = result.constants.get("workers")
+        if run is None:
+            events = result.constants.get("trace_hash", [result.name])
+        else:
+            if not run.finished:  # One algorithm may have come further than another.
                 common["end"] = result.metrics["time_s"][:, -1].tolist()
-            events = run.manifest.get("trace_hash", {}).get(run.manifest.get("trace", {}).get(name))
-            if not events:  # A damaged manifest must not make two results look paired.
-                events = [str(run.path), name]
+            name = _own_name(result)
+            events = run.manifest.get("trace_hash", {}).get(run.manifest.get("trace", {}).get(name)) or [
+                str(run.path),
+                name,
+            ]
         rows.append(Row(result, common, [*events], dict(_cells(result, machine))))
     for row in rows:
         alike = [other.events for other in rows if other.common == row.common]

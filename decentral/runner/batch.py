@@ -12,6 +12,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import jax
 
@@ -19,10 +20,17 @@ from decentral.errors import DivergenceWarning, InvalidInput, described, warning
 from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.results.sweep import status_of
+from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
 from decentral.runner.checkpoints import Checkpoints
-from decentral.runner.run import keeping_warnings, resume, run, summarise, write_inputs, write_metrics
+from decentral.runner.output import write_inputs
+from decentral.runner.resume import resume
+from decentral.runner.run import run
 from decentral.simulation.batch import alike, kind_of, outcomes, together
-from decentral.spec.build import Prepared, Shared, prepare_run, spec_hash
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.events import with_events
+from decentral.simulation.outcome import with_target
+from decentral.simulation.setup import Setup
+from decentral.spec.build import Shared, build_setups
 from decentral.spec.hashing import fingerprints, source_hash
 from decentral.spec.spec import Spec
 
@@ -44,16 +52,16 @@ def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -
         folder: of the run; another run that lies there is replaced.
         command_line: kept in the manifest.
     """
-    told: list[str] = []
+    heard: dict[str, Any] = {}
     try:
-        with keeping_warnings(told, aloud=False), precision(spec):
+        with keeping_warnings(heard, aloud=False), precision(spec):
             if not _resumed(folder, spec):
-                run(spec, out=folder, overwrite=True, command_line=command_line)
+                run(spec, out=folder, overwrite=True, command_line=command_line, plot=False)
     except KeyboardInterrupt:
         raise
     except Exception as error:
         if status_of(folder)[0] != "failed":  # it ended before it had a folder to say it in
-            write_failure(folder, spec, described(error), command_line, told)
+            write_failure(folder, spec, described(error), command_line, heard.get("warnings", ()))
 
 
 def _resumed(folder: Path, spec: Spec) -> bool:
@@ -63,7 +71,7 @@ def _resumed(folder: Path, spec: Spec) -> bool:
         cut_off = manifest.get("status") in ("running", "interrupted") and "merged_with" not in manifest
         if not cut_off or manifest.get("source_hash") != source_hash(spec):
             return False
-        resume(folder)
+        resume(folder, plot=False)
     except InvalidInput:  # nothing there, cut off before it began, damaged, or of another installation
         return False
     return True
@@ -89,15 +97,10 @@ def write_failure(
         manifest = folders.read_manifest(folder)
     except InvalidInput:
         folder.mkdir(exist_ok=True)
-        manifest = {
-            "name": spec.name,
-            "start": folders.now(),
-            **folders.provenance(command_line, device=False),
-            "source_hash": source_hash(spec),
-            "warnings": list(warnings),
-        }
-    manifest |= {"status": "failed", "end": folders.now(), "error": message}
-    folders.write_json(folder / "manifest.json", manifest)
+        manifest = new_manifest(
+            spec.name, command_line, device=False, source_hash=source_hash(spec), warnings=list(warnings)
+        )
+    RunWriter(folder, manifest).end("failed", message)
 
 
 def run_together(
@@ -130,89 +133,71 @@ def _warn_of_failed_batch(folder: Path, error: str) -> None:
         "This run was computed alone, which is slower and can change the last digits, because computing it together with "
         f"others failed: {error}"
     )
-    folders.write_json(folder / "manifest.json", manifest)
+    RunWriter(folder, manifest).update()
 
 
 def _run_merged(
     specs: Mapping[str, Spec], runs: Path, missing: Sequence[str], command_line: list[str] | None
 ) -> dict[str, str]:
     """Compute the runs that can be batched. Return, by run id, the errors that prevented a run from being batched."""
-    shared, prepared, told = Shared(), dict[str, Prepared](), {key: list[str]() for key in specs}
-    errors, warning_kinds = dict[str, str](), dict[str, str]()
+    shared, setups, manifests, errors = Shared(), dict[str, list[Setup]](), {}, dict[str, str]()
     with precision(next(iter(specs.values()))):
         for key, spec in specs.items():
             try:
-                with keeping_warnings(told[key], warning_kinds, aloud=False):
-                    prepared[key] = prepare_run(spec, shared)
+                manifests[key] = new_manifest(spec.name, command_line, **fingerprints(spec))
+                with keeping_warnings(manifests[key], aloud=False):
+                    setups[key] = with_events(build_setups(spec, shared))
             except Exception as error:
                 errors[key] = described(error)
-        kinds = {key: [kind_of(one, name) for name in one.algorithms] for key, one in prepared.items()}
-        for members in alike(kinds):
-            if len(members) > 1 and set(members) & set(missing):
-                try:
-                    batch = {key: prepared[key] for key in members}
-                    _run_batch(batch, runs, missing, command_line, told, warning_kinds)
-                except Exception as error:
-                    errors |= dict.fromkeys(members, described(error))
+        for members in alike({key: list(map(kind_of, own)) for key, own in setups.items()}):
+            if len(members) < 2 or not set(members) & set(missing):
+                continue
+            try:
+                place = folders.no_link(folders.no_link(runs.parent / "checkpoint") / members[0])
+                results = _run_batch({key: setups[key] for key in members}, manifests, place)
+                for key in (key for key in results if key in missing):
+                    manifests[key]["merged_with"] = [other for other in members if other != key]
+                    _write_member(runs / key, manifests[key], specs[key], setups[key], results[key])
+                shutil.rmtree(place, ignore_errors=True)
+            except Exception as error:
+                errors |= dict.fromkeys(members, described(error))
     return errors
 
 
 def _run_batch(
-    prepared: Mapping[str, Prepared],
-    runs: Path,
-    missing: Sequence[str],
-    command_line: list[str] | None,
-    told: Mapping[str, list[str]],
-    warning_kinds: dict[str, str],
-) -> None:
-    """Compute all, and write those that are missing and did not diverge."""
-    members, first = list(prepared), next(iter(prepared.values()))
-    place = folders.no_link(folders.no_link(runs.parent / "checkpoint") / members[0])
+    setups: Mapping[str, Sequence[Setup]], manifests: Mapping[str, dict[str, Any]], place: Path
+) -> dict[str, list[Result]]:
+    """Compute the runs of a batch, with checkpoints in ``place``. Return the results of those whose states stayed finite."""
     place.mkdir(parents=True, exist_ok=True)
-    checkpoints, start = Checkpoints(place), folders.now()
-    results: dict[str, dict[str, Result]] = {key: {} for key in members}
-    diverged: set[str] = set()
-    for name in first.algorithms:
-        batch = [(one, name) for one in prepared.values()]
-        simulation = together(batch, name)
-        with contextlib.suppress(InvalidInput):  # damaged, or of another installation: from the beginning
+    checkpoints, results, failed = Checkpoints(place), {key: list[Result]() for key in setups}, set[str]()
+    for batch in zip(*setups.values(), strict=True):
+        simulation = together(batch, batch[0].name)
+        with contextlib.suppress(
+            InvalidInput
+        ):  # A damaged checkpoint only means that the batch starts again.
             checkpoints.restore(simulation)
-        simulation.run(after_step=partial(checkpoints.after_step, simulation))
-        wall_s = {stage: value / len(members) for stage, value in simulation.wall_s.items()}
-        for (key, one), outcome in zip(prepared.items(), outcomes(simulation, batch), strict=True):
-            own = wall_s | {"timeline": one.wall_s.get(name, 0.0)}
-            results[key][name] = dataclasses.replace(outcome.result(), wall_s=own)
-            if outcome.divergence_warning:
-                warning_kinds[outcome.divergence_warning] = warning_kind(DivergenceWarning)
-            diverged |= {key} if outcome.bad.any() else set()
-        simulation = None  # its state goes before the next one comes
-    provenance = folders.provenance(command_line)
-    for key, one in prepared.items():
-        if key not in missing or key in diverged:
-            continue
-        folder, own = runs / key, results[key]
-        told[key].extend(text for result in own.values() for text in result.warnings if text not in told[key])
-        manifest = {
-            "status": "running",
-            "name": one.spec.name,
-            "start": start,
-            "end": None,
-            **provenance,
-            **fingerprints(one.spec),
-            "spec_hash": spec_hash(one),
-            **one.pairing,
-            "steps": one.steps,
-            "merged_with": [other for other in members if other != key],
-            "wall_s": {name: result.wall_s for name, result in own.items()},
-            "error": None,
-            "warnings": told[key],
-            "warning_kinds": {text: warning_kinds.get(text, "other") for text in told[key]},
-        }
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir()
-        write_inputs(folder, manifest, one)
-        write_metrics(folder, {name: result.metrics for name, result in own.items()})
-        with keeping_warnings(told[key], aloud=False):  # no pictures: they take longer than such a run
-            folders.write_json(folder / "summary.json", summarise(one, own))
-        folders.write_json(folder / "manifest.json", manifest | {"status": "finished", "end": folders.now()})
-    shutil.rmtree(place, ignore_errors=True)
+        run_to_end(simulation, after_step=partial(checkpoints.after_step, simulation))
+        wall_s = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
+        for key, outcome in zip(setups, outcomes(simulation, batch), strict=True):
+            own = wall_s | {"timeline": outcome.setup.events_wall_s}
+            results[key].append(dataclasses.replace(outcome.result(), wall_s=own))
+            if message := outcome.divergence_warning:
+                manifests[key]["warnings"].append(message)
+                manifests[key]["warning_kinds"][message] = warning_kind(DivergenceWarning)
+            if outcome.bad.any():
+                failed.add(key)
+        simulation = outcome = None  # Its state is freed before the next one is allocated.
+    return {key: own for key, own in results.items() if key not in failed}
+
+
+def _write_member(
+    folder: Path, manifest: dict[str, Any], spec: Spec, setups: Sequence[Setup], results: Sequence[Result]
+) -> None:
+    """Write the folder of one run of a batch. It has no figures, which would take longer than the run."""
+    shutil.rmtree(folder, ignore_errors=True)
+    record = spec.record_object()
+    with RunWriter.create(folder, manifest) as writer:
+        write_inputs(writer, spec, setups)
+        for result in results:
+            writer.write_result(result, record.final)
+        writer.write_summary(with_target(results, record))

@@ -34,15 +34,15 @@ class Checkpoints:
             ended = time.perf_counter()
             self.due_s = ended + max(self.every_s, 10 * (ended - began))
 
-    def restore(self, simulation: Simulation) -> None:
-        """Take up a run where its checkpoint left it, if it has one, with the wall time it has taken so far.
+    def restore(self, simulation: Simulation) -> bool:
+        """Restore a run and its wall times from its checkpoint, and return whether there is one.
 
         Raises:
             InvalidInput: the checkpoint is damaged, or of another run.
         """
         path = self._path(simulation)
         if not path.exists():
-            return
+            return False
         arrays = folders.read_arrays(path, "checkpoint")
         try:
             simulation.restore(arrays)
@@ -51,6 +51,7 @@ class Checkpoints:
         except (InvalidInput, KeyError, ValueError, TypeError, IndexError) as error:
             advice = f"({error}) {folders.BEGIN_AGAIN}"
             raise InvalidInput("checkpoint", str(path), "a checkpoint of this run", advice) from None
+        return True
 
     def _path(self, simulation: Simulation) -> Path:
         return self.folder / f"{simulation.name}.npz"

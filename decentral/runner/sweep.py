@@ -26,11 +26,12 @@ from decentral.errors import WARNING_KINDS, InvalidInput, InvalidInputs, without
 from decentral.progress import bar, say
 from decentral.results import folder as folders
 from decentral.results.sweep import FILE, Sweep, is_sweep, read, status_of
+from decentral.results.writer import keeping_warnings
 from decentral.runner.batch import precision, run_together, write_failure
 from decentral.runner.executors import Executor, carry_out, executor_from
 from decentral.runner.interrupt import interruptible
-from decentral.runner.run import keeping_warnings
-from decentral.spec.build import Shared, Size, check
+from decentral.simulation.memory import Size
+from decentral.spec.build import Shared, build_setups
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import Spec, validate
 
@@ -176,12 +177,13 @@ def plan_sweep(
                 continue
             specs[key], given[key], (status[key], _) = spec, point, status_of(folder / "runs" / key)
             if key not in known or status[key] != "finished":
-                heard, kinds = list[str](), dict[str, str]()
-                with keeping_warnings(heard, kinds, aloud=False), precision(spec):
+                heard: dict[str, Any] = {}
+                with keeping_warnings(heard, aloud=False), precision(spec):
                     # As in a single run, events are streamed except during tuning and on several devices.
                     stream = spec.devices is None and spec.tune is None
-                    sizes[key] = check(_first_trial(spec), shared, stream=stream)
-                _warn(key, point, {"warnings": heard, "warning_kinds": kinds}, told)
+                    setups = build_setups(_first_trial(spec), shared, may_stream=stream, dry=True)
+                sizes[key] = {setup.name: setup.size for setup in setups if setup.size}
+                _warn(key, point, heard, told)
         except InvalidInput as error:
             for words in getattr(error, "problems", [str(error)]):
                 wrong.setdefault(words, []).append(point)

@@ -7,29 +7,26 @@ events and mini-batches. Points that differ in more than numbers (a count of loc
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import math
 import time
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.config.grid import on_edge, points
-from decentral.errors import GridEdgeWarning, RunFailed
+from decentral.errors import GridEdgeWarning, RunFailed, RunWarning
+from decentral.results import folder as folders
+from decentral.results.writer import RunWriter
 from decentral.simulation.batch import alike, kind_of, outcomes, together
-from decentral.simulation.memory import check_memory
-from decentral.simulation.simulation import Simulation
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.events import with_events
+from decentral.simulation.setup import Setup
+from decentral.spec.build import build_setups
+from decentral.spec.spec import Spec
 from decentral.spec.tune import deciding
-
-if TYPE_CHECKING:
-    from decentral.spec.build import Prepared
-    from decentral.spec.spec import Spec
-
-
-# -- running -----------------------------------------------------------------------------------------------------------
 
 
 def trials_of(spec: Spec) -> Spec:
@@ -52,59 +49,96 @@ def trials_of(spec: Spec) -> Spec:
     )
 
 
-class TrialRun(NamedTuple):
-    """Some points of an algorithm's grid, each on all tuning seeds, as one simulation."""
-
-    algorithm: str
-    trials: list[tuple[Prepared, str]]
-    simulation: Simulation
-
-
-def trial_runs(spec: Spec, trials: Prepared, done: Iterable[str] = ()) -> Iterator[TrialRun]:
-    """The runs of all trials: the first one is made now, the others when their turn comes.
+def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, list[list[Setup]]]:
+    """Set up all tuning trials, with their events. Nothing is run.
 
     Args:
-        spec: with the grids.
-        trials: what was prepared from :func:`trials_of`.
-        done: algorithms that are tuned already.
+        spec: A spec with a ``[tune]`` table.
+        done: The algorithms that are tuned already.
+
+    Returns:
+        For each algorithm that is still to be tuned, its trials in batches that can be computed as one simulation.
 
     Raises:
-        InvalidInput: too large for the memory, or no such metric.
+        InvalidInput: A trial is invalid, or a batch does not fit into memory.
     """
-    tune, batches = spec.tune_object(), []
-    assert tune is not None
+    trials = trials_of(spec)
+    # Every trial would repeat what the run with the chosen values reports once.
+    with warnings.catch_warnings(action="ignore", category=RunWarning):
+        setups = {setup.name: setup for setup in with_events(build_setups(trials))}
+    batches = {}
     for name, grid in spec.grids().items():
         if name not in done:
-            titles = [_title(name, point) for point in points(grid)]
-            batches += [(name, members) for members in alike({one: kind_of(trials, one) for one in titles})]
-    for _, members in batches:
-        first, replicas = members[0], len(members) * trials.spec.seeds
-        run = dataclasses.replace(trials.conditions[first], seeds=range(replicas))
-        data_sets = replicas if trials.spec.drawn_per_seed("problem") else 1
-        check_memory(
-            run, trials.networks[first][0], trials.problems[0], trials.algorithms[first][0], data_sets
+            kinds = {
+                title: kind_of(setups[title]) for title in (_title(name, point) for point in points(grid))
+            }
+            batches[name] = [[setups[title] for title in titles] for titles in alike(kinds)]
+    for batch in (batch for own in batches.values() for batch in own):
+        replicas = len(batch) * trials.seeds
+        batch[0].checked_size(replicas, replicas if trials.drawn_per_seed("problem") else 1)
+    tune = spec.tune_object()
+    assert tune is not None
+    if (metric := tune.metric or spec.record.target_metric or "").startswith("test_"):
+        warnings.warn(
+            f"tune.metric = {metric!r}: held-out samples decide that are then reported, unless every seed draws its own split. "
+            "Decide by loss.",
+            stacklevel=2,
         )
+    if batches:  # A simulation checks more than a setup does, and no folder exists yet.
+        name, (batch, *_) = next(iter(batches.items()))
+        deciding(tune, spec.record_object(), together(batch, name).metric_names())
+    return batches
 
-    def made(name: str, members: list[str]) -> TrialRun:
-        batch = [(trials, title) for title in members]
-        simulation = together(batch, f"tuning {name}")
-        deciding(tune, trials.record, simulation.metric_names())
-        return TrialRun(name, batch, simulation)
 
-    later = itertools.starmap(made, batches)
-    return itertools.chain([next(later)] if batches else [], later)
+def tuned(
+    spec: Spec,
+    trials: Mapping[str, Sequence[Sequence[Setup]]],
+    done: Mapping[str, Any],
+    writer: RunWriter,
+    *,
+    progress: bool,
+) -> Spec:
+    """Run the tuning trials and return the spec with the best values. ``tuning.json`` is updated after each algorithm.
+
+    Args:
+        spec: A spec with a ``[tune]`` table.
+        trials: What :func:`trial_setups` returned.
+        done: The entries of ``tuning.json`` for the algorithms that are tuned already.
+        writer: The writer of the run folder.
+        progress: Whether to show progress bars.
+
+    Raises:
+        RunFailed: Every trial of an algorithm diverged.
+    """
+    tune, entries = spec.tune_object(), dict(done)
+    assert tune is not None
+    record = {
+        "spec": spec.as_dict(),
+        "seeds": trials_of(spec).seed_list,
+        "target": tune.target,
+        "algorithms": entries,
+    }
+    folders.write_json(writer.path / "tuning.json", record)
+    for name, batches in trials.items():
+        entries[name] = tune_algorithm(spec, name, batches, progress=progress)
+        folders.write_json(writer.path / "tuning.json", record)
+    writer.manifest["tuning_wall_s"] = {name: entries[name]["wall_s"] for name in spec.grids()}
+    return spec.at({name: entries[name]["chosen"] for name in spec.grids()})
 
 
 def _title(name: str, point: Mapping[str, Any]) -> str:
     return f"{name} ({', '.join(f'{key} = {value}' for key, value in point.items())})"
 
 
-def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = False) -> dict[str, Any]:
+def tune_algorithm(
+    spec: Spec, name: str, batches: Sequence[Sequence[Setup]], *, progress: bool = False
+) -> dict[str, Any]:
     """Run one algorithm's trials and choose.
 
     Args:
         spec: with the grids.
-        runs: the runs of one algorithm's trials.
+        name: The name of the algorithm.
+        batches: Its trials, as :func:`trial_setups` returns them.
         progress: show progress bars.
 
     Returns:
@@ -117,13 +151,14 @@ def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = Fal
         RunFailed: every trial diverged.
     """
     began = time.perf_counter()
-    tune, name, metric, side = spec.tune_object(), "", "", ""
+    tune, metric, side = spec.tune_object(), "", ""
     assert tune is not None
     measured: dict[str, dict[str, Any]] = {}
-    for run in runs:
-        name = run.algorithm
-        run.simulation.run(progress=progress)
-        for (_, title), outcome in zip(run.trials, outcomes(run.simulation, run.trials), strict=True):
+    for batch in batches:
+        simulation = together(batch, f"tuning {name}")
+        deciding(tune, spec.record_object(), simulation.metric_names())
+        run_to_end(simulation, progress=progress)
+        for outcome in outcomes(simulation, batch):
             metrics = outcome.metrics()
             metric, side = deciding(tune, spec.record_object(), metrics)
             found = {"final": metrics[metric][:, -1]}
@@ -138,7 +173,7 @@ def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = Fal
                 for key, values in found.items()
             }
             missing, mean = missing_and_mean(list(entry.values())[-1])
-            measured[title] = entry | {"score": None if missing else mean}
+            measured[outcome.setup.name] = entry | {"score": None if missing else mean}
     grid = spec.grids()[name]
     trials = [{"values": point, **measured[_title(name, point)]} for point in points(grid)]
     sign = 1 if side == "below" else -1
@@ -167,6 +202,3 @@ def tune_algorithm(spec: Spec, runs: Iterable[TrialRun], *, progress: bool = Fal
         "metric": metric, "direction": side, "trials": trials, "chosen": chosen, "edge": bool(edges), "edges": list(edges),
         "wall_s": time.perf_counter() - began,
     }  # fmt: skip
-
-
-# -- drawing -----------------------------------------------------------------------------------------------------------

@@ -2,38 +2,30 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Hashable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import jax
 import numpy as np
 
 from decentral.cost.simulated_cluster import Projected
-from decentral.engine.trace import Trace, merge
+from decentral.engine.trace import merge
 from decentral.simulation.initial_state import step_weights
 from decentral.simulation.outcome import Outcome
+from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
-
-if TYPE_CHECKING:
-    from decentral.spec.build import Prepared
 
 Key = TypeVar("Key", bound=Hashable)
 
 
-def trace_of(prepared: Prepared, name: str) -> Trace:
-    """An algorithm's events, all of them; of what is merged they are kept."""
-    trace = prepared.traces[prepared.trace_of[name]]
-    assert isinstance(trace, Trace)
-    return trace
-
-
-def kind_of(prepared: Prepared, name: str) -> tuple:
+def kind_of(setup: Setup) -> tuple:
     """Return what the runs of an algorithm must have in common to be computed as replicas of one simulation.
 
     This has to include everything that :class:`Simulation` reads from its first replica alone, or decides for all replicas
     at once, unless it follows from the problem or the record table, which the callers keep equal.
     """
-    trace, networks, algorithms = trace_of(prepared, name), prepared.networks[name], prepared.algorithms[name]
+    trace, networks, algorithms = setup.trace, setup.networks, setup.algorithms
     network = networks[0]
     unequal = network.cluster is not None and network.cluster.unequal
     clock = network.time_unit_s, unequal, trace.duration_s is None
@@ -58,28 +50,23 @@ def alike(kinds: Mapping[Key, Any]) -> list[list[Key]]:
     return [members for _, members in groups]
 
 
-def together(runs: Sequence[tuple[Prepared, str]], name: str) -> Simulation:
-    """One simulation of several runs, each with all its seeds; one that diverges spares the others.
+def together(setups: Sequence[Setup], name: str) -> Simulation:
+    """Return one simulation of several runs of one kind, each with all its seeds. It tolerates divergence."""
 
-    Args:
-        runs: what was prepared, and which of its algorithms.
-        name: of the simulation.
-    """
-    return Simulation(
-        merge([trace_of(*run) for run in runs]),
-        [problem for prepared, _ in runs for problem in prepared.problems],
-        [algorithm for prepared, own in runs for algorithm in prepared.algorithms[own]],
-        network=[network for prepared, own in runs for network in prepared.networks[own]],
-        record=runs[0][0].record,
-        name=name,
-        tolerant=True,
-    )
+    def joined(field: str) -> tuple:
+        return tuple(item for setup in setups for item in getattr(setup, field))
+
+    batch = dataclasses.replace(
+        setups[0], name=name, events=merge([setup.trace for setup in setups]), events_wall_s=0.0, warnings=(), devices=None,
+        record=dataclasses.replace(setups[0].record, final="none"),
+        **{field: joined(field) for field in ("seeds", "problems", "networks", "algorithms")},
+    )  # fmt: skip
+    return Simulation(batch, tolerant=True)
 
 
-def outcomes(simulation: Simulation, runs: Sequence[tuple[Prepared, str]]) -> Iterator[Outcome]:
-    """What each of the runs of :func:`together` came to, as if it had run by itself."""
+def outcomes(simulation: Simulation, setups: Sequence[Setup]) -> Iterator[Outcome]:
+    """Yield the outcome of each run in a simulation that :func:`together` returned."""
     first = 0
-    for prepared, name in runs:
-        trace = trace_of(prepared, name)
-        yield Outcome(simulation, first, trace, prepared.trace_warnings[name])
-        first += len(trace.replicas)
+    for setup in setups:
+        yield Outcome(simulation, first, setup)
+        first += len(setup.seeds)

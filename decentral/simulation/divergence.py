@@ -5,21 +5,17 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
+from decentral.algorithm import Algorithm
 from decentral.errors import RunFailed
+from decentral.protocol import Network
 from decentral.results.result import Result
 from decentral.simulation.sharding import fetched
 from decentral.timing import Faults
-from decentral.topology.nodes import worker_name
-
-if TYPE_CHECKING:
-    from decentral.algorithm import Algorithm
-    from decentral.protocol import Network
-    from decentral.simulation.simulation import Simulation
 
 GROWTH = 1e3
 """The factor by which an error must grow for its run to count as diverged."""
@@ -47,34 +43,6 @@ class Diverged(RunFailed):
     def __getstate__(self) -> dict[str, Any]:
         # The session holds the problem, whose functions are often closures and cannot be pickled.
         return super().__getstate__() | {"result": dataclasses.replace(self.result, session=None)}
-
-
-def diverged(run: Simulation) -> Diverged:
-    """The error for a run in which some replica is bad, at the record that is due or at the end."""
-    sizes = magnitude(run.held())
-    model = int(np.argmax(np.where(np.repeat(run.bad, run.models), sizes, -1.0)))
-    replica, worker = run.trace.replicas[model // run.models], model % run.models
-    # A state that is finite still may be too large for its loss, a sum of squares.
-    what = "too large for a finite loss" if np.isfinite(sizes[model]) else "NaN or infinite"
-    records = len(run.recorded)
-    since_s = run.times_s[model // run.models, records - 1] if records else 0.0
-    at_end = records == len(run.events)
-    time_s = float(replica.horizon_s if at_end else run.times_s[model // run.models, records])
-    whose = {
-        "worker": worker_name(replica.labels, worker),
-        "server": "the server",
-        "stage": f"pipeline {worker}",
-    }[run.holder]
-    index = model // run.models
-    return Diverged(
-        f"{run.name}: the state of {whose} (seed {replica.seed}) became {what} between {since_s:.6g} and {time_s:.6g} s. "
-        + remedy(run.algorithms[index], run.networks[index], run.holder),
-        len(run.trace) if at_end else int(run.events[records]),
-        time_s,
-        worker,
-        replica.seed,
-        run.result(),
-    )
 
 
 def remedy(algorithm: Algorithm, network: Network | None, holder: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import jax
 
@@ -11,8 +12,8 @@ from decentral.engine.stream import window_events
 from decentral.errors import InvalidInput, check_integer
 from decentral.host_memory import available_bytes
 from decentral.problem import Problem
-from decentral.protocol import Network
-from decentral.simulation.conditions import Conditions
+from decentral.protocol import Network, Protocol, Recorded, Stop, Time
+from decentral.simulation.record import Record
 from decentral.simulation.shapes import size_of
 from decentral.timing.compute import MOST_EVENTS
 
@@ -26,36 +27,70 @@ COPIES = 3
 """Copies of every stored array to allow for: the array itself, temporaries of a step or a record, and a checkpoint."""
 
 
+class Size(NamedTuple):
+    """The expected size of one algorithm's run: the events of all seeds, and the bytes of memory."""
+
+    events: float
+    memory_bytes: float
+
+
+def can_stream(protocol: Protocol, record: Record, network: Network) -> bool:
+    """Return whether the events of a run can be generated and executed window by window."""
+    # The utilization of optical units is computed from the whole trace.
+    return not record.trace and network.demand.service is None and hasattr(protocol, "stream")
+
+
+def expected_events(protocol: Protocol, stop: Stop, network: Network, n: int) -> float:
+    """Return the expected events of one seed with ``n`` workers. An event with many gradients counts once for each."""
+    if isinstance(protocol, Recorded):
+        return float(len(protocol.trace))
+    rate = n * network.gradients_per_s
+    if not rate:  # The workers only gossip.
+        return n * network.exchanges_per_s / 2 * (stop.time_s if isinstance(stop, Time) else 0.0)
+    gradients = rate * stop.time_s if isinstance(stop, Time) else stop.gradients
+    return gradients * max(1.0, protocol.events_per_gradient(network))
+
+
 def check_memory(
-    run: Conditions,
+    protocol: Protocol,
+    stop: Stop,
+    record: Record,
     network: Network,
+    *,
+    replicas: int = 1,
+    may_stream: bool = False,
+    n: int | None = None,
     problem: Problem | None = None,
     algorithm: Algorithm | None = None,
     data_sets: int = 1,
-    *,
-    n: int | None = None,
-) -> float:
-    """Refuse a run that needs more memory than there is, before its events are drawn and its state is made.
+) -> Size:
+    """Check that a run fits into memory, before its events are generated and its state is allocated.
 
     Gradients and messages in flight depend on the events. :func:`check_banks` counts them once the events are known.
 
     Args:
-        run: its conditions.
-        network: the first seed's clocks.
-        problem: the first seed's; None: it is not built yet, and only what does not depend on it is looked at.
-        algorithm: what runs on it.
-        data_sets: how many different problems the seeds have between them.
-        n: workers of one seed, where ``network`` has others with the same clocks.
+        protocol: The protocol of the run.
+        stop: Its stop condition.
+        record: Its recording options.
+        network: The rates of its first seed.
+        replicas: The number of seeds.
+        may_stream: Whether the caller can work without the whole trace.
+        n: The number of workers per seed, if it differs from that of ``network``.
+        problem: The problem of the first seed. Without it, states and data are not counted.
+        algorithm: The algorithm with resolved step sizes.
+        data_sets: The number of different problems among the seeds.
 
     Returns:
-        The bytes it is expected to need.
+        The expected number of events and bytes.
 
     Raises:
-        InvalidInput: the machine has less memory; more workers or events than have a number.
+        InvalidInput: The machine has too little free memory, or there are more workers or events than can be indexed.
     """
     n = network.topology.n if n is None else n
-    workers, events, records = n * len(run.seeds), run.expected_events(network, n), run.record.number
-    held = min(events, window_events(workers)) if run.windowed(network) else events
+    workers, records = n * replicas, record.number
+    events = replicas * expected_events(protocol, stop, network, n)
+    is_streamed = may_stream and can_stream(protocol, record, network)
+    held = min(events, window_events(workers)) if is_streamed else events
     parts = {
         f"a graph of {n:,} workers": BYTES_PER_WORKER * n,
         f"{events:.3g} events": BYTES_PER_EVENT * held,
@@ -63,19 +98,19 @@ def check_memory(
     }
     if problem is not None and algorithm is not None:
         params = jax.eval_shape(problem.initial, jax.random.key(0))
-        state = jax.eval_shape(algorithm.resolve(problem, network).init, params, jax.random.key(0))
+        state = jax.eval_shape(algorithm.init, params, jax.random.key(0))
         parts[f"the state of {workers:,} workers"] = (
             COPIES * workers * size_of(state) / problem.workers_per_model
         )
         # The problem's own arrays, and the run's.
         parts["data"] = 2 * data_sets * size_of(problem.shards)
     advice = "Use fewer workers, seeds or events, or smaller parameters. (Events need not be kept: record.trace = false.)"
-    needed = _require_memory(parts, advice)
+    needed = require_memory(parts, advice)
     check_integer("topology.n * seeds", workers, maximum=MOST_EVENTS)
     if events > MOST_EVENTS:
         advice = "Stop earlier, or take fewer workers or slower clocks."
         raise InvalidInput("stop", f"about {events:.3g} events", f"at most {MOST_EVENTS:,}", advice)
-    return needed
+    return Size(events, needed)
 
 
 def check_banks(
@@ -100,10 +135,10 @@ def check_banks(
         "Use fewer workers or seeds, or smaller parameters. If messages pile up on slow links, send fewer of them, "
         "raise the bandwidth or stop earlier."
     )
-    _require_memory(parts, advice)
+    require_memory(parts, advice)
 
 
-def _require_memory(parts: Mapping[str, float], advice: str) -> float:
+def require_memory(parts: Mapping[str, float], advice: str) -> float:
     """Return the total of ``parts`` in bytes, or raise an error that lists the largest if it exceeds the free memory."""
     needed, available, gib = sum(parts.values()), available_bytes(), 2**30
     if needed > available:

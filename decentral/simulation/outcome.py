@@ -1,49 +1,56 @@
-"""What a run comes to, up to its last record: counts, metrics and constants."""
+"""Assembly of a :class:`~decentral.Result` from a simulation: metrics, counters, summary values and final models."""
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from functools import cached_property, partial
+from typing import Any
 
 import jax
 import numpy as np
 
+from decentral.algorithm import Algorithm
+from decentral.analysis.activity import summary_of
+from decentral.analysis.link_load import link_load
 from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
+from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.cost.simulated_cluster import Projected
+from decentral.engine.arrays import wrap_keys
+from decentral.engine.metrics import DECIDING, require_direction
 from decentral.engine.ops import EXCHANGE
 from decentral.engine.plan import assign_slots
-from decentral.engine.stream import count_events
+from decentral.engine.stream import Stream, count_events
 from decentral.engine.trace import Trace
-from decentral.protocol import Demand
-from decentral.results.result import Result, Session
+from decentral.protocol import Demand, Network
+from decentral.results.model import FinalModels
+from decentral.results.result import Info, Result, Session
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, magnitude, remedy
-from decentral.simulation.gradient_time import optimizer_costs
-from decentral.simulation.initial_state import unequal_samples
+from decentral.simulation.environment import optimizer_costs
+from decentral.simulation.events import has_graph_constants
+from decentral.simulation.fingerprint import Fingerprint, problem_hash
+from decentral.simulation.initial_state import stack_algorithms, unequal_samples
+from decentral.simulation.record import Record
+from decentral.simulation.setup import Setup, hyperparameters
 from decentral.simulation.sharding import fetched
-
-if TYPE_CHECKING:
-    from decentral.simulation.simulation import Simulation
+from decentral.simulation.simulation import Simulation
 
 
 class Outcome:
-    """A run up to its last record; or some of its replicas, as if they had run by themselves.
+    """A view of a simulation up to its last record, or of one run in a batch as if it had run alone.
 
-    Wall times, and rows and their fill, are those of the whole.
+    Wall times and the statistics of batching are those of the whole simulation.
 
     Args:
-        run: the run.
-        first: the first of its replicas that are meant.
-        trace: the events of these; None: the whole run.
-        trace_warnings: The warnings about ``trace``, if that is given.
+        run: The simulation.
+        first: The index of the first replica of ``member``.
+        member: The setup of one run in the batch, or None for the whole simulation.
     """
 
-    def __init__(
-        self, run: Simulation, first: int = 0, trace: Trace | None = None, trace_warnings: Sequence[str] = ()
-    ) -> None:
-        self.run = run
-        self.trace_warnings = run.trace_warnings if trace is None else trace_warnings
+    def __init__(self, run: Simulation, first: int = 0, member: Setup | None = None) -> None:
+        self.run, self.setup = run, member or run.setup
+        trace = None if member is None else member.trace
         self.trace = run.trace if trace is None else trace
         self.mine = mine = slice(first, first + len(self.trace.replicas))
         self.problems, self.algorithms = run.problems[mine], run.algorithms[mine]
@@ -68,7 +75,7 @@ class Outcome:
     def _growths(self) -> list[Growth | None]:
         """For each replica, what grew by orders of magnitude while staying finite. An unfinished run is not judged."""
         run = self.run
-        if not run.done or not run.recorded:
+        if not run.done or run.has_diverged or not run.recorded:
             return [None] * len(self.trace.replicas)
         before, after = (
             [run.unrecorded[end]] if end in run.unrecorded else [] for end in ("initial", "final")
@@ -103,13 +110,13 @@ class Outcome:
             + remedy(self.algorithms[k], self.networks[k], self.run.holder)
         )
 
-    def metrics(self) -> dict[str, np.ndarray]:
-        """What was recorded so far, ``(seeds, records)`` each; the state is not asked."""
-        recorded = self.run.recorded
+    def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
+        """Return the metrics from record ``first`` to the latest one, each of shape ``(seeds, records)``."""
+        recorded, chosen = self.run.recorded[first:], slice(first, len(self.run.recorded))
         records = len(recorded)
-        metrics = {"time_s": self.times_s[:, :records].copy()}
-        for name, values in self._counts().items():
-            metrics[name] = values[:, :records]
+        metrics = {"time_s": self.times_s[:, chosen].copy()}
+        for name, values in self._counts.items():
+            metrics[name] = values[:, chosen].copy()
         if not self._in_pairs:
             del metrics["exchanges"]  # none is no measure of what was sent otherwise
         per_message = self.algorithms[0].gradients_per_message
@@ -128,38 +135,70 @@ class Outcome:
         return metrics
 
     def result(self) -> Result:
-        """All of it."""
-        run, held = self.run, self.run.held()
+        """Return the result up to the last record. :func:`with_target` adds its time to target."""
+        run, setup, held, elapsed = self.run, self.setup, self.run.held(), self.run.elapsed_at_end()
         if self.trace is not run.trace:
             models = slice(self.mine.start * run.models, self.mine.stop * run.models)
-            held = jax.tree.map(lambda leaf: leaf[models], held)
-        kept = run.stream is None
-        accounts = accounts_of(self.trace, self.networks) if kept else ()
-        units = [[unit._asdict() for unit in of_seed] for of_seed in accounts]
+            held, elapsed = jax.tree.map(lambda leaf: leaf[models], (held, elapsed))
+        final, like = (
+            fetched(held),
+            jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), held),
+        )
+        trace = self.trace if run.record.trace and run.stream is None else None
+        session = Session(
+            # The events are left out so that a trace which is not kept can be freed.
+            setup=dataclasses.replace(setup, events=None),
+            trace=trace,
+            states=run.states,
+            final=final,
+            models=partial(_final_models, self.algorithms, final, like, elapsed),
+            checkpoint=self._checkpoint(),
+            link_load=None if trace is None or setup.protocol is None else partial(_link_load, setup),
+        )
         return Result(
-            run.name,
-            tuple(replica.seed or 0 for replica in self.trace.replicas),
+            setup.name,
+            setup.seeds,
             self.metrics(),
-            self._constants() | ({"units": units} if units else {}),
+            self._info(),
             dict(run.wall_s),
             problem=self.problems[0].name,
             topology="" if self.networks[0] is None else self.networks[0].topology.name,
-            session=Session(
-                self.algorithms,
-                self.problems,
-                run.protocol,
-                self.trace if run.record.trace and kept else None,
-                run.states,
-                fetched(held),
-                self.networks,
-            ),
+            session=session,
         )
+
+    def _checkpoint(self) -> partial | None:
+        """Return a function that gives the arrays from which the run can be extended, or None if it cannot be."""
+        run = self.run
+        if self.trace is not run.trace or run.bad.any() or not run.done or run.record.final != "checkpoint":
+            return None
+        if run.record.trace:
+            return partial(_with_fingerprint, run.state_arrays(), run.fingerprint())
+        return partial(dict, _with_fingerprint(run.state_arrays(), run.fingerprint()))
+
+    def _info(self) -> Info:
+        """Return the summary values. Those that take time are computed when they are first read."""
+        trace, values = self.trace, self._constants()
+        accounts = accounts_of(trace, self.networks) if self.run.stream is None else ()
+        if units := [[unit._asdict() for unit in of_seed] for of_seed in accounts]:
+            values["units"] = units
+        deferred = {
+            ("hyper_parameters",): partial(_hyperparameters, self.algorithms),
+            ("problem_hash",): partial(_problem_hash, self.problems),
+        }
+        of_events = {("trace_hash",): partial(_trace_hash, trace)}
+        if has_graph_constants(self.networks[0]):
+            of_events[_GRAPH_CONSTANTS] = partial(_graph_constants, trace, self.networks)  # type: ignore[index]
+        if self.run.record.trace:
+            return Info(values, deferred | of_events | {("timeline",): partial(_timeline, trace)})
+        # Deferring these would keep the trace in memory.
+        return Info(values | dict(Info({}, of_events)), deferred)
 
     @property
     def _in_pairs(self) -> bool:
         """Workers may exchange messages two by two."""
         return any(op.meeting == EXCHANGE.meeting for op in self.trace.ops)
 
+    @cached_property
     def _counts(self) -> dict[str, np.ndarray]:
         """What was done at each record: name -> float64 ``(replicas, records)``."""
         trace, records = self.trace, len(self.events)
@@ -181,6 +220,7 @@ class Outcome:
         run, trace, network = self.run, self.trace, self.networks[0]
         rates = run.rates[self.mine]
         constants: dict[str, Any] = {
+            "workers": trace.n_workers,
             "events": len(trace),
             "counts": trace.counts,
             "message_bytes": run.message_bytes,
@@ -190,7 +230,7 @@ class Outcome:
             "memory_bytes": self._memory_bytes(),
             "time_unit_s": run.unit_s,
         }
-        if messages := [*self.trace_warnings, *filter(None, [self.divergence_warning])]:
+        if messages := [*self.setup.warnings, *filter(None, [self.divergence_warning])]:
             constants["warnings"] = messages
         if self.divergence_warning:
             constants["diverged_seeds"] = [trace.replicas[k].seed or 0 for k in np.flatnonzero(self.diverged)]
@@ -214,8 +254,6 @@ class Outcome:
                 "share_of_gradient": demand.optimizer_share,
                 "after_meeting_s": demand.optimizer_s,
             }
-        if not run.record.trace:
-            constants["trace_hash"] = list(trace.hashes)
         if run.plan is not None and run.stream is None:
             plan = run.plan
             constants["rows"] = {"count": plan.n_rows, "widths": list(plan.widths), "fill": plan.fill()}
@@ -243,3 +281,108 @@ class Outcome:
             error=size.get("error", 0),
         )
         return {"stages": held.tolist()}
+
+
+def with_target(results: Sequence[Result], record: Record) -> list[Result]:
+    """Return the results of one run with ``info["to_target"]``, the time and cost until a common target is reached.
+
+    The target is that of ``record``. By default it is the best level that every seed of every result reaches. Nothing is added
+    if no suitable metric was recorded, or if some seed never improved on its start.
+    """
+    available = [name for name in DECIDING if all(name in result.metrics for result in results)]
+    metric, level = record.target_metric or next(iter(available), None), record.target
+    if metric is None:
+        return list(results)
+    side = require_direction(metric, record.target_direction)
+    if level is None:
+        sign = 1 if side == "below" else -1
+        curves = [sign * curve for result in results for curve in result.metrics[metric]]
+        starts_s = np.concatenate([result.metrics["time_s"][:, 0] for result in results])
+        best = np.array([np.fmin.reduce(curve) for curve in curves])
+        worst = int(np.argmax(best))
+        if np.isnan(best[worst]) or (starts_s[worst] == 0 and curves[worst][0] == best[worst]):
+            return list(results)
+        level = float(sign * best[worst])
+    target = {"metric": metric, "target": level} | ({"direction": side} if record.target_direction else {})
+    return [
+        dataclasses.replace(
+            result, constants=Info(result.constants, {("to_target",): partial(_to_target, result, target)})
+        )
+        for result in results
+    ]
+
+
+def _to_target(result: Result, target: dict[str, Any]) -> dict[str, Any]:
+    axes = [axis for axis in AXES if axis in result.metrics]
+    return {
+        "to_target": target
+        | {axis: time_to_target_summary(result.time_to_target(**target, axis=axis)) for axis in axes}
+    }
+
+
+def _hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
+    of_seeds = [hyperparameters([algorithm]) for algorithm in algorithms]
+    return {"hyper_parameters": of_seeds[0] if all(one == of_seeds[0] for one in of_seeds) else of_seeds}
+
+
+def _problem_hash(problems: Sequence[Any]) -> dict[str, Any]:
+    return {"problem_hash": problem_hash(problems)}
+
+
+def _trace_hash(trace: Trace | Stream) -> dict[str, Any]:
+    return {"trace_hash": list(trace.hashes)}
+
+
+def _timeline(trace: Trace) -> dict[str, Any]:
+    return {"timeline": summary_of(trace)}
+
+
+_GRAPH_CONSTANTS = ("chi_1", "realised_chi_1", "chi_2", "realised_chi_2")
+
+
+def _graph_constants(trace: Trace | Stream, networks: Sequence[Network]) -> dict[str, Any]:
+    """Return chi_1 and chi_2 of each seed, as assumed and as the exchanges happened."""
+    realised = [trace.realised_topology(network.time_unit_s, index) for index, network in enumerate(networks)]
+    found: dict[str, Any] = {}
+    for constant in ("chi_1", "chi_2"):
+        found[constant] = [getattr(network, constant) for network in networks]
+        found[f"realised_{constant}"] = [None if one is None else getattr(one, constant) for one in realised]
+    return found
+
+
+def _link_load(setup: Setup) -> dict[str, np.ndarray]:
+    """Return the first seed's load per link. A report could not derive the capacities without running the spec's code."""
+    load = link_load(setup.trace.replica(0), setup.protocol, setup.networks[0])
+    return {field: np.asarray(value) for field, value in load._asdict().items()}
+
+
+def _with_fingerprint(arrays: dict[str, np.ndarray], fingerprint: Fingerprint) -> dict[str, np.ndarray]:
+    return arrays | fingerprint.arrays()
+
+
+def _final_models(
+    algorithms: Sequence[Algorithm], states: Any, like: Any, elapsed: np.ndarray
+) -> FinalModels:
+    """Return every worker's parameters at the end of the run, as the metrics see them.
+
+    Args:
+        algorithms: The algorithm of each seed.
+        states: The stored states of all models, with random keys as plain data.
+        like: Their shapes and dtypes, with typed random keys.
+        elapsed: The time ``(models,)`` for which each state still has to flow.
+    """
+    count, of_seeds = len(elapsed) // len(algorithms), []
+    # The result may be read outside the context in which the run had 64 bits.
+    with jax.enable_x64(
+        any(np.dtype(leaf.dtype).itemsize == 8 for leaf in jax.tree.leaves((states, elapsed)))
+    ):
+        for k, algorithm in enumerate(algorithms):
+            own, rest = jax.tree.map(lambda leaf, k=k: leaf[k * count : (k + 1) * count], (states, elapsed))
+            traced = stack_algorithms([algorithm], elapsed.dtype)[0]
+            of_seeds.append(fetched(_parameters(traced, wrap_keys(own, like), rest)))
+    return FinalModels.of(of_seeds)
+
+
+@jax.jit
+def _parameters(algorithm: Algorithm, states: Any, elapsed: jax.Array) -> Any:
+    return jax.vmap(lambda state, rest: algorithm.estimate(algorithm.flow(state, rest)))(states, elapsed)

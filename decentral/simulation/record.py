@@ -39,6 +39,8 @@ class Record:
             It requires ``evaluate``.
         workers: how many, chosen at random, have their own model evaluated (``loss_workers``, ``loss_worst``, ...). Each costs as
             much as the averaged model does: 1 makes records cheap where only that counts.
+        final: What a run folder stores of the final state. ``"checkpoint"`` stores the models and everything that is needed
+            to extend the run, ``"model"`` stores only the models, and ``"none"`` stores neither.
     """
 
     count: int = 100
@@ -53,10 +55,12 @@ class Record:
     target_direction: str | None = None
     gradient_norm: bool = False
     workers: int = 16
+    final: str = "checkpoint"
 
     def __post_init__(self) -> None:
         check_integer("record.count", self.count, 1, MOST_EVENTS)
         check_integer("record.workers", self.workers)
+        check_choice("record.final", self.final, ("checkpoint", "model", "none"))
         if self.spacing not in SPACINGS:
             raise InvalidInput(
                 "record.spacing",
@@ -128,7 +132,11 @@ class Record:
         return np.broadcast_to(times_s, (len(trace.replicas), len(times_s))), marks.values
 
     def marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
-        """Where the records lie, before the events are known.
+        """Return the positions of the records. They are :meth:`uninterrupted_marks` unless the run extends a shorter one."""
+        return self.uninterrupted_marks(horizons_s, one_horizon)
+
+    def uninterrupted_marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
+        """Return the positions of the records, which are known before the events.
 
         Args:
             horizons_s: ``(replicas,)``.

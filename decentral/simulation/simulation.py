@@ -1,4 +1,4 @@
-"""The run itself: a state that moves along a plan, records, and can be stopped and taken up again."""
+"""The state of a running simulation, which advances step by step, records metrics and can be saved and restored."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from decentral.algorithm import Algorithm
 from decentral.cost.simulated_cluster import Projected
 from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.engine.execute import (
@@ -41,21 +40,17 @@ from decentral.engine.plan import (
 )
 from decentral.engine.record import held, recorder
 from decentral.engine.stream import Stream, Window
-from decentral.engine.trace import Trace
-from decentral.errors import DivergenceWarning, InvalidInput
-from decentral.problem import Problem, stack_shards
-from decentral.progress import bar
-from decentral.protocol import Network
-from decentral.results.result import Result
-from decentral.simulation.divergence import diverged, finite
+from decentral.engine.trace import ColumnHash, Trace
+from decentral.errors import InvalidInput
+from decentral.problem import stack_shards
+from decentral.simulation.divergence import finite
+from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.initial_state import (
     Start,
-    each,
     feedback_keys,
     fitted,
     gradient_scale,
     relative_rates,
-    resolved,
     stack_algorithms,
     step_weights,
     targets_of,
@@ -63,11 +58,9 @@ from decentral.simulation.initial_state import (
     worker_weights,
 )
 from decentral.simulation.memory import check_banks
-from decentral.simulation.outcome import Outcome
-from decentral.simulation.record import Record
+from decentral.simulation.setup import Setup, check_workers
 from decentral.simulation.shapes import size_of, slot_shapes
-from decentral.simulation.sharding import Devices, as_devices, compiled, fetched, mesh_of, on_host, placed
-from decentral.topology import Topology
+from decentral.simulation.sharding import as_devices, compiled, fetched, mesh_of, on_host, placed
 
 CHUNK_EVENTS = 2**16
 """Events of one call to the device: compile time, memory and the loss from a crash stay bounded."""
@@ -77,57 +70,38 @@ operations take to be launched, some tens at some microseconds, in which 2 TB/s 
 
 
 class Simulation:
-    """A run that can be stopped and taken up again: state, position, and the metrics so far.
+    """The state, the position and the metrics of a run. :func:`decentral.simulation.driver.run_to_end` drives it.
 
-    The arguments are those of :func:`replay`; ``tolerant``: a replica that diverges is remembered in ``bad``, and the
-    others, which never meet it, go on.
+    Args:
+        setup: The setup of the run, with its events.
+        tolerant: Whether the other replicas continue when one diverges. ``bad`` marks those that have diverged.
+
+    Raises:
+        InvalidInput: The algorithm cannot run on these events or devices, or the state does not fit into memory.
     """
 
-    def __init__(
-        self,
-        trace: Trace | Stream,
-        problem: Problem | Sequence[Problem],
-        algorithm: Algorithm | Sequence[Algorithm],
-        *,
-        network: Network | Sequence[Network] | Topology | None = None,
-        record: Record | None = None,
-        initial: Any = None,
-        states: Any = None,
-        executor: str = "rows",
-        name: str | None = None,
-        devices: Devices | int | None = None,
-        tolerant: bool = False,
-    ) -> None:
+    def __init__(self, setup: Setup, *, tolerant: bool = False) -> None:
+        trace, executor = setup.events, setup.executor
+        assert trace is not None
         if executor not in ("rows", "eager"):
             raise InvalidInput("executor", executor, "'rows' or 'eager'")
-        self.mesh: Mesh | None = mesh_of(as_devices(devices), trace.total_workers)
+        self.mesh: Mesh | None = mesh_of(as_devices(setup.devices), trace.total_workers)
         if self.mesh is not None and executor == "eager":
             advice = "One event keeps one of them busy."
             raise InvalidInput("executor", executor, "'rows' on several devices", advice)
-        replicas = len(trace.replicas)
-        stored_s = trace.replicas[0].unit_s or 1.0
-        network = Network(network).with_unit(stored_s) if isinstance(network, Topology) else network
-        self.networks, self.problems = each("network", network, replicas), each("problem", problem, replicas)
-        if self.mesh is not None:
-            self.problems = on_host(self.problems)
-        for one in self.problems:
-            if one.n_workers != trace.n_workers:
-                allowed = f"the {trace.n_workers} workers of the trace"
-                raise InvalidInput("problem.n_workers", one.n_workers, allowed, "Build it with the same n.")
-        given = each("algorithm", algorithm, replicas)
-        self.algorithms = tuple(map(resolved, given, self.problems, self.networks))
+        check_workers(setup.problems, trace)
+        replicas, stored_s = len(trace.replicas), trace.replicas[0].unit_s or 1.0
+        self.setup, self.networks, self.algorithms = setup, setup.networks, setup.algorithms
+        self.problems = setup.problems if self.mesh is None else on_host(setup.problems)
         self.trace: Trace = trace  # type: ignore[assignment]  # a stream answers what is asked of the whole
         self.stream = trace if isinstance(trace, Stream) else None
-        self.record, self.executor = record or Record(), executor
-        self.name = name or type(self.algorithms[0]).__name__.lower()
-        self.initial, self.given, self.tolerant = initial, states, tolerant
-        self.protocol: Any = None  # what made the trace, where that is known
-        self.trace_warnings: list[str] = []  # These were issued when the trace was generated.
+        self.name, self.record, self.executor, self.tolerant = setup.name, setup.record, executor, tolerant
         # The metrics of the initial and the final state, if no record falls there. They serve to detect divergence.
         self.unrecorded: dict[str, dict[str, np.ndarray]] = {}
         self.dtype = np.dtype(self.problems[0].dtype)
         self.unit_s = stored_s if self.networks[0] is None else self.networks[0].time_unit_s
         self.wall_s: dict[str, float] = dict.fromkeys(("timeline", "plan", "compile", "run", "record"), 0.0)
+        self.wall_s["timeline"] = setup.events_wall_s
         self.recorded: list[dict[str, np.ndarray]] = []
         self.states: list[Any] = []
         self.bad = np.zeros(replicas, bool)
@@ -186,7 +160,7 @@ class Simulation:
             }
         self.op_bytes = [_wire_bytes(op, self.element_bytes | wire) for op in trace.ops]
 
-        self.start = Start(trace, self.problems, self.program, self.models, self.served, self.initial)
+        self.start = Start(trace, self.problems, self.program, self.models, self.served, self.setup.initial)
         keys, worker = self.start.keys_of(roots), np.arange(trace.total_workers)
         shards = stack_shards(problems) if self.per_problem else problems[0].shards
         rows = jax.tree.leaves(problems[0].shards)[0].shape[0]  # one, if all workers have the same data
@@ -222,8 +196,8 @@ class Simulation:
     def _initial_states(self, roots: Sequence[jax.Array]) -> Any:
         """Return the states at the start, and keep them in the context if workers are ever reset to them."""
         states = self._first_states(roots)
-        if self.given is not None:
-            plain, given = unwrap_keys((states, self.given))
+        if self.setup.states is not None:
+            plain, given = unwrap_keys((states, self.setup.states))
             shapes, theirs = (jax.tree.map(np.shape, tree) for tree in (plain, given))
             if shapes != theirs:
                 raise InvalidInput("states", theirs, f"the shapes {shapes}")
@@ -237,7 +211,7 @@ class Simulation:
     def _first_states(self, roots: Sequence[jax.Array]) -> Any:
         """The states at the start, on the devices."""
         start, points = self.start.states_at, self.start.starting_points
-        if self.mesh is None or self.initial is not None:
+        if self.mesh is None or self.setup.initial is not None:
             return start(placed(points(roots), self.mesh, BLOCKS), self.context)
         # No device ever holds all of them.
         begin = compiled(lambda roots, context: start(points(roots), context), self.mesh, BLOCKS)
@@ -264,11 +238,18 @@ class Simulation:
         self.plan: Plan | None = None
         self.clock: EagerClock | None = None
         self.window_number, self._widths, self._carry = -1, None, None
+        self._past_windows = ColumnHash()
+        # An extended run batches its events as an uninterrupted one does, because the widths affect the rounding.
+        horizons_s = np.array([replica.horizon_s for replica in trace.replicas])
+        marks = self.record.uninterrupted_marks(horizons_s, trace.one_horizon)
+        self._width_barriers = marks.before(trace if stream is None else stream.sample, 0)
         if stream is None:
             self._windows, self.last_window = iter([Window(trace, 0, self.events, 0)]), 0
         else:
             with self._timed("plan"):
-                self._widths = choose_widths(stream.sample, self._event_bytes(), self.events, trace.counts)
+                self._widths = choose_widths(
+                    stream.sample, self._event_bytes(), self._width_barriers, trace.counts
+                )
                 self._carry = Carry.start(stream.sample, stream.slots, stream.group_entries)
                 self._windows, self.last_window = stream.windows(), len(stream.cuts) - 2
         self.next_window()
@@ -277,6 +258,8 @@ class Simulation:
 
     def next_window(self) -> None:
         """Make the next window the one at hand, and plan it."""
+        if self.window_number >= 0:
+            self._past_windows.add(self.window.trace)
         # A stream is simulated again here, and its first pass has already reported the protocol's warnings.
         with self._timed("timeline"), warnings.catch_warnings(action="ignore", category=UserWarning):
             self.window = next(self._windows)
@@ -287,6 +270,8 @@ class Simulation:
                 self.clock = EagerClock(trace, self.unit_s)
                 self.capacity = self.group_capacity = CHUNK_EVENTS
             else:
+                if self._widths is None and not np.array_equal(self._width_barriers, self.events):
+                    self._widths = choose_widths(trace, self._event_bytes(), self._width_barriers)
                 self.plan = make_plan(
                     trace,
                     self.window.barriers,
@@ -362,15 +347,21 @@ class Simulation:
         self.wall_s[stage] += time.perf_counter() - began
 
     @property
+    def has_diverged(self) -> bool:
+        """Whether the run has ended because a state is NaN or infinite."""
+        return bool(self.bad.any()) and not self.tolerant
+
+    @property
     def done(self) -> bool:
-        """Nothing is left to do."""
-        return self.position >= len(self.pieces) and self.window_number >= self.last_window
+        """Whether the run has reached its end or has diverged."""
+        return self.has_diverged or (
+            self.position >= len(self.pieces) and self.window_number >= self.last_window
+        )
 
     def step(self) -> None:
-        """Do the next piece: at most ``CHUNK_EVENTS`` events, and a record where one is due.
+        """Execute at most ``CHUNK_EVENTS`` events, and record the metrics if a record is due.
 
-        Raises:
-            Diverged: a state is NaN or infinite at a record or at the end.
+        States are checked for NaN and infinity at every record and at the end.
         """
         while self.position >= len(self.pieces):
             self.next_window()
@@ -383,8 +374,8 @@ class Simulation:
             with self._timed("record"):
                 self._record(barrier)
         self.position += 1
-        if barrier < 0 and self.done:  # no record will notice
-            self._judge(finite(self.held()).reshape(len(self.bad), -1).all(1))
+        if barrier < 0 and self.done:  # No record checks the final state.
+            self.bad |= ~finite(self.held()).reshape(len(self.bad), -1).all(1)
             with self._timed("record"):
                 self.unrecorded["final"] = self._measured(self._no_time).as_dict()
 
@@ -436,7 +427,18 @@ class Simulation:
         else:
             assert self.plan is not None
             written_s = self.plan.last_write_s[barrier - self.window.first_barrier]
-        now_s = np.repeat(self.times_s[:, barrier], self.models)
+        return self._elapsed(written_s, self.times_s[:, barrier])
+
+    def elapsed_at_end(self) -> np.ndarray:
+        """Return the time ``(models,)`` from each model's last event to the end of the run, in the unit of ``flow``."""
+        if self.holder == "stage" or self.has_diverged or not self.done:
+            return self._no_time
+        written_s = self.plan.final_write_s if self.plan is not None else self.clock.last_write_s  # type: ignore[union-attr]
+        ends_s = np.array([replica.horizon_s for replica in self.trace.replicas])
+        return self._elapsed(written_s, ends_s)
+
+    def _elapsed(self, written_s: np.ndarray, times_s: np.ndarray) -> np.ndarray:
+        now_s = np.repeat(times_s, self.models)
         workers, servers = self.trace.total_workers, self.trace.lasting["server"]
         of_servers = written_s[workers:][: len(now_s) * servers : servers]
         return (
@@ -447,39 +449,12 @@ class Simulation:
         metrics = self._measured(self.elapsed_at(barrier)).as_dict()
         # A state that is finite still may be too large for its loss; what a problem evaluates beside that is its own.
         numbers = [value for name, value in metrics.items() if not name.startswith(("train_", "test_"))]
-        self._judge(metrics.pop("finite").astype(bool) & np.isfinite(numbers).all(0))
+        self.bad |= ~(metrics.pop("finite").astype(bool) & np.isfinite(numbers).all(0))
+        if self.has_diverged:
+            return
         self.recorded.append(metrics)
         if self.record.states:
             self.states.append(fetched(self.held()))
-
-    def _judge(self, good: np.ndarray | np.bool) -> None:
-        """Remember which replicas are no longer finite, or end the run there."""
-        self.bad |= ~good
-        if self.bad.any() and not self.tolerant:
-            raise diverged(self)
-
-    def run(self, *, progress: bool = False, after_step: Callable[[], None] = lambda: None) -> Result:
-        """Run to the end.
-
-        Args:
-            progress: show a progress bar.
-            after_step: called after every piece (checkpoints).
-
-        Warns:
-            DivergenceWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` run does not warn.
-        """
-        self.warm_up()
-        layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
-        total = self.trace.horizon_s
-        with bar(shown=progress, total=total, desc=self.name, mininterval=0.2, bar_format=layout) as shown:
-            while not self.done:
-                self.step()
-                shown.update(self.reached_s - shown.n)
-                after_step()
-        outcome = Outcome(self)
-        if not self.tolerant and outcome.divergence_warning:
-            warnings.warn(outcome.divergence_warning, DivergenceWarning, stacklevel=3)
-        return outcome.result()
 
     def warm_up(self) -> None:
         """Compile on a chunk of padding, so that the run's wall time is the run's."""
@@ -502,22 +477,16 @@ class Simulation:
         events = len(trace) * self.position // max(1, len(self.pieces))
         return self.trace.horizon_s if self.done else float(trace.time_s[events - 1]) if events else 0.0
 
-    # -- results -------------------------------------------------------------------------------------------------------
-
-    def metrics(self) -> dict[str, np.ndarray]:
-        """What was recorded so far, ``(seeds, records)`` each."""
-        return Outcome(self).metrics()
-
-    def result(self) -> Result:
-        """The result up to the last record."""
-        return Outcome(self).result()
-
     # -- checkpoints ---------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> dict[str, np.ndarray]:
-        """Everything needed to take the run up again, as plain arrays."""
+        """Return everything that :meth:`restore` needs, as plain arrays."""
         arrays = {"position": np.array(self.position), "pieces": np.array(self.pieces)}
-        arrays |= {"window": np.array(self.window_number), "bad": self.bad}
+        return arrays | {"window": np.array(self.window_number)} | self.state_arrays()
+
+    def state_arrays(self) -> dict[str, np.ndarray]:
+        """Return the states, the buffers in flight and the recorded metrics as plain arrays."""
+        arrays = {"bad": self.bad.copy()}
         for number, leaf in enumerate(jax.tree.leaves(fetched(self.banks))):
             arrays[f"state_{number}"] = leaf
         for key in self.recorded[0] if self.recorded else ():
@@ -526,26 +495,72 @@ class Simulation:
             arrays |= {f"{end}_{key}": values for key, values in metrics.items()}
         return arrays
 
-    def restore(self, arrays: dict[str, np.ndarray]) -> None:
-        """Take up a run from :meth:`snapshot`'s arrays (rows executor, without ``Record(states=True)``).
+    def restore(self, arrays: Mapping[str, np.ndarray]) -> None:
+        """Continue from a :meth:`snapshot` of the same run. The eager executor and ``Record(states=True)`` are not supported.
 
         Raises:
-            InvalidInput: the arrays are of another run.
+            InvalidInput: The arrays belong to another run.
         """
-        # What the windows before leave to this one is worked out again.
+        # The state that earlier windows pass on is derived again.
         for _ in range(self.window_number, min(int(arrays.get("window", 0)), self.last_window)):
             self.next_window()
-        # Another plan (of another version) cuts the run elsewhere: its position means nothing here.
+        # Another version of the package may cut the run elsewhere, and its position would then be meaningless.
         if not np.array_equal(arrays["pieces"], self.pieces):
             raise InvalidInput("checkpoint", "a run cut into other pieces", "the checkpoint of this run")
+        self._load(arrays)
+        self.position = int(arrays["position"])
+
+    def fingerprint(self, events: int | None = None) -> Fingerprint:
+        """Return what determines the state after a number of events, which must end in the current window. The default is all."""
+        done = self.window.trace.part(0, None if events is None else events - self.window.first)
+        widths = None if self.plan is None else self.plan.widths
+        settings = (
+            self.context._replace(algorithm=None, shards=None, start=None),
+            self.targets._replace(held_out=None),
+        )
+        return Fingerprint(
+            self._past_windows.copy(), done, (widths, self.program.occurs, self.program.devices), self.problems,
+            (self.algorithms, self.setup.initial, self.setup.states), (settings, self.unit_s, self.record.evaluate),
+        )  # fmt: skip
+
+    def continue_after(self, arrays: Mapping[str, np.ndarray]) -> str:
+        """Move to the end of a shorter run whose records are the first ones of this run.
+
+        Args:
+            arrays: The :meth:`state_arrays` of the shorter run, with the arrays of its :meth:`fingerprint`.
+
+        Returns:
+            An empty string, or a description of what differs between the runs. This run then stays at its beginning.
+        """
+        records = max((len(values) for key, values in arrays.items() if key.startswith("metric_")), default=0)
+        if self.plan is None or not 0 < records <= len(self.events):
+            return "their records"
+        while self.window.first_barrier + len(self.window.barriers) < records:
+            self.next_window()
+        if differs := self.fingerprint(int(self.events[records - 1])).difference(arrays):
+            if self.window_number:
+                self._begin()
+            return differs
+        self._load({key: values for key, values in arrays.items() if not key.startswith("final_")}, grow=True)
+        self.position = 1 + [piece[-1] for piece in self.pieces].index(records - 1)
+        return ""
+
+    def _load(self, arrays: Mapping[str, np.ndarray], *, grow: bool = False) -> None:
+        """Load :meth:`state_arrays`. With ``grow``, this run may have more buffers in flight than the stored one."""
         leaves, structure = jax.tree.flatten(unwrap_keys(self.banks))
-        stored = [arrays.get(f"state_{number}") for number in range(len(leaves))]
-        for leaf, value in zip(leaves, stored, strict=True):
+        stored = []
+        for number, leaf in enumerate(leaves):
+            value = arrays.get(f"state_{number}")
+            if grow and value is not None and value.shape[1:] == leaf.shape[1:] and len(value) < len(leaf):
+                value = np.concatenate(
+                    [value, np.zeros((len(leaf) - len(value), *leaf.shape[1:]), value.dtype)]
+                )
             if value is None or value.shape != leaf.shape or value.dtype != leaf.dtype:
                 raise InvalidInput("checkpoint", "states of another shape", "the checkpoint of this run")
+            stored.append(value)
         put = jnp.array if self.mesh is None else partial(placed, mesh=self.mesh, spec=BLOCKS)
         self.banks = wrap_keys(jax.tree.unflatten(structure, [put(value) for value in stored]), self.banks)
-        self.position, self.bad = int(arrays["position"]), arrays.get("bad", self.bad)
+        self.bad = arrays.get("bad", self.bad).copy()
         for key, values in arrays.items():
             end, _, metric = key.partition("_")
             if end in ("initial", "final"):

@@ -1,99 +1,57 @@
-"""From a spec to what is to be run: graphs, data, clocks and traces, everything that is decided before the first number."""
+"""Construction of the setups of a spec: its graphs, problems, rates and step sizes, with all errors in one message."""
 
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import json
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property, partial
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
 
 import jax
 import numpy as np
 
-from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
+from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.optimizer import as_optimizer
+from decentral.cost.workload import Measured, Workload
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, InvalidInputs, attempt
-from decentral.optical.feedback import Feedback
-from decentral.optical.maps import Direction, Features
-from decentral.optical.newma import DETECTORS, Newma
 from decentral.problem import Problem
+from decentral.problem.workload import computed_samples, measure
 from decentral.protocol import Network
-from decentral.simulation.api import Decided, decide, network_of
-from decentral.simulation.conditions import Conditions
-from decentral.simulation.memory import check_memory
+from decentral.simulation.memory import check_memory, require_memory
 from decentral.simulation.record import Record
+from decentral.simulation.setup import Setup, hyperparameters, make_setup, replay_setup
+from decentral.simulation.shapes import size_of
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unused_settings import warn_of_unused
-from decentral.spec.hashing import (
-    hash_of,
-)
-from decentral.spec.spec import OPTIMIZERS, Spec
+from decentral.spec.spec import OPTIMIZERS, Spec, precision, validate
 from decentral.spec.tune import deciding
 from decentral.topology import DirectedTopology, Topology, named
 
 
-def spec_hash(prepared: Prepared) -> str:
-    """Of the resolved spec: what a run folder's ``spec.toml`` has to hold."""
-    return hash_of(prepared.resolved_toml())
+def step_size_origins(spec: Spec, setups: Sequence[Setup]) -> dict[str, str]:
+    """Return for each algorithm where its step sizes come from: ``"tuned"``, ``"theory"`` or ``"given"``."""
+    tuned = spec.grids()
+    return {
+        setup.name: "tuned"
+        if setup.name in tuned
+        else "theory"
+        if _open(setup.given, setup.algorithms[0])
+        else "given"
+        for setup in setups
+    }
 
 
-@dataclass(frozen=True, eq=False)
-class Prepared(Decided):
-    """A spec with everything that is decided before the first number."""
+def resolved_toml(spec: Spec, setups: Sequence[Setup]) -> bytes:
+    """Return the ``spec.toml`` of a run folder, which is the spec with the step sizes that all seeds share."""
+    import tomli_w
 
-    spec: Spec
-
-    @property
-    def record(self) -> Record:
-        """When to record what."""
-        return self.spec.record_object()
-
-    @cached_property
-    def pairing(self) -> dict[str, Any]:
-        """Which algorithm ran on which trace; algorithms on different traces still share their random tapes."""
-        names = list(self.trace_of)
-        labels = next(iter(self.networks.values()))[0].topology.labels
-        return {
-            "seeds": self.spec.seed_list,
-            "trace": self.trace_of,
-            "paired": None if len(names) == 1 else "trace" if len(self.traces) == 1 else "tape",
-            "trace_hash": {name: list(trace.hashes) for name, trace in self.traces.items()},
-        } | ({"labels": list(map(str, labels))} if labels else {})
-
-    def simulations(self) -> Iterator[Simulation]:
-        """Every algorithm's run, at its start: the first one is made now, the others when their turn comes.
-
-        Raises:
-            InvalidInput: something is still wrong with the input.
-        """
-        later = (self.simulation(name, devices=self.spec.devices_object()) for name in self.algorithms)
-        return itertools.chain([next(later)], later)
-
-    @cached_property
-    def steps(self) -> dict[str, str]:
-        """Where the step sizes of each algorithm come from: ``"theory"`` (resolved from constants), ``"tuned"``, ``"given"``."""
-        return {
-            name: "tuned"
-            if name in self.spec.grids()
-            else "theory"
-            if _open(given, self.algorithms[name][0])
-            else "given"
-            for name, given in self.spec.algorithms().items()
-        }
-
-    def resolved_toml(self) -> bytes:
-        """The spec with the step sizes that all seeds share."""
-        import tomli_w
-
-        tables = self.spec.as_dict()
-        for table, algorithms in zip(tables["algorithm"], self.algorithms.values(), strict=True):
-            table |= resolved_arguments(algorithms)
-        return tomli_w.dumps(tables).encode()
+    tables = spec.as_dict()
+    for table, setup in zip(tables["algorithm"], setups, strict=True):
+        table |= hyperparameters(setup.algorithms)
+    return tomli_w.dumps(tables).encode()
 
 
 def _open(given: Algorithm, resolved: Algorithm) -> bool:
@@ -103,30 +61,6 @@ def _open(given: Algorithm, resolved: Algorithm) -> bool:
         return as_optimizer(optimizer).needs_learning_rate
     names = [field.name for field in dataclasses.fields(given)]  # type: ignore[arg-type]
     return any(getattr(given, name) is None and getattr(resolved, name) is not None for name in names)
-
-
-def resolved_arguments(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
-    """The hyper-parameters all seeds agree on, as a spec table; what differs between seeds is left open."""
-    kinds = {made: kind for kind, made in (ALGORITHMS | DETECTORS).items()}
-
-    def plain(value: Any) -> Any:
-        if isinstance(value, Algorithm):
-            value = {"kind": kinds[type(value)], **resolved_arguments([value])}
-        elif isinstance(value, Newma):
-            value = {"kind": kinds[type(value)], **dataclasses.asdict(value)}
-        elif isinstance(value, Features | Direction):
-            value = dataclasses.asdict(value)
-        elif isinstance(value, Optimizer | Compressor | Feedback):
-            value = value.as_dict()
-        return {k: v for k, v in value.items() if v is not None} if isinstance(value, dict) else value
-
-    found = []
-    for algorithm in algorithms:
-        values = {field.name: getattr(algorithm, field.name) for field in dataclasses.fields(algorithm)}  # type: ignore[arg-type]
-        # Tables of numbers (a step per edge) follow from the rest again.
-        found.append({k: plain(v) for k, v in values.items() if not isinstance(v, np.ndarray)})
-    first, *others = found
-    return {k: v for k, v in first.items() if v is not None and all(other.get(k) == v for other in others)}
 
 
 class Shared:
@@ -164,83 +98,100 @@ class Shared:
         return built
 
 
-class Size(NamedTuple):
-    """What a run of one algorithm takes: events of all seeds, and bytes of memory, both expected."""
-
-    events: float
-    memory_bytes: float
-
-
-def conditions_of(spec: Spec, stream: bool, live: bool = False) -> dict[str, Conditions]:
-    """Algorithm -> the conditions under which it runs; ``stream`` and ``live`` as for :func:`prepare_run`."""
-    seeds = range(spec.seed, spec.seed + spec.seeds)  # a list of them all may be too long for the memory
-    rest = spec.cluster_object(), spec.stop_object(), spec.record_object(), seeds, stream
-    return {
-        name: Conditions(protocol, *rest, spec.constants_of(name), live)
-        for name, protocol in spec.protocols().items()
-    }
-
-
-def check(spec: Spec, shared: Shared, *, stream: bool = False, live: bool = False) -> dict[str, Size]:
-    """Build the first seed's graph and problem, and see whether every algorithm can run on them, without running it.
+def build_setups(
+    spec: Spec,
+    shared: Shared | None = None,
+    *,
+    may_stream: bool = False,
+    dry: bool = False,
+    check_unused: bool = True,
+) -> list[Setup]:
+    """Return the setup of every algorithm of a spec, without events.
 
     Args:
-        spec: what to run.
-        shared: what is built already.
-        stream: as for :func:`prepare_run`.
-        live: the same.
-
-    Returns:
-        algorithm -> what it takes.
+        spec: The spec.
+        shared: Graphs and problems that other specs have built already.
+        may_stream: Whether the caller can work without the whole trace.
+        dry: Whether to let the first seed's graph and problem stand for those of all seeds. Such setups are checked and sized,
+            but must not be run.
+        check_unused: Whether to warn of settings that have no effect.
 
     Raises:
-        InvalidInputs: what does not fit together, or into memory; everything that was found, at once.
+        InvalidInputs: Parts of the spec do not fit together, or a run does not fit into memory. All problems are listed.
     """
-    conditions, algorithms, runs = conditions_of(spec, stream, live), spec.algorithms(), []
-    _all(spec, {"": [partial(_check_size, spec, conditions)]})
-    first = [partial(build, spec, spec.seed) for build in (shared.topology, shared.problem)]
-    topology, objective = _all(spec, {"": first})
-    data_sets = spec.seeds if spec.drawn_per_seed("problem") else 1
+    shared, algorithms, protocols = shared or Shared(), spec.algorithms(), spec.protocols()
+    _all(spec, {"": [partial(_check_size, spec, may_stream)]})
 
-    def size(name: str) -> Size:
-        run, algorithm = conditions[name], algorithms[name]
-        network = network_of(run.protocol, topology, algorithm, objective, run.cluster)
-        table = spec.algorithm[spec.algorithm_names().index(name)]
-        whose = f"algorithm.{name.partition(' (')[0]}"  # of a trial's name the algorithm's
-        protocol = "protocol" if table.protocol is None else f"{whose}.protocol"
-        runs.append(({"cluster": run.cluster, protocol: run.protocol, whose: algorithm}, network))
-        check_update(objective, algorithm.resolve(objective, network))
-        memory_bytes = check_memory(run, network, objective, algorithm, data_sets)
-        return Size(run.expected_events(network), memory_bytes)
+    def builders(seed: int) -> list[Callable[[], Any]]:
+        return [partial(build, spec, seed) for build in (shared.topology, shared.problem)]
 
-    sizes = _all(spec, {f"algorithm {name}: ": [partial(size, name)] for name in algorithms})
-    metrics = [
-        partial(_check_metrics, spec, shared, objective, algorithm, network)
-        for algorithm, (_, network) in zip(algorithms.values(), runs, strict=True)
-    ]
-    _all(spec, {"": metrics})
-    if all(run.is_modelled for run in conditions.values()):
-        warn_of_unused(runs)
-    return dict(zip(algorithms, sizes, strict=True))
+    built = _all(spec, {"": builders(spec.seed)})
+    objective, data_sets = built[1], spec.seeds if spec.drawn_per_seed("problem") else 1
+    data = {f"the data of {data_sets:,} seeds": 2.0 * data_sets * size_of(objective.shards)}
+    _all(
+        spec,
+        {
+            "": [
+                partial(
+                    require_memory,
+                    data,
+                    "Use fewer seeds, or give all of them the same data with problem.seed.",
+                )
+            ]
+        },
+    )
+    if dry:
+        built *= spec.seeds
+    else:
+        built += _all(spec, {f"seed {seed}: ": builders(seed) for seed in spec.seed_list[1:]})
+
+    def checked(name: str) -> Setup:
+        setup = make_setup(
+            name, built[1::2], built[::2], algorithms[name], protocols[name], cluster=spec.cluster_object(),
+            stop=spec.stop_object(), record=spec.record_object(), seeds=spec.seed_list, constants=spec.constants_of(name),
+            data_sets=data_sets, may_stream=may_stream, devices=spec.devices_object(),
+        )  # fmt: skip
+        check_update(objective, setup.algorithms[0])
+        return setup
+
+    setups = _all(spec, {f"algorithm {name}: ": [partial(checked, name)] for name in algorithms})
+    _all(spec, {"": [partial(_check_metrics, spec, shared, setup) for setup in setups]})
+    if check_unused:
+        warn_of_unused(
+            [
+                (_settings(table, setup), setup.networks[0])
+                for table, setup in zip(spec.algorithm, setups, strict=True)
+            ]
+        )
+    return setups
 
 
-def _check_size(spec: Spec, conditions: Mapping[str, Conditions]) -> None:
-    """Refuse what is too large whatever the problem is, before a graph is built."""
+def _settings(table: Any, setup: Setup) -> dict[str, Any]:
+    """Return the objects of a setup by the dotted keys that they have in the spec."""
+    algorithm = f"algorithm.{setup.name.partition(' (')[0]}"  # The name of a tuning trial starts with its algorithm's.
+    protocol = "protocol" if table.protocol is None else f"{algorithm}.protocol"
+    return {"cluster": setup.cluster, protocol: setup.protocol, algorithm: setup.given}
+
+
+def _check_size(spec: Spec, may_stream: bool) -> None:
+    """Reject a run that is too large for any problem, before its graph is built."""
     pair = named("path", n=2)  # stands for any graph: its rates per worker are the run's, or lower
     for name, algorithm in spec.algorithms().items():
-        run = conditions[name]
+        protocol = spec.protocols()[name]
         try:
-            network = run.protocol.network(pair, algorithm.demand(Network(pair)), run.cluster)
+            network = protocol.network(pair, algorithm.demand(Network(pair)), spec.cluster_object())
         except InvalidInput:
             continue  # not on two workers; what else is wrong comes up with the run's own graph
-        check_memory(run, network, n=spec.topology.n)
+        check_memory(
+            protocol, spec.stop_object(), spec.record_object(), network, replicas=spec.seeds, may_stream=may_stream,
+            n=spec.topology.n,
+        )  # fmt: skip
 
 
-def _check_metrics(
-    spec: Spec, shared: Shared, problem: Problem, algorithm: Algorithm, network: Network
-) -> None:
+def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
     """See whether the metrics that a spec names are recorded; of pipelines and of several devices their run says it."""
     record, tune = spec.record_object(), spec.tune_object()
+    problem, algorithm, network = setup.problems[0], setup.algorithms[0], setup.networks[0]
     named_one = record.target_metric or (tune and tune.metric)
     if named_one is None or spec.devices is not None or problem.workers_per_model > 1:
         return
@@ -249,7 +200,9 @@ def _check_metrics(
     def names() -> tuple[str, ...]:
         nothing = Trace.from_arrays([], [], np.zeros((0, 2), int), n_workers=spec.topology.n)
         every = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
-        return Simulation(nothing, problem, algorithm, network=network, record=every).metric_names()
+        return Simulation(
+            replay_setup(nothing, problem, algorithm, network=network, record=every)
+        ).metric_names()
 
     key = (
         "metrics",
@@ -283,31 +236,6 @@ def _all(spec: Spec, calls: Mapping[str, Sequence[Callable[[], Any]]]) -> list[A
     return found
 
 
-def prepare_run(
-    spec: Spec, shared: Shared | None = None, *, stream: bool = False, live: bool = False
-) -> Prepared:
-    """Everything that is decided before the first number.
-
-    Args:
-        spec: what to run.
-        shared: what is built already.
-        stream: with ``record.trace = false`` events need not all be there at once.
-        live: no events are drawn.
-
-    Raises:
-        InvalidInput: what does not fit together, or into memory; everything that was found, at once.
-    """
-    shared = shared or Shared()
-    check(spec, shared, stream=stream, live=live)
-    calls = {
-        f"seed {seed}: ": [partial(build, spec, seed) for build in (shared.topology, shared.problem)]
-        for seed in spec.seed_list
-    }
-    built = _all(spec, calls)
-    decided = decide(built[1::2], built[::2], spec.algorithms(), conditions_of(spec, stream, live))
-    return Prepared(**vars(decided), spec=spec)
-
-
 def check_update(problem: Problem, algorithm: Algorithm) -> None:
     """A gradient step in shapes alone: optax checks its arguments only when it computes with them.
 
@@ -331,3 +259,25 @@ def check_update(problem: Problem, algorithm: Algorithm) -> None:
             raise InvalidInput(
                 name, optimizer, "arguments it can compute with", f"optax says: {words}"
             ) from None
+
+
+def measured_workload(table: Any, notes: list[str]) -> Workload:
+    """Measure the ``[problem]`` table of a cost file by compiling its gradient, and append a note on it to ``notes``."""
+    if not isinstance(table, Mapping):
+        raise InvalidInput("problem", table, "a table [problem]")
+    kind, table = table.get("kind"), dict(table)
+    run = {
+        "name": "problem", "topology": {"kind": "complete", "n": table.pop("n", 2)}, "algorithm": {"kind": "sgd"},
+        "stop": {"kind": "gradients", "gradients": 1}, "problem": table,
+    }  # fmt: skip
+    spec = validate(run, "problem")
+    with precision(spec.dtype == "float64"):
+        problem = spec.problem_of(spec.seed)
+        if problem.workers_per_model > 1:
+            raise InvalidInput("problem.pipeline", True, "false in a projection, which takes the whole model")
+        numbers, samples = measure(problem), computed_samples(problem)
+    notes.append(
+        f"problem {kind}: {numbers.flops * samples:.4g} FLOPs in one worker's gradient of {samples:g} samples "
+        f'(in a run: cluster.compute = {{ kind = "device", name = "...", flops = {numbers.flops * samples:.4g} }})'
+    )
+    return Measured(numbers.parameters, numbers.flops / 3, numbers.bytes / 3, str(kind))

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
-import sys
 from collections import ChainMap
 from collections.abc import Callable, MutableMapping
 from typing import Any, TypeVar
 
 from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.optimizer import optimizers
-from decentral.config.plugins import NAMED, _code, _registered
+from decentral.config.plugins import NAMED, registered, remember
 from decentral.cost.cluster_config import projected
 from decentral.errors import (
     InvalidInput,
@@ -77,17 +75,12 @@ def register(room: str, name: str | None = None) -> Callable[[Thing], Thing]:
 
         kind = name or thing.__name__
         known = optimizers() if room == "optimizer" else ROOMS[room]
-        if kind in known and (room, kind) not in _registered:
+        if kind in known and kind not in registered(room):
             raise InvalidInput("register", kind, f"a name that no {room} of the package has")
         if room in ("algorithm", "protocol") and not hasattr(thing, "__dataclass_fields__"):
             raise InvalidInput("register", kind, "a frozen dataclass", "Runs are told apart by its fields.")
-        known[kind] = _registered[room, kind] = thing
-        try:  # now: the file may change while this process goes on with what it has read
-            _code[thing] = inspect.getsource(
-                thing if thing.__module__ == "__main__" else sys.modules[thing.__module__]
-            )
-        except (OSError, TypeError):  # typed at a prompt
-            _code[thing] = thing.__qualname__
+        known[kind] = thing
+        remember(room, kind, thing)
         return given
 
     return named

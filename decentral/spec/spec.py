@@ -6,14 +6,17 @@ problem or algorithm is in the grammar as soon as it is in its room's registry.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import difflib
 import inspect
-import re
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Literal
+
+import jax
 
 from decentral.algorithm import ALGORITHMS, Algorithm
 from decentral.algorithm.optimizer import as_optimizer, optimizers
@@ -33,6 +36,7 @@ from decentral.errors import (
 from decentral.optical.feedback import as_feedback
 from decentral.problem import Problem
 from decentral.protocol import Protocol, Stop
+from decentral.results.folder import check_name
 from decentral.simulation.record import Record
 from decentral.simulation.sharding import Devices
 from decentral.spec.registry import DEFAULT_KINDS, ROOMS
@@ -40,7 +44,6 @@ from decentral.spec.tune import Tune
 from decentral.timing.cluster import Cluster, cluster_from
 from decentral.topology import DIRECTED, DirectedTopology, Topology, named, named_directed
 
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 OPTIMIZERS = ("optimizer", "outer_optimizer")
 MORE: dict[str, dict[str, Any]] = {
     "algorithm": {"name": str, "constants": str, "protocol": Any},
@@ -57,15 +60,6 @@ TYPES: dict[str, dict[str, Any]] = {
 """Of arguments whose annotations do not say it; None: no file has them."""
 CHEAP_N = 1024
 """Up to here a graph is built to see whether it can be, with everything else that is looked at first."""
-
-
-def check_name(key: str, name: Any) -> None:
-    """InvalidInput for what cannot name a file or a folder."""
-    if not isinstance(name, str) or not NAME.fullmatch(name):
-        allowed = (
-            "a string of letters, digits, '.', '_' and '-', at most 100 of them, the first a letter or digit"
-        )
-        raise InvalidInput(key, name, allowed, "It names files or folders.")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -426,3 +420,10 @@ def _plain(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {key: _plain(item) for key, item in value.items() if item is not None}
     return [_plain(item) for item in value] if isinstance(value, list | tuple) else value
+
+
+def precision(float64: bool) -> contextlib.AbstractContextManager[Any]:
+    """Return a context in which JAX has 64 bits if a run asks for them, unless ``JAX_ENABLE_X64`` is set."""
+    return (
+        jax.enable_x64(True) if float64 and "JAX_ENABLE_X64" not in os.environ else contextlib.nullcontext()
+    )

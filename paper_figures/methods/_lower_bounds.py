@@ -16,7 +16,7 @@ from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.protocol import Network
 from decentral.results.result import RunFolder
 from decentral.runner.batch import precision
-from decentral.simulation.api import network_of
+from decentral.simulation.environment import network_of
 from decentral.spec.spec import load_spec
 from decentral.timing import Cluster, Faults
 from decentral.timing.bounds import batch_times, link_seconds

@@ -10,11 +10,12 @@ import shutil
 import tempfile
 import time
 import warnings
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
@@ -36,13 +37,15 @@ from decentral.host_memory import available_bytes
 from decentral.problem import Problem
 from decentral.progress import bar
 from decentral.protocol import Gradients, Network, Protocol, Rendezvous, Stop, Time
-from decentral.protocol.base import as_stop
+from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.runner.executors import Executor, executor_from, submit
-from decentral.simulation.api import Decided, check_seeds, decide_one, require_gradients
-from decentral.simulation.conditions import Conditions
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.events import require_gradients
 from decentral.simulation.initial_state import weighed, worker_weights
+from decentral.simulation.outcome import with_target
 from decentral.simulation.record import Record
+from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.sharding import fetched
 from decentral.simulation.simulation import Simulation
@@ -57,7 +60,6 @@ PROCESS_BYTES = 400e6
 """Of a process with JAX and a small problem (assumed)."""
 TRIAL_GRADIENTS = 30
 """Of each worker in the run that measures how long a gradient takes."""
-D = TypeVar("D", bound=Decided)
 
 
 def require_live_extra() -> None:
@@ -117,15 +119,15 @@ def live(
     """
     processes, protocol, kept = processes or Processes(), protocol or Rendezvous(), {}
     processes.check_protocols(protocol)
-    run = Conditions(protocol, cluster, as_stop(stop), record or Record(), check_seeds(seeds), live=True)
-    name, decided = decide_one(problem, topology, algorithm, run, name)
-    processes.check(decided)
-    decided = processes.run(decided, lambda name, trace, states: kept.update(states), progress=progress)
-    result = decided.simulation(name).run(progress=progress)
+    setup = user_setup(
+        problem, topology, algorithm, protocol, cluster=cluster, stop=stop, record=record, seeds=seeds, name=name,
+        check_unused=cluster is not None,
+    )  # fmt: skip
+    processes.check([setup])
+    (setup,) = processes.run([setup], lambda name, trace, states: kept.update(states), progress=progress)
+    (result,) = with_target([run_to_end(Simulation(setup), progress=progress)], setup.record)
     assert result.session is not None
-    return dataclasses.replace(
-        result, session=dataclasses.replace(result.session, kept=kept, record=run.record)
-    )
+    return dataclasses.replace(result, session=dataclasses.replace(result.session, kept=kept))
 
 
 @dataclass(frozen=True)
@@ -161,11 +163,11 @@ class Processes:
         for protocol in protocols:
             check_protocol(protocol)
 
-    def check(self, decided: Decided) -> None:
+    def check(self, setups: Sequence[Setup]) -> None:
         """Raise an :class:`InvalidInput` for what cannot run live, before anything does."""
-        for name, run in decided.conditions.items():
-            _check(name, run, decided.problems[0], decided.algorithms[name][0], decided.networks[name][0])
-        n, most = decided.problems[0].n_workers, available_bytes() // PROCESS_BYTES
+        for setup in setups:
+            _check(setup)
+        n, most = setups[0].problems[0].n_workers, available_bytes() // PROCESS_BYTES
         if str(self.executor).startswith("spawn") and n > most:
             advice = "Take fewer workers, more machines (--executor), or the simulator."
             raise InvalidInput(
@@ -173,21 +175,42 @@ class Processes:
             )
         Wire(new_key(), self.listen).close()
 
-    def run(self, decided: D, keep: Callable[[str, Trace, dict[int, Kept]], Any], *, progress: bool) -> D:
-        """The same with the events of real runs; ``keep(algorithm, trace, seed -> states)`` after each algorithm."""
-        traces, networks, wall_s = {}, {}, {}
+    def describe(self) -> dict[str, Any]:
+        """Return the settings that the manifest of a live run stores."""
+        return {"executor": str(self.executor), "clock_error": self.clock_error}
+
+    def with_events(self, setups: Sequence[Setup], folder: Path, *, progress: bool) -> list[Setup]:
+        """Return the setups with the events of real runs, and store their traces and logged states in a run folder."""
+
+        def keep(name: str, trace: Trace, kept: dict[int, Kept]) -> None:
+            trace.save(folder / f"trace_{name}.npz")
+            arrays = ChainMap(*(own.arrays(seed) for seed, own in kept.items()))
+            folders.write_arrays(folder / f"states_{name}.npz", arrays)
+
+        return dataclasses.replace(self, folder=self.folder or folder / "checkpoint").run(
+            setups, keep, progress=progress
+        )
+
+    def run(
+        self, setups: Sequence[Setup], keep: Callable[[str, Trace, dict[int, Kept]], Any], *, progress: bool
+    ) -> list[Setup]:
+        """Return the setups with the events of real runs. ``keep(name, trace, states by seed)`` is called after each."""
+        measured = []
         with _logs(self.folder) as folder, executor_from(self.executor, folder) as (executor, _):
-            for name, run in decided.conditions.items():
+            for setup in setups:
                 began = time.perf_counter()
                 one = partial(self._run_seed, executor, folder)
-                events, kept, networks[name] = _run_seeds(one, decided, name, name if progress else "")
-                traces[name], wall_s[name] = merge(events), time.perf_counter() - began
-                keep(name, traces[name], dict(zip(run.seeds, kept, strict=True)))
-                require_gradients(traces[name], [None] * len(events))
-        return dataclasses.replace(decided, traces=traces, networks=networks, wall_s=wall_s)
+                events, kept, networks = _run_seeds(one, setup, setup.name if progress else "")
+                trace, wall_s = merge(events), time.perf_counter() - began
+                keep(setup.name, trace, dict(zip(setup.seeds, kept, strict=True)))
+                require_gradients(trace, [None] * len(events))
+                measured.append(
+                    dataclasses.replace(setup, events=trace, networks=tuple(networks), events_wall_s=wall_s)
+                )
+        return measured
 
     def _run_seed(
-        self, executor: Executor, folder: Path, run: Conditions, title: str,
+        self, executor: Executor, folder: Path, run: Setup, title: str,
         seed: int, problem: Problem, algorithm: Algorithm, network: Network,
     ) -> tuple[Trace, Kept]:  # fmt: skip
         roles, n, key = roles_of(run.protocol, network), problem.n_workers, new_key()
@@ -231,12 +254,9 @@ def _logs(parent: str | Path | None) -> Iterator[Path]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def _run_seeds(
-    one: Callable, decided: Decided, name: str, title: str
-) -> tuple[list[Trace], Sequence[Kept], list[Network]]:
+def _run_seeds(one: Callable, run: Setup, title: str) -> tuple[list[Trace], Sequence[Kept], list[Network]]:
     """An algorithm's runs, and their clocks. The unit of time is that of a gradient: without a cluster only a run can tell it."""
-    run, problems = decided.conditions[name], decided.problems
-    algorithms, networks = decided.algorithms[name], decided.networks[name]
+    problems, algorithms, networks = run.problems, run.algorithms, list(run.networks)
 
     def timed_by(trace: Trace) -> list[Network]:
         return [network.with_unit(1 / (trace.realised_rates()["gradient"] or 1.0)) for network in networks]
@@ -257,7 +277,8 @@ def _run_seeds(
     return marked, kept, networks
 
 
-def _check(name: str, run: Conditions, problem: Problem, algorithm: Algorithm, network: Network) -> None:
+def _check(run: Setup) -> None:
+    name, problem, algorithm, network = run.name, run.problems[0], run.algorithms[0], run.networks[0]
     later = "Rates are known only when a live run is over."
     if run.constants != "assumed":
         raise InvalidInput(f"algorithm.{name}.constants", run.constants, "'assumed'", later)
@@ -305,7 +326,7 @@ def at_start(
 ) -> tuple[Code, Elements, dict[str, Any]]:
     """The simulator's code, first states and shapes of banks. Events are not known yet: one of the first op stands for them."""
     trace = _one_event(ops, problem.n_workers, seed=seed)
-    start = Simulation(trace, problem, algorithm, network=network, executor="eager")
+    start = Simulation(replay_setup(trace, problem, algorithm, network=network, executor="eager"))
     return export(start.program, start.context, start.elements), states_of(start), start.elements
 
 

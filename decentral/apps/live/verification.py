@@ -19,7 +19,6 @@ import jax
 import numpy as np
 
 from decentral import files
-from decentral.algorithm import Algorithm
 from decentral.analysis.statistics import AXES
 from decentral.apps.live.api import at_start, require_live_extra, states_of
 from decentral.apps.live.completeness import required_states
@@ -28,16 +27,17 @@ from decentral.apps.live.log import Kept
 from decentral.apps.live.replay import Elements, place_of
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunFailed
-from decentral.problem import Problem
-from decentral.protocol import AllReduce, Network
+from decentral.protocol import AllReduce
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder
+from decentral.results.writer import summary_of
 from decentral.runner.executors import Executor, carry_out, executor_from
-from decentral.runner.run import summarise
+from decentral.runner.output import manifest_events
 from decentral.simulation.initial_state import weighed, worker_weights
-from decentral.simulation.record import Record
+from decentral.simulation.outcome import Outcome, with_target
+from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
-from decentral.spec.build import Prepared, prepare_run
+from decentral.spec.build import build_setups
 from decentral.spec.hashing import hash_of
 from decentral.spec.spec import load_spec
 
@@ -47,7 +47,7 @@ FAR = 1e-2
 """Relative distance between the fast replay and the real states above which a warning is issued."""
 COUNTS = (*AXES, "messages")
 """Metrics that do not depend on rounding, and must therefore be exactly equal."""
-OF_THE_MACHINE = ("rows", "devices")
+OF_THE_MACHINE = ("rows", "devices", "problem_hash")
 """Entries of an algorithm's summary that describe how the replay was executed. They are not compared."""
 
 
@@ -107,17 +107,11 @@ class Verification:
 
 
 class _Claim(NamedTuple):
-    """What a live run reports for one algorithm, together with the inputs of its replay. Sequences have one item per seed."""
+    """What a live run reports for one algorithm, together with the setup of its replay. ``kept`` has one item per seed."""
 
-    name: str
-    trace: Trace
+    setup: Setup
     kept: Sequence[Kept]
     metrics: Mapping[str, np.ndarray]
-    problems: Sequence[Problem]
-    algorithms: Sequence[Algorithm]
-    networks: Sequence[Network]
-    protocol: Any
-    record: Record
     may_diverge: bool = False
 
 
@@ -153,10 +147,8 @@ def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn
             return Verification(
                 tuple(Checked(run.name, seed, 0, 0, "in that it has no states") for seed in absent)
             )
-        claim = _Claim(
-            run.name, session.trace, [session.kept[seed] for seed in run.seeds], run.metrics,
-            run.problems, run.algorithms, session.networks, session.protocol, session.record,
-        )  # fmt: skip
+        setup = dataclasses.replace(session.setup, name=run.name, events=session.trace)
+        claim = _Claim(setup, [session.kept[seed] for seed in run.seeds], run.metrics)
         with _replay_executor(executor, Path()) as where:
             return Verification(tuple(_check(where, claim)[0]))
     folder = RunFolder(run.place.run.path if isinstance(run, Result) and run.place else str(run))
@@ -195,20 +187,21 @@ def _check_folder(executor: Executor, folder: RunFolder, runs: list[Checked]) ->
     with _reading(folder.path / "spec.toml"):
         if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
             raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
-    prepared = prepare_run(load_spec(folder.path / "spec.toml"), live=True)
-    names, hashes = list(prepared.algorithms), folder.manifest.get("trace_hash", {})
+    spec = load_spec(folder.path / "spec.toml")
+    setups = build_setups(spec, check_unused=False)
+    names, hashes = spec.algorithm_names(), folder.manifest.get("trace_hash", {})
     if set(hashes) != set(names) or not all(isinstance(own, list) for own in hashes.values()):
         raise _Mismatch(f"manifest.json does not list the trace hashes of exactly the algorithms {names}.")
     metrics = {}
     if folder.finished or (folder.path / "metrics.npz").exists():
         with _reading(folder.path / "metrics.npz"):
             metrics = folder.metrics
-    claims = [_read_claim(folder, prepared, name, metrics.get(name, {})) for name in names]
+    claims = [_read_claim(folder, setup, metrics.get(setup.name, {})) for setup in setups]
     results, diverged = {}, False
     for claim in claims:
-        checked, results[claim.name] = _check(executor, claim, hashes[claim.name])
+        checked, results[claim.setup.name] = _check(executor, claim, hashes[claim.setup.name])
         runs += checked
-        if diverged := folder.diverged and results[claim.name] is None:
+        if diverged := folder.diverged and results[claim.setup.name] is None:
             break  # The algorithms after the one that diverged have no metrics.
     if any(run.difference is not None for run in runs):
         return
@@ -222,14 +215,9 @@ def _check_folder(executor: Executor, folder: RunFolder, runs: list[Checked]) ->
         return
     with _reading(folder.path / "summary.json"):
         stored = folder.summary
-    networks = {claim.name: list(claim.networks) for claim in claims}
-    prepared = dataclasses.replace(
-        prepared, traces={claim.name: claim.trace for claim in claims}, networks=networks
-    )
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # The run has already issued these warnings.
-        summary = folders.in_json(summarise(prepared, results))
-    tolerance = math.sqrt(np.finfo(prepared.problems[0].dtype).eps)
+    manifest = {"name": spec.name, **manifest_events([claim.setup for claim in claims])}
+    summary = folders.in_json(summary_of(manifest, with_target(list(results.values()), spec.record_object())))
+    tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
     if difference := next(_json_differences(stored, summary, tolerance, ()), None):
         raise _Mismatch(difference)
 
@@ -245,10 +233,8 @@ def _reading(file: Path) -> Iterator[None]:
         raise _Mismatch(f"{file.name} cannot be read: {error}") from error
 
 
-def _read_claim(
-    folder: RunFolder, prepared: Prepared, name: str, metrics: Mapping[str, np.ndarray]
-) -> _Claim:
-    seeds, n = prepared.spec.seed_list, prepared.problems[0].n_workers
+def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarray]) -> _Claim:
+    name, seeds, n = setup.name, list(setup.seeds), setup.problems[0].n_workers
     with _reading(file := folder.path / f"trace_{name}.npz"):
         trace = Trace.load(file)
     if (found := [replica.seed for replica in trace.replicas]) != seeds or trace.n_workers != n:
@@ -261,13 +247,10 @@ def _read_claim(
         arrays = folders.read_arrays(file, "states")
         with files.blaming(file, "states", "the states of every seed of the spec"):
             kept = [Kept.of(arrays, seed) for seed in seeds]
-    run, networks = prepared.conditions[name], prepared.networks[name]
-    if run.cluster is None:  # The unit of time was measured during the run.
-        networks = [network.with_unit(trace.replicas[0].unit_s or 1.0) for network in networks]
-    return _Claim(
-        name, trace, kept, metrics, prepared.problems, prepared.algorithms[name], networks,
-        run.protocol, run.record, folder.diverged,
-    )  # fmt: skip
+    networks = setup.networks
+    if setup.cluster is None:  # The unit of time was measured during the run.
+        networks = tuple(network.with_unit(trace.replicas[0].unit_s or 1.0) for network in networks)
+    return _Claim(dataclasses.replace(setup, events=trace, networks=networks), kept, metrics, folder.diverged)
 
 
 def _json_differences(stored: Any, replayed: Any, tolerance: float, path: tuple[str, ...]) -> Iterator[str]:
@@ -300,18 +283,16 @@ def _check(executor: Executor, claim: _Claim, hashes: list | None = None) -> tup
     """Return the outcome of each seed, and the result of the fast replay (None if the states differ or the run diverged)."""
     checked, states = [], []
     for k, kept in enumerate(claim.kept):
-        trace = claim.trace.replica(k)
+        trace = claim.setup.trace.replica(k)
         difference, own = _compare_states(executor, claim, trace, k)
         if difference is None and hashes is not None and [trace.hash] != hashes[k : k + 1]:
             difference = "in no state that was kept, but the trace is not that of the manifest"
         counts = len(trace), kept.event.size, difference, None, len(kept.final), kept.unapplied.size // 2
-        checked.append(Checked(claim.name, trace.replicas[0].seed or 0, *counts))
+        checked.append(Checked(claim.setup.name, trace.replicas[0].seed or 0, *counts))
         states.append(own)
     if any(one.difference is not None for one in checked):
         return checked, None
-    fast = Simulation(
-        claim.trace, claim.problems, claim.algorithms, network=claim.networks, record=claim.record, name=claim.name, tolerant=True
-    )  # fmt: skip
+    fast = Simulation(claim.setup, tolerant=True)
     fast.warm_up()
     records = None
     while not fast.done:
@@ -319,40 +300,42 @@ def _check(executor: Executor, claim: _Claim, hashes: list | None = None) -> tup
         if claim.may_diverge and records is None and fast.bad.any():
             # The run ended here. It kept the records before the one that was not finite, if this step made a record.
             records = len(fast.recorded) - (fast.pieces[fast.position - 1][-1] >= 0)
-    metrics = {key: values[:, :records] for key, values in fast.metrics().items() if records != 0}
+    metrics = {key: values[:, :records] for key, values in Outcome(fast).metrics().items() if records != 0}
     ends = states_of(fast)
     for k, one in enumerate(checked):
-        rounding = _distance(ends, states[k], k, claim.trace.n_workers)
+        rounding = _distance(ends, states[k], k, claim.setup.trace.n_workers)
         difference = _compare_metrics(claim.metrics, metrics, k, fast.dtype)
         checked[k] = one._replace(difference=difference, rounding=rounding)
         if not rounding < FAR:
             warnings.warn(
-                f"{claim.name}, seed {one.seed}: the fast replay ends {rounding:.1g} from the real states. Rounding errors grow "
-                "in this run, so its metrics only approximate those of the processes.",
+                f"{claim.setup.name}, seed {one.seed}: the fast replay ends {rounding:.1g} from the real states. "
+                "Rounding errors grow in this run, so its metrics only approximate those of the processes.",
                 stacklevel=2,
             )
     if records is not None:
         return checked, None
     # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
-    return checked, dataclasses.replace(fast.result(), metrics=dict(claim.metrics))
+    return checked, dataclasses.replace(Outcome(fast).result(), metrics=dict(claim.metrics))
 
 
 def _compare_states(executor: Executor, claim: _Claim, trace: Trace, k: int) -> tuple[str | None, Elements]:
     """Return the first difference in the states of the ``k``-th seed, and the states that the exact replay ends with."""
-    seed, kept, problem = trace.replicas[0].seed or 0, claim.kept[k], claim.problems[k]
+    seed, kept, problem = trace.replicas[0].seed or 0, claim.kept[k], claim.setup.problems[k]
     if malformed := _malformed(kept, trace):
         return malformed, {}
-    missing = _first_missing(kept, trace, isinstance(claim.protocol, AllReduce))
+    missing = _first_missing(kept, trace, isinstance(claim.setup.protocol, AllReduce))
     if not len(kept.event):
         if missing is not None:
             return missing[1], {}
         raise InvalidInput(
             "run",
-            f"{claim.name}, seed {seed}",
+            f"{claim.setup.name}, seed {seed}",
             "one in which a state changed",
             "There is nothing to compare.",
         )
-    code, initial, shapes = at_start(trace.ops, problem, claim.algorithms[k], claim.networks[k], seed)
+    code, initial, shapes = at_start(
+        trace.ops, problem, claim.setup.algorithms[k], claim.setup.networks[k], seed
+    )
     if missing is not None and any(
         place_of(node, initial) not in initial for node in np.unique(kept.node).tolist()
     ):
@@ -360,9 +343,11 @@ def _compare_states(executor: Executor, claim: _Claim, trace: Trace, k: int) -> 
     if missing is not None:  # A final state would be compared at the wrong event.
         kept = kept._replace(final={})
     task = code, initial, weighed(trace, worker_weights([problem], trace.n_workers)), kept
-    ((_, answer),) = carry_out(executor, 1, "decentral.apps.live.replay:first_difference", {claim.name: task})
+    ((_, answer),) = carry_out(
+        executor, 1, "decentral.apps.live.replay:first_difference", {claim.setup.name: task}
+    )
     if answer.error is not None:
-        raise RunFailed(f"{claim.name}, seed {seed}: these events cannot be replayed: {answer.error}")
+        raise RunFailed(f"{claim.setup.name}, seed {seed}: these events cannot be replayed: {answer.error}")
     difference, states = answer.value
     if missing is not None and (difference is None or missing[0] < difference.event):
         return missing[1], states

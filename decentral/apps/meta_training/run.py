@@ -35,11 +35,13 @@ from decentral.learned.meta_parameters import (
 from decentral.problem import stack_shards
 from decentral.progress import bar
 from decentral.results import folder as folders
+from decentral.results.folder import check_name
+from decentral.results.writer import RunWriter, mark_resumed, new_manifest
 from decentral.runner.checkpoints import Checkpoints
 from decentral.runner.interrupt import interruptible
 from decentral.spec.hashing import hash_of
 from decentral.spec.input_files import input_hashes, require_same_inputs
-from decentral.spec.spec import Spec, check_name, validate
+from decentral.spec.spec import Spec, validate
 
 
 def meta_train(
@@ -286,16 +288,14 @@ def run_meta_training(
     with interruptible() as way_on:
         training = spec.training(devices)
         text = tomli_w.dumps(spec.as_dict()).encode()
-        manifest = {
-            "status": "running", "kind": folders.META_TRAINING, "name": spec.name, "start": folders.now(), "end": None,
-            **folders.provenance(command_line), "devices": training.devices, "spec_hash": hash_of(text),
-            "input_hashes": input_hashes(spec.as_dict()),
-        }  # fmt: skip
-        path = folders.create(out, spec.name, manifest, overwrite=overwrite)
-        way_on(f"To go on: decentral resume {path}")
-        with folders.exclusive(path):
-            folders.write_bytes(path / "spec.toml", text)
-            return _execute(path, spec, manifest, training, progress)
+        manifest = new_manifest(
+            spec.name, command_line, kind=folders.META_TRAINING, devices=training.devices, spec_hash=hash_of(text),
+            input_hashes=input_hashes(spec.as_dict()),
+        )  # fmt: skip
+        with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
+            way_on(f"To go on: decentral resume {writer.path}")
+            writer.write_spec(text)
+            return _execute(writer, spec, training, progress)
 
 
 def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaTrained:
@@ -317,27 +317,28 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
         spec = load_meta_spec(path / "spec.toml")
         require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
         training = spec.training(manifest["devices"])
-        here = folders.provenance(None)
-        again = {"start": folders.now(), "versions": here["versions"], "commit": here["commit"]}
-        manifest |= {"status": "running", "resumed": [*manifest.get("resumed", []), again], "error": None}
-        return _execute(path, spec, manifest, training, progress)
+        checkpoints: Any = Checkpoints(path / "checkpoint")
+        checkpoints.restore(training)
+        mark_resumed(manifest)
+        writer = RunWriter(path, manifest)
+        with writer.recording_status():
+            writer.update()
+            return _execute(writer, spec, training, progress)
 
 
-def _execute(
-    path: Path, spec: MetaSpec, manifest: dict[str, Any], training: MetaTraining, progress: bool
-) -> MetaTrained:
-    # It has what they ask of a simulation.
-    checkpoints: Any = Checkpoints(path / "checkpoint")
-    checkpoints.restore(training)
-    folders.write_json(path / "manifest.json", manifest)
+def _execute(writer: RunWriter, spec: MetaSpec, training: MetaTraining, progress: bool) -> MetaTrained:
+    path, manifest = writer.path, writer.manifest
+    checkpoints: Any = Checkpoints(
+        path / "checkpoint"
+    )  # A training has the methods that they need of a simulation.
 
-    def close(status: str, error: str | None = None) -> MetaTrained:
-        """Write what there is, and where it comes from."""
+    def write() -> MetaTrained:
+        """Write the meta-parameters so far, and where they come from."""
         trained = dataclasses.replace(training.result(), folder=path)
         losses, pes = training.losses, spec.pes
         inner_steps = losses.size * pes.truncation * pes.perturbations
         cost = {"wall_s": round(sum(training.wall_s.values()), 1), "inner_steps": inner_steps}
-        manifest.update(status=status, end=folders.now(), wall_s=training.wall_s, cost=cost, error=error)
+        manifest.update(wall_s=training.wall_s, cost=cost)
         kept = ("name", "start", "commit", "versions", "device", "devices", "cost")
         origin = {key: manifest.get(key) for key in kept} | {
             "by": "decentral meta-train", "seed": spec.seed, "spec": spec.as_dict(), "outer_steps": len(losses),
@@ -345,21 +346,17 @@ def _execute(
         }  # fmt: skip
         folders.write_arrays(path / "history.npz", trained.history)
         save_meta_parameters(path / "meta_parameters.npz", trained.meta_parameters, origin)
-        if status == "finished":
-            plot_meta_loss(losses, trained.tasks, path / "meta_loss.png", title=spec.name)
-        folders.write_json(path / "manifest.json", manifest)
         return trained
 
     try:
         _run(training, progress, checkpoints.after_step)
-        trained = close("finished")
-    except BaseException as error:
-        stopped = isinstance(error, KeyboardInterrupt)
+    except BaseException:
         checkpoints.due_s = 0.0
-        with contextlib.suppress(OSError):  # the user hears of the full disk
+        with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
             checkpoints.after_step(training)
         with contextlib.suppress(OSError):
-            close("interrupted" if stopped else "failed", None if stopped else str(error))
+            write()
         raise
-    folders.tidy(path)
+    trained = write()
+    plot_meta_loss(training.losses, trained.tasks, path / "meta_loss.png", title=spec.name)
     return trained

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,8 +18,9 @@ from decentral.learned.meta_parameters import MetaParameters
 from decentral.problem import FiniteSum, Problem
 from decentral.problem.pytrees import pytree, static
 from decentral.protocol import Protocol, Stop
-from decentral.simulation.api import prepare
+from decentral.simulation.events import with_events
 from decentral.simulation.record import Record
+from decentral.simulation.setup import user_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Chunk, Moment, Unroll
 from decentral.timing import Cluster
@@ -172,25 +174,26 @@ def trace_task(
         raise InvalidInput("problem", getattr(problem, "name", problem), allowed)
     check_integer("steps", steps)
     once = Record(count=1, evaluate=False)
-    simulation = prepare(
-        problem, topology, algorithm, protocol, cluster=cluster, stop=stop, seeds=seeds, record=once
+    (setup,) = with_events(
+        [
+            user_setup(
+                problem, topology, algorithm, protocol, cluster=cluster, stop=stop, seeds=seeds, record=once
+            )
+        ]
     )
-    if not any(map(_is_learned, jax.tree.leaves(simulation.algorithms[0], is_leaf=_is_learned))):
+    if not any(map(_is_learned, jax.tree.leaves(setup.algorithms[0], is_leaf=_is_learned))):
         allowed = 'an algorithm with Optimizer("learned", ...) in it'
         raise InvalidInput(
             "algorithm", type(algorithm).__name__, allowed, "Nothing else has meta-parameters."
         )
-    events = len(simulation.trace)
+    events = len(setup.trace)
     if steps > events:
         raise InvalidInput("steps", steps, f"at most the {events} events of the trace")
     # Chunks of equal times would be of unequal lengths, and padded.
     cuts = np.linspace(0, events, steps + 1).round().astype(int)[1:]
     even = Record(events=tuple(cuts.tolist()), evaluate=False)
-    own = simulation.name
-    unroll = Unroll(
-        Simulation(simulation.trace, problem, algorithm, network=simulation.networks, record=even, name=own)
-    )
-    return TraceTask(name or f"{problem.name}, {own}", unroll, unroll.chunks)
+    unroll = Unroll(Simulation(dataclasses.replace(setup, record=even)))
+    return TraceTask(name or f"{problem.name}, {setup.name}", unroll, unroll.chunks)
 
 
 def _is_learned(node: Any) -> bool:

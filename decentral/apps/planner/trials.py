@@ -19,10 +19,10 @@ from decentral.apps.planner.candidates import Candidate, estimate
 from decentral.apps.planner.question import NOISE, SMALL, Question
 from decentral.engine.plan import Plan
 from decentral.engine.trace import Trace, merge
-from decentral.simulation.api import decide
+from decentral.simulation.events import with_events
 from decentral.simulation.record import Record
+from decentral.simulation.setup import make_setup, replay_setup
 from decentral.simulation.simulation import Simulation
-from decentral.spec.build import conditions_of
 from decentral.spec.spec import validate
 
 REPLICAS = 6
@@ -131,15 +131,13 @@ def _decided(tables: dict[str, Any], seeds: range) -> tuple[Trace, Any, Any, Any
     problem, (name,) = spec.problem_of(0), spec.algorithm_names()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)
-        found = decide(
-            [problem] * len(seeds),
-            [spec.topology_of(0)] * len(seeds),
-            spec.algorithms(),
-            conditions_of(spec, False),
-        )
-    trace = found.traces[name]
-    assert isinstance(trace, Trace)
-    return trace, problem, found.algorithms[name][0], found.networks[name][0]
+        setup = make_setup(
+            name, [problem] * len(seeds), [spec.topology_of(0)] * len(seeds), spec.algorithms()[name], spec.protocols()[name],
+            cluster=spec.cluster_object(), stop=spec.stop_object(), record=spec.record_object(), seeds=seeds,
+            constants=spec.constants_of(name),
+        )  # fmt: skip
+        (setup,) = with_events([setup])
+    return setup.trace, problem, setup.algorithms[0], setup.networks[0]
 
 
 def _simulate(tables: dict[str, Any], rates: Sequence[float], seeds: range) -> tuple[np.ndarray, float]:
@@ -150,9 +148,8 @@ def _simulate(tables: dict[str, Any], rates: Sequence[float], seeds: range) -> t
         each = np.repeat(rates, together)
         each[0] *= 1 + 1e-6  # replicas that all have one rate would be another program
         algorithms, record = list(map(algorithm.with_learning_rate, each.tolist())), Record(RECORDS)
-        run = _Run(
-            merge([trace] * len(rates)), problem, algorithms, network=network, record=record, tolerant=True
-        )
+        setup = replay_setup(merge([trace] * len(rates)), problem, algorithms, network=network, record=record)
+        run = _Run(setup, tolerant=True)
         while not run.done:
             run.step()
         losses.append(

@@ -22,8 +22,8 @@ from decentral.apps.report.page import page, table_markup
 from decentral.errors import InvalidInput
 from decentral.plotting.metrics import AXES, STYLE
 from decentral.results import folder as folders
-from decentral.results.comparison import Comparison, how_it_ran, load
-from decentral.results.result import Result, RunFolder
+from decentral.results.comparison import Comparison, load
+from decentral.results.result import Result, RunFolder, how_it_ran
 from decentral.results.sweep import Sweep, is_sweep
 
 if TYPE_CHECKING:

@@ -1,4 +1,7 @@
-"""What gradients cost on a cluster beside a backward pass: optical units they queue for, and steps of learned optimizers."""
+"""The rates, compute times and message sizes with which an algorithm runs on a topology and a cluster.
+
+Compute times include what gradients cost beside a backward pass: queues at optical units and steps of learned optimizers.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +11,80 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.cost.cluster import MEMORY_FRACTION
 from decentral.cost.optimizers import OptimizerCost
+from decentral.cost.simulated_cluster import Projected
 from decentral.errors import InvalidInput
 from decentral.hardware import device
 from decentral.optical.feedback import as_feedback
 from decentral.problem import Problem
 from decentral.problem.workload import parameters_of, product_flops
-from decentral.protocol import PROTOCOLS, Demand, Poisson, Protocol, Recorded
+from decentral.protocol import PROTOCOLS, Demand, Network, Poisson, Protocol, Recorded
 from decentral.protocol.service import Service, require_served
+from decentral.simulation.shapes import (
+    bytes_per_parameter,
+    shapes_of,
+    size_of,
+    slot_shapes,
+    token_bytes,
+    wire_bytes,
+)
 from decentral.timing import Cluster
+from decentral.timing.cluster import linked
 from decentral.timing.compute import Device
 from decentral.topology import DirectedTopology, Topology
+
+
+def network_of(
+    protocol: Protocol,
+    topology: Topology | DirectedTopology,
+    algorithm: Algorithm,
+    problem: Problem,
+    cluster: Cluster | None = None,
+) -> Network:
+    """The clocks an algorithm runs on, and the bytes it sends.
+
+    Raises:
+        InvalidInput: the protocol does not serve this algorithm.
+    """
+    if not isinstance(protocol, Recorded):
+        cluster = linked(cluster, topology)
+    demand = algorithm.demand(Network(topology))
+    if {"stages", "feedback"} & set(demand.meetings):
+        resolved = algorithm.resolve(problem, None)  # refuses a problem without stages
+        elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
+        demand = dataclasses.replace(
+            demand,
+            stages=problem.stages.shapes,
+            token_bytes=token_bytes(problem, elements),
+            error_bytes=size_of(elements.get("error")),
+        )
+    demand, cluster = charged(protocol, topology, algorithm, problem, demand, cluster)
+    network = protocol.network(topology, demand, cluster)
+    # Other graphs than the topology, or a mixing matrix: how often to meet follows from those.
+    if (network.worst or network.schedule) is not None:
+        again = dataclasses.replace(
+            algorithm.demand(network),
+            service=demand.service,
+            optimizer_share=demand.optimizer_share,
+            optimizer_s=demand.optimizer_s,
+        )
+        if again != demand:
+            network = protocol.network(topology, again, cluster)
+    resolved = algorithm.resolve(problem, network)
+    shapes = shapes_of(problem, resolved)
+    if network.topology.labels != topology.labels:  # a schedule's graph
+        named = dataclasses.replace(network.topology, labels=topology.labels)
+        network = dataclasses.replace(network, topology=named)
+    sizes = wire_bytes(shapes, size_of)
+    if isinstance(cluster, Projected):
+        if cluster.workers != topology.n or demand.stages:
+            allowed = f"the {cluster.workers} workers of the cluster, each with a whole model"
+            raise InvalidInput("topology.n", topology.n, allowed, "Or set cluster.workers.")
+        each_bytes = bytes_per_parameter(resolved, cluster.message_bits)
+        sizes = {name: round(value * cluster.parameters) for name, value in each_bytes.items()}
+    demand = dataclasses.replace(network.demand, **sizes)
+    if network.exchanges_overlap and network.worst is None:  # The links limit the rates of the edge clocks.
+        return protocol.network(topology, demand, cluster)
+    return dataclasses.replace(network, demand=demand)
 
 
 def charged(

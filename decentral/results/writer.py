@@ -1,0 +1,249 @@
+"""The only writer of run folders. Runs, batches of a sweep, meta-trainings and ``Result.save`` all use it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from decentral.errors import InvalidInput, RunWarning, described, warning_kind
+from decentral.results import folder as folders
+
+
+def new_manifest(
+    name: str, command_line: list[str] | None = None, *, device: bool = True, **entries: Any
+) -> dict[str, Any]:
+    """Return the manifest of a run that starts now. ``device=False`` leaves JAX's devices uninitialized."""
+    manifest = {"status": "running", "name": name, "start": folders.now(), "end": None}
+    return (
+        manifest
+        | folders.provenance(command_line, device=device)
+        | {"warnings": [], "warning_kinds": {}}
+        | entries
+    )
+
+
+def mark_resumed(manifest: dict[str, Any]) -> None:
+    """Note in a manifest that its run continues now."""
+    here = folders.provenance(None)
+    again = {"start": folders.now(), "versions": here["versions"], "commit": here["commit"]}
+    manifest |= {
+        "status": "running",
+        "end": None,
+        "error": None,
+        "resumed": [*manifest.get("resumed", []), again],
+    }
+    manifest.pop("diverged", None)
+
+
+@contextlib.contextmanager
+def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterator[None]:
+    """Add the message and the kind of every user warning to a manifest, once.
+
+    Args:
+        manifest: Receives the entries ``warnings`` and ``warning_kinds``.
+        aloud: Whether to show the warnings too. Otherwise the caller reports them.
+    """
+    messages, kinds = manifest.setdefault("warnings", []), manifest.setdefault("warning_kinds", {})
+    usual = warnings.showwarning
+
+    def show(message, category, filename, lineno, file=None, line=None) -> None:
+        ours = issubclass(category, UserWarning)
+        if ours and str(message) not in messages:
+            messages.append(str(message))
+            kinds[str(message)] = warning_kind(category)
+        if aloud or not ours:
+            usual(message, category, filename, lineno, file, line)
+
+    # This makes Python forget which warnings it has shown, so that a second run in the same process shows them again.
+    with warnings.catch_warnings():
+        warnings.showwarning = show
+        if (
+            not aloud
+        ):  # The caller decides what becomes of them, so the filters must not hide or raise them here.
+            warnings.simplefilter("always", RunWarning)
+        yield
+
+
+class RunWriter:
+    """Writes the files of one run folder, whose lock the caller holds.
+
+    Args:
+        path: The folder.
+        manifest: Its manifest, which the writer changes in place.
+    """
+
+    def __init__(self, path: Path, manifest: dict[str, Any]) -> None:
+        self.path, self.manifest = path, manifest
+
+    @classmethod
+    @contextlib.contextmanager
+    def create(
+        cls, out: str | os.PathLike | None, manifest: dict[str, Any], *, overwrite: bool = False
+    ) -> Iterator[RunWriter]:
+        """Create and lock a run folder, and yield its writer. The status follows from how the block ends.
+
+        Args:
+            out: The folder. The default is ``runs/NAME-001``, or the next free number.
+            manifest: What :func:`new_manifest` returned.
+            overwrite: Whether to replace a run that the folder holds.
+
+        Raises:
+            InvalidInput: The folder holds something else, is in use, or cannot be written.
+        """
+        writer = cls(folders.create(out, manifest["name"], manifest, overwrite=overwrite), manifest)
+        with folders.exclusive(writer.path), writer.recording_status():
+            yield writer
+
+    @contextlib.contextmanager
+    def recording_status(self) -> Iterator[None]:
+        """Record in the manifest whether the block finished, failed or was interrupted."""
+        try:
+            yield
+        except (Exception, KeyboardInterrupt) as error:
+            is_interrupt = isinstance(error, KeyboardInterrupt)
+            message = "interrupted" if is_interrupt else described(error)
+            with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
+                self.end("interrupted" if is_interrupt else "failed", message)
+            raise
+        self.end("finished")
+        folders.tidy(self.path)
+
+    def end(self, status: str, error: str | None = None) -> None:
+        """Write the manifest with the final status of the run."""
+        self.update(status=status, end=folders.now(), error=error)
+
+    def update(self, **entries: Any) -> None:
+        """Write the manifest with these entries added."""
+        self.manifest |= entries
+        folders.write_json(self.path / "manifest.json", self.manifest)
+
+    def write_spec(self, text: bytes) -> None:
+        """Write ``spec.toml``."""
+        folders.write_bytes(self.path / "spec.toml", text)
+
+    def write_trace(self, name: str, trace: Any) -> None:
+        """Write ``trace_NAME.npz``."""
+        trace.save(self.path / f"trace_{name}.npz")
+
+    def write_metrics(self, name: str, metrics: Mapping[str, np.ndarray]) -> None:
+        """Update one algorithm in ``metrics.npz``. Records that an earlier start made beyond these are kept."""
+        file = self.path / "metrics.npz"
+        arrays = folders.read_metrics(self.path) if file.exists() else {}
+        for key, values in metrics.items():
+            before = arrays.get(f"{name}/{key}")
+            if values.size and (before is None or before.shape[1] <= values.shape[1]):
+                arrays[f"{name}/{key}"] = values
+        if arrays:
+            folders.write_arrays(file, arrays)
+
+    def write_result(self, result: Any, final: str = "checkpoint") -> None:
+        """Write the metrics and the final state of a :class:`~decentral.Result`. ``final`` is as in ``Record``."""
+        self.write_metrics(result.name, result.metrics)
+        self.manifest.setdefault("wall_s", {})[result.name] = result.wall_s
+        if final != "none" and (models := result.final_models) is not None:
+            models.save(self.path / f"model_{result.name}.safetensors", result.seeds)
+        if final == "checkpoint" and (checkpoint := result.checkpoint()) is not None:
+            folders.write_arrays(self.path / f"final_{result.name}.npz", checkpoint)
+
+    def write_summary(self, results: Sequence[Any]) -> None:
+        """Write ``summary.json`` and ``links.npz`` for all the results of the run."""
+        folders.write_json(self.path / "summary.json", summary_of(self.manifest, results))
+        loads, arrays = {}, {}
+        for result in results:
+            # Algorithms that share their events and message sizes have the same load, which takes time to compute.
+            same = self.manifest["trace"][result.name], result.session and result.session.message_sizes
+            if same not in loads:
+                loads[same] = result.link_load() or {}
+            arrays |= {f"{result.name}/{field}": values for field, values in loads[same].items()}
+        if arrays:
+            folders.write_arrays(self.path / "links.npz", arrays)
+
+
+def event_entries(
+    seeds: Sequence[int],
+    trace_names: Mapping[str, str],
+    hashes: Mapping[str, Sequence[str]],
+    labels: Sequence[Any] = (),
+) -> dict[str, Any]:
+    """Return the entries of a manifest that say which algorithm ran on which events.
+
+    Args:
+        seeds: The seeds of the run.
+        trace_names: The name of each algorithm's trace. Algorithms on different traces still share their random streams.
+        hashes: The hashes of each trace, one per seed.
+        labels: The names of the workers, if they have any.
+    """
+    paired = None if len(trace_names) == 1 else "trace" if len(hashes) == 1 else "tape"
+    entries = {"seeds": list(seeds), "trace": dict(trace_names), "paired": paired}
+    entries["trace_hash"] = {name: list(own) for name, own in hashes.items()}
+    return entries | ({"labels": list(map(str, labels))} if labels else {})
+
+
+def summary_of(manifest: Mapping[str, Any], results: Sequence[Any]) -> dict[str, Any]:
+    """Return the contents of ``summary.json`` for the results of a run."""
+    algorithms = {
+        result.name: result.summary() | {"trace": manifest["trace"][result.name]} for result in results
+    }
+    return {
+        "name": manifest["name"],
+        "seeds": manifest["seeds"],
+        "paired": manifest["paired"],
+        "algorithms": algorithms,
+    }
+
+
+def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: bool = False) -> Path:
+    """Write results to a new run folder and return its path. See :meth:`decentral.Result.save`."""
+    names = [result.name for result in results]
+    for name in names:
+        folders.check_name("name", name)
+    if len({name.lower() for name in names}) < len(names):
+        raise InvalidInput("name", names, "names that differ in more than case", "They name files.")
+    if any(result.place and result.place.run.path.resolve() == Path(out).resolve() for result in results):
+        raise InvalidInput("--out", str(out), "another folder than the one that the result is stored in")
+    if any(result.seeds != results[0].seeds for result in results):
+        raise InvalidInput("seeds", [result.seeds for result in results], "the same seeds in one folder")
+    # Values that are computed on demand may fail, and an existing run must not be removed before that is known.
+    infos = {result.name: dict(result.constants) for result in results}
+    first = {tuple(info.get("trace_hash", name)): name for name, info in reversed(infos.items())}
+    trace_names = {name: first[tuple(info.get("trace_hash", name))] for name, info in infos.items()}
+    traces = {result.name: result.trace for result in results if result.name in first.values()}
+    labels = next((trace.replicas[0].labels for trace in traces.values() if trace is not None), ())
+    hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
+    manifest = new_manifest(
+        Path(out).resolve().name, device=False, kind=folders.SAVED,
+        **event_entries(results[0].seeds, trace_names, hashes, labels or ()),
+        warnings=[text for result in results for text in result.warnings],
+    )  # fmt: skip
+    with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
+        writer.write_spec(_description(manifest, results))
+        for name, trace in traces.items():
+            if trace is not None:
+                writer.write_trace(name, trace)
+        for result in results:
+            writer.write_result(result, result.session.setup.record.final if result.session else "checkpoint")
+        writer.write_summary(results)
+    return writer.path
+
+
+def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
+    """Return the ``spec.toml`` of saved results, which describes them but cannot rebuild their Python objects."""
+    import tomli_w
+
+    first = results[0]
+    tables = {
+        "name": manifest["name"],
+        "seeds": len(first.seeds),
+        "topology": {"description": first.topology}
+        | ({"n": n} if (n := first.constants.get("workers")) else {}),
+        "problem": {"description": first.problem},
+        "algorithm": [{"name": result.name} for result in results],
+    }
+    header = "# These results were saved from Python. This file describes them, but it cannot be run.\n"
+    return (header + tomli_w.dumps(tables)).encode()

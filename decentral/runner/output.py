@@ -1,0 +1,54 @@
+"""The files that a run from a spec writes beside its results: its inputs at the start, and its figures at the end."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from decentral.plotting.metrics import save_figure
+from decentral.plotting.tuning import plot_tuning
+from decentral.results.comparison import Comparison
+from decentral.results.result import RunFolder
+from decentral.results.writer import RunWriter, event_entries
+from decentral.simulation.setup import Setup
+from decentral.spec.build import resolved_toml, step_size_origins
+from decentral.spec.hashing import hash_of
+from decentral.spec.spec import Spec
+
+
+def manifest_events(setups: Sequence[Setup]) -> dict[str, Any]:
+    """Return the entries of a manifest that describe the events of the setups."""
+    hashes = {
+        setup.name: setup.events.hashes
+        for setup in setups
+        if setup.events is not None and setup.trace_name == setup.name
+    }
+    labels = setups[0].networks[0].topology.labels
+    return event_entries(
+        setups[0].seeds, {setup.name: setup.trace_name for setup in setups}, hashes, labels or ()
+    )
+
+
+def write_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup]) -> None:
+    """Write the manifest, the resolved spec and the traces of a run."""
+    text = resolved_toml(spec, setups)
+    writer.manifest.setdefault("steps", step_size_origins(spec, setups))
+    writer.update(spec_hash=hash_of(text), **manifest_events(setups))
+    writer.write_spec(text)
+    write_traces(writer, setups)
+
+
+def write_traces(writer: RunWriter, setups: Sequence[Setup]) -> None:
+    """Write each distinct trace of the setups, if the run keeps its traces."""
+    for setup in setups:
+        if setup.record.trace and setup.trace_name == setup.name:
+            writer.write_trace(setup.name, setup.trace)
+
+
+def write_figures(results: Comparison) -> list[Path]:
+    """Draw ``overview.png`` into the folder of a finished run, and ``tuning.png`` if it was tuned. Return their paths."""
+    assert results.folder is not None
+    run = RunFolder(results.folder)
+    paths = [save_figure(results.plot(title=run.name), run.path / "overview.png")]
+    return paths + ([plot_tuning(run.tuning, run.path / "tuning.png")] if run.tuning else [])

@@ -1,0 +1,272 @@
+"""Resuming an interrupted run from its checkpoints, and extending a finished run to a later stop."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from decentral import files
+from decentral.config.plugins import flags
+from decentral.errors import InvalidInput
+from decentral.protocol import Stop
+from decentral.protocol.base import STOPS, as_stop
+from decentral.results import folder as folders
+from decentral.results.comparison import Comparison
+from decentral.results.result import Callback, Result, RunFolder
+from decentral.results.sweep import is_sweep
+from decentral.results.writer import RunWriter, keeping_warnings, mark_resumed
+from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
+from decentral.runner.interrupt import interruptible
+from decentral.runner.output import manifest_events, write_inputs, write_traces
+from decentral.runner.run import (
+    checked_setups,
+    execute,
+    explaining_failures,
+    how_to_continue,
+    simulations_of,
+    stored,
+)
+from decentral.runner.tuning import trial_setups, tuned
+from decentral.simulation.api import run_setup
+from decentral.simulation.driver import as_callbacks
+from decentral.simulation.events import with_events
+from decentral.simulation.extension import continue_from, extended
+from decentral.simulation.setup import Setup
+from decentral.simulation.simulation import Simulation
+from decentral.spec.build import build_setups
+from decentral.spec.hashing import fingerprints, hash_of
+from decentral.spec.input_files import require_same_inputs
+from decentral.spec.spec import Spec, load_spec, precision, validate
+
+
+def resume(
+    run: str | os.PathLike | Result | Comparison,
+    *,
+    stop: Stop | float | None = None,
+    progress: bool = False,
+    callback: Callback | Sequence[Callback] = (),
+    plot: bool = True,
+    checkpoint_every_s: float = CHECKPOINT_EVERY_S,
+) -> Any:
+    """Finish an interrupted run, or extend a finished run to a later stop.
+
+    The final models equal those of an uninterrupted run bit for bit. The simulated clock and all counters continue. An
+    extended run keeps its records and adds more at the same interval. It continues from its final state where that is exact,
+    and is otherwise computed again with a :class:`~decentral.errors.RestartWarning`. Tuning is not repeated, and learning rate
+    schedules are not stretched.
+
+    Args:
+        run: A run folder, what :func:`decentral.run` returned for it, or a result of :func:`decentral.simulate`. A folder is
+            updated in place, with all its algorithms.
+        stop: The new stop of a finished run, counted from its beginning: simulated seconds, or a stop of the run's own kind.
+        progress: Whether to show progress bars.
+        callback: A function, or a list of functions, that receives every new :class:`~decentral.Evaluation`.
+        plot: Whether to draw the figures of a run folder.
+        checkpoint_every_s: The wall time between checkpoints in a run folder, in seconds.
+
+    Returns:
+        A :class:`~decentral.Result` if ``run`` is one, and otherwise a :class:`~decentral.Comparison`.
+
+    Raises:
+        InvalidInput: The run is finished and ``stop`` is missing or not later, a checkpoint is damaged, or the spec, the data or
+            your own code has changed. Nothing was written.
+        RunFailed: The run could not finish.
+
+    Example:
+        >>> import decentral
+        >>> quadratic = decentral.problem.quadratic(n=16, d=5, dtype="float32")
+        >>> short = decentral.simulate(quadratic, decentral.topology.named("ring", n=16), decentral.Gossip(), stop=200.0)
+        >>> float(decentral.resume(short, stop=300.0).metrics["time_s"][0, -1])
+        300.0
+    """
+    callbacks, stop = as_callbacks(callback), None if stop is None else as_stop(stop)
+    if isinstance(run, Result) and run.place is None:
+        return _extend_in_memory(run, stop, progress, callbacks)
+    path = _folder_of(run)
+    with interruptible() as on_interrupt, folders.exclusive(_require_resumable(path, stop)):
+        writer = RunWriter(path, manifest := folders.read_manifest(_require_resumable(path, stop)))
+        with keeping_warnings(manifest), precision(manifest.get("flags", {}).get("x64") is True):
+            spec, tuning = _unchanged_spec(writer)
+            advice = how_to_continue(writer) + flags(spec.as_dict())
+            if stop is None:
+                on_interrupt(advice)
+            else:
+                spec = _extend(writer, spec, stop)
+            trials = None if tuning is None else trial_setups(spec, tuning)
+            setups = _setups(writer, spec, is_new=stop is not None) if trials is None else []
+            simulations = _restored(writer, setups) if setups else None
+            # Everything above only reads, so a rejected run is left as it was.
+            mark_resumed(manifest)
+            with writer.recording_status(), explaining_failures(writer):
+                on_interrupt(advice)
+                writer.update()
+                if trials is not None:
+                    spec = tuned(spec, trials, tuning or {}, writer, progress=progress)
+                    setups = checked_setups(spec)
+                if stop is None and trials is None:
+                    write_traces(writer, setups)  # The first start may have ended before it wrote them.
+                else:
+                    write_inputs(writer, spec, setups)
+                    (path / "summary.json").unlink(missing_ok=True)
+                simulations = simulations or simulations_of(setups)
+                results = execute(
+                    writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks
+                )
+    finished = stored(results, path, plot=plot)
+    return finished[run.place.algorithm] if isinstance(run, Result) and run.place else finished
+
+
+def _extend_in_memory(
+    result: Result, stop: Stop | None, progress: bool, callbacks: Sequence[Callback]
+) -> Result:
+    session = result.session
+    if session is None or session.setup.protocol is None or session.kept is not None:
+        raise InvalidInput("run", result, "a run folder, or a result of decentral.simulate")
+    _require_later(stop, session.setup.stop)
+    setup = dataclasses.replace(session.setup, stop=stop, name=result.name)
+    setup = dataclasses.replace(setup, size=setup.checked_size())
+    with precision(setup.problems[0].dtype == "float64"):
+        return run_setup(setup, progress=progress, callback=callbacks, resume_from=result)
+
+
+def _folder_of(run: Any) -> Path:
+    folder = run.place.run.path if isinstance(run, Result) and run.place else getattr(run, "folder", run)
+    if not isinstance(folder, str | os.PathLike):
+        raise InvalidInput(
+            "run", run, "a run folder, the results of one folder, or a result of decentral.simulate"
+        )
+    if is_sweep(Path(folder)):
+        advice = "A sweep goes on when it is asked for again: decentral sweep with the same words."
+        raise InvalidInput("DIR", str(folder), "a run folder", advice)
+    return folders.require_run(folder)
+
+
+def _require_resumable(path: Path, stop: Stop | None) -> Path:
+    """Return the path of a run folder if its status and kind allow the request."""
+    manifest = folders.read_manifest(path)
+    is_finished = manifest.get("status") == "finished"
+    if "live" in manifest:
+        raise InvalidInput("DIR", str(path), "a simulated run", "A live run has to start again.")
+    if manifest.get("kind") == folders.SAVED:
+        advice = f'Repeat its call of decentral.simulate with a later stop and resume_from=decentral.load("{path}")[0].'
+        raise InvalidInput("DIR", str(path), "a run that was started from a spec", advice)
+    if "kind" in manifest:
+        raise InvalidInput("DIR", str(path), "a simulated run", f"This is a {manifest['kind']}.")
+    if is_finished and stop is None:
+        advice = "This one is finished. To extend it, give a later stop: decentral resume DIR --stop N, or resume(DIR, stop=N)."
+        raise InvalidInput("DIR", str(path), "a run that is not finished", advice)
+    if stop is not None and not is_finished:
+        raise InvalidInput(
+            "DIR", str(path), "a finished run to extend", f"Finish it first: decentral resume {path}"
+        )
+    if stop is not None and is_sweep(path.resolve().parent.parent):
+        advice = "The sweep identifies its runs by their specs. Sweep again with a later stop, or extend a copy of this folder."
+        raise InvalidInput("DIR", str(path), "a run that is not part of a sweep", advice)
+    if not (path / "spec.toml").is_file() and not (path / "tuning.json").is_file():
+        advice = "It was cut off before it began. Start it again: decentral run SPEC --out DIR --overwrite."
+        raise InvalidInput("DIR", str(path), "a run folder with spec.toml", advice)
+    return path
+
+
+def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
+    """Return the spec of a run. If it was interrupted during tuning, also return the algorithms that are tuned.
+
+    Raises:
+        InvalidInput: The precision, the spec, an input file or the user's code differs from the first start.
+    """
+    path, manifest, tuning = writer.path, writer.manifest, None
+    x64, here = manifest.get("flags", {}).get("x64"), folders.provenance(None)["flags"]["x64"]
+    if here != x64:
+        raise InvalidInput(
+            "jax_enable_x64", here, str(x64), f"Set JAX_ENABLE_X64={int(bool(x64))} as at the first start."
+        )
+    advice = "Put it back, or start a new run."
+    if (path / "spec.toml").is_file():
+        if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
+            raise InvalidInput("spec.toml", "another text", "the spec this run began with", advice)
+        spec = load_spec(path / "spec.toml")
+    else:
+        record = folders.read_json(path / "tuning.json", "tuning")
+        spec, tuning = (
+            validate(record.get("spec", {}), str(path / "tuning.json")),
+            record.get("algorithms", {}),
+        )
+    require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
+    if fingerprints(spec).get("code_hash") != manifest.get("code_hash"):
+        raise InvalidInput("--import", "another text", "the code that this run began with", advice)
+    return spec, tuning
+
+
+def _require_later(stop: Stop | None, earlier: Stop) -> None:
+    """Raise :class:`InvalidInput` unless ``stop`` is of the same kind as ``earlier``, and larger."""
+    if type(stop) is not type(earlier) or dataclasses.astuple(stop) <= dataclasses.astuple(earlier):  # type: ignore[arg-type]
+        raise InvalidInput("stop", stop, f"a stop of the same kind that is later than {earlier}")
+
+
+def _extend(writer: RunWriter, spec: Spec, stop: Stop) -> Spec:
+    """Return the spec with a later stop, and note the records so far in the manifest, which is not written yet."""
+    _require_later(stop, spec.stop_object())
+    tables, results = spec.as_dict(), RunFolder(writer.path).results
+    with files.blaming(writer.path / "summary.json", "summary", advice=folders.DAMAGED):
+        earlier = {
+            name: {
+                "record_times_s": _distinct_rows(results[name].metrics["time_s"]),
+                "events": results[name].constants["events"],
+            }
+            for name in spec.algorithm_names()
+        }
+    entry = {"stop": tables["stop"], "algorithms": earlier}
+    kind = next(kind for kind, known in STOPS.items() if isinstance(stop, known))
+    longer = validate(tables | {"stop": {"kind": kind, **dataclasses.asdict(stop)}}, str(writer.path))
+    writer.manifest |= {"extended": [*writer.manifest.get("extended", []), entry], **fingerprints(longer)}
+    return longer
+
+
+def _distinct_rows(times_s: Any) -> list[list[float]]:
+    return list(map(list, dict.fromkeys(map(tuple, times_s.tolist()))))
+
+
+def _setups(writer: RunWriter, spec: Spec, *, is_new: bool) -> list[Setup]:
+    """Return the setups with their events. Unless the stop ``is_new``, the events must be those of the first start."""
+    manifest, setups = writer.manifest, build_setups(spec, may_stream=spec.devices is None)
+    if manifest.get("extended"):
+        with files.blaming(writer.path / "manifest.json", "manifest", advice=folders.DAMAGED):
+            earlier = [manifest["extended"][-1]["algorithms"][setup.name] for setup in setups]
+            setups = [
+                extended(setup, own["record_times_s"], int(own["events"]))
+                for setup, own in zip(setups, earlier, strict=True)
+            ]
+    setups = with_events(setups)
+    if not is_new and (hashes := manifest_events(setups)["trace_hash"]) != manifest.get("trace_hash"):
+        advice = "This installation draws other events than the one that began. Start a new run, or go back to its "
+        raise InvalidInput(
+            "trace_hash", hashes, "that of the first start", f"{advice}versions: {manifest.get('versions')}"
+        )
+    return setups
+
+
+def _restored(writer: RunWriter, setups: Sequence[Setup]) -> Iterator[Simulation]:
+    """Return the simulations at their checkpoints. All files are checked now, and the first simulation is restored."""
+    path, checkpoints = writer.path, Checkpoints(writer.path / "checkpoint")
+    for file in (*checkpoints.folder.glob("*.npz"), *path.glob("final_*.npz")):
+        folders.read_arrays(file, "checkpoint")
+    if (path / "metrics.npz").exists():
+        folders.read_metrics(path)
+
+    def restored(setup: Setup) -> Simulation:
+        simulation = Simulation(setup)
+        if not checkpoints.restore(simulation) and writer.manifest.get("extended"):
+            file = path / f"final_{setup.name}.npz"
+            continue_from(simulation, folders.read_arrays(file, "checkpoint") if file.is_file() else None)
+            earlier: Mapping[str, float] = writer.manifest.get("wall_s", {}).get(setup.name, {})
+            simulation.wall_s = {
+                stage: own + earlier.get(stage, 0.0) for stage, own in simulation.wall_s.items()
+            }
+        return simulation
+
+    later = map(restored, setups)
+    return itertools.chain(iter([next(later)]), later)

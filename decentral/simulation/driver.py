@@ -1,0 +1,99 @@
+"""The loop that runs a simulation to its end, with progress, callbacks and divergence reporting."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from decentral.errors import DivergenceWarning, InvalidInput
+from decentral.progress import bar
+from decentral.results.result import Callback, Evaluation, Result
+from decentral.simulation.divergence import Diverged, magnitude, remedy
+from decentral.simulation.outcome import Outcome
+from decentral.simulation.simulation import Simulation
+from decentral.topology.nodes import worker_name
+
+
+def run_to_end(
+    simulation: Simulation,
+    *,
+    progress: bool = False,
+    callback: Callback | Sequence[Callback] = (),
+    after_step: Callable[[], None] = lambda: None,
+) -> Result:
+    """Run a simulation from where it stands to its end, and return its result.
+
+    Args:
+        simulation: The simulation, which may have been restored from a checkpoint.
+        progress: Whether to show a progress bar.
+        callback: Functions that receive every new evaluation.
+        after_step: A function that is called after every step, for example to write a checkpoint.
+
+    Raises:
+        Diverged: A state became NaN or infinite, and the simulation is not ``tolerant``.
+
+    Warns:
+        DivergenceWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` simulation does not warn.
+    """
+    callbacks, outcome, reported = as_callbacks(callback), Outcome(simulation), len(simulation.recorded)
+    simulation.warm_up()
+    layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
+    total = simulation.trace.horizon_s
+    with bar(shown=progress, total=total, desc=simulation.name, mininterval=0.2, bar_format=layout) as shown:
+        while not simulation.done:
+            simulation.step()
+            if simulation.has_diverged:
+                raise _divergence_error(simulation)
+            if callbacks and len(simulation.recorded) > reported:
+                values = {key: column[:, 0] for key, column in outcome.metrics(first=reported).items()}
+                for function in callbacks:
+                    function(Evaluation(simulation.name, reported, simulation.setup.seeds, values))
+                reported += 1
+            shown.update(simulation.reached_s - shown.n)
+            after_step()
+    if not simulation.tolerant and outcome.divergence_warning:
+        warnings.warn(outcome.divergence_warning, DivergenceWarning, stacklevel=4)
+    return outcome.result()
+
+
+def as_callbacks(callback: Callback | Sequence[Callback] | None) -> list[Callback]:
+    """Return one callback, or a sequence of them, as a list. Raise :class:`InvalidInput` for anything else."""
+    callbacks = (
+        list(callback) if isinstance(callback, list | tuple) else [] if callback is None else [callback]
+    )
+    for function in callbacks:
+        if not callable(function) or isinstance(function, type):
+            raise InvalidInput(
+                "callback", function, "a function of one decentral.Evaluation, or a list of such functions"
+            )
+    return callbacks  # type: ignore[return-value]
+
+
+def _divergence_error(run: Simulation) -> Diverged:
+    """The error for a run in which some replica is bad, at the record that is due or at the end."""
+    sizes = magnitude(run.held())
+    model = int(np.argmax(np.where(np.repeat(run.bad, run.models), sizes, -1.0)))
+    replica, worker = run.trace.replicas[model // run.models], model % run.models
+    # A state that is finite still may be too large for its loss, a sum of squares.
+    what = "too large for a finite loss" if np.isfinite(sizes[model]) else "NaN or infinite"
+    records = len(run.recorded)
+    since_s = run.times_s[model // run.models, records - 1] if records else 0.0
+    at_end = records == len(run.events)
+    time_s = float(replica.horizon_s if at_end else run.times_s[model // run.models, records])
+    whose = {
+        "worker": worker_name(replica.labels, worker),
+        "server": "the server",
+        "stage": f"pipeline {worker}",
+    }[run.holder]
+    index = model // run.models
+    return Diverged(
+        f"{run.name}: the state of {whose} (seed {replica.seed}) became {what} between {since_s:.6g} and {time_s:.6g} s. "
+        + remedy(run.algorithms[index], run.networks[index], run.holder),
+        len(run.trace) if at_end else int(run.events[records]),
+        time_s,
+        worker,
+        replica.seed,
+        Outcome(run).result(),
+    )

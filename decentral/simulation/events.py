@@ -1,0 +1,264 @@
+"""Generation of a run's events from its protocol, and the checks that need the events."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from decentral.algorithm import Algorithm
+from decentral.engine import stream as windows
+from decentral.engine.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, OFFER, Op
+from decentral.engine.stream import Stream
+from decentral.engine.trace import Replica, Trace, merge
+from decentral.errors import InvalidInput, RunWarning, without_numbers
+from decentral.protocol import Network, Protocol, Recorded, Stop
+from decentral.simulation.initial_state import unequal_samples
+from decentral.simulation.memory import can_stream
+from decentral.simulation.poor_mixing import mixing_warning
+from decentral.simulation.setup import Setup, hyperparameters, resolve_all
+from decentral.topology import Topology
+from decentral.topology.nodes import naming
+
+MANY = 10
+"""If each worker should have computed this many gradients, a run without any gradient is an error."""
+MOST_WORKERS_FOR_CHI = 1000
+"""On larger graphs, computing chi_1 and chi_2 takes longer than a small run. ``decentral topology`` prints them."""
+RATES_WARNING = 0.2
+"""The relative difference between a realized and an assumed graph constant above which a warning is issued."""
+ENOUGH = 100
+"""The number of exchanges per edge above which such a difference is not due to chance."""
+
+
+def with_events(setups: Sequence[Setup]) -> list[Setup]:
+    """Return the setups with their events. Setups that have the same protocol and rates share one trace.
+
+    The setups must have the same seeds and stop condition.
+
+    Raises:
+        InvalidInput: No gradient is computed, or a record lies beyond the end of the run.
+
+    Warns:
+        RunWarning: The protocol found saturated links or starved workers, or the realized graph mixes poorly.
+    """
+    generated: dict[Any, Setup] = {}
+    found = []
+    for setup in setups:
+        key = setup.name
+        # A single setup needs no key, and the settings of a user's protocol may be mutable.
+        if len(setups) > 1:
+            clocks = (setup.protocol, *(network.clocks for network in setup.networks))
+            key = clocks if _is_hashable(clocks) else key
+        is_first = key not in generated
+        if is_first:
+            generated[key] = _generated(setup)
+        source = generated[key]
+        assert source.events is not None
+        messages = tuple(f"{setup.name}: {text}" for text in source.warnings)
+        for message in messages:
+            warnings.warn(message, RunWarning, stacklevel=4)
+        algorithms = setup.algorithms
+        if setup.constants == "realised":
+            realised = _realised_networks(source.events, setup.networks)
+            algorithms = resolve_all((setup.given,) * len(realised), setup.problems, realised)
+        else:
+            _warn_of_other_constants(setup, source.events)
+        if isinstance(setup.protocol, Recorded):
+            warn_of_missing_weights(setup.protocol.trace, algorithms[0])
+        found.append(
+            dataclasses.replace(
+                setup, algorithms=algorithms, events=source.events, trace_name=source.name, warnings=messages,
+                events_wall_s=source.events_wall_s if is_first else 0.0,
+            )
+        )  # fmt: skip
+    return found
+
+
+def _generated(setup: Setup) -> Setup:
+    """Return the setup with its own events, and with the messages of the warnings about them."""
+    began = time.perf_counter()
+    with _collected_warnings() as messages:
+        events = _events_of(setup)
+    if message := mixing_warning(events, setup.networks, setup.protocol):
+        messages.append(message)
+    wall_s = time.perf_counter() - began
+    setup.record.schedule(events)  # This rejects records beyond the end.
+    return dataclasses.replace(setup, events=events, events_wall_s=wall_s, warnings=tuple(messages))
+
+
+def _events_of(setup: Setup) -> Trace | Stream:
+    """Return one trace with a replica per seed, or a stream if the run is long and its trace is not needed."""
+    protocol, stop, record, networks = setup.protocol, setup.stop, setup.record, setup.networks
+    replicas = list(zip(networks, setup.seeds, strict=True))
+    assert setup.size is not None
+    is_long = setup.size.events > windows.window_events(networks[0].topology.n * len(replicas))
+    if not (is_long and setup.may_stream and can_stream(protocol, record, networks[0])):
+        whole = merge([_timeline(protocol, network, stop, seed) for network, seed in replicas])
+        # The number of gradients in a recorded trace was not requested by anybody.
+        require_gradients(whole, [None] * len(replicas) if isinstance(protocol, Recorded) else networks)
+        return whole
+    sources = [protocol.stream(network, stop, seed) for network, seed in replicas]
+    marked = tuple(
+        network.marked(Replica(seed, source.horizon_s))
+        for source, (network, seed) in zip(sources, replicas, strict=True)
+    )
+    with naming(networks[0].topology.labels):
+        stream = Stream(sources, marked, record.marks, unequal_samples(setup.problems))
+    if record.events is not None and record.events[-1] > len(stream):
+        raise record.beyond(len(stream))
+    require_gradients(stream, networks)
+    return stream
+
+
+def _timeline(protocol: Protocol, network: Network, stop: Stop, seed: int) -> Trace:
+    with naming(network.topology.labels):
+        trace = protocol.timeline(network, stop, seed)
+    return dataclasses.replace(trace, replicas=(network.marked(trace.replicas[0]),))
+
+
+def require_gradients(trace: Trace | Stream, networks: Sequence[Network | None]) -> None:
+    """Say so where no gradient is taken: such a run learns nothing.
+
+    Args:
+        trace: the events.
+        networks: how many there should be, one per replica. 0: none were asked for. None: that is not known.
+
+    Raises:
+        InvalidInput: each worker should have taken ``MANY``.
+    """
+    taken = trace.gradients_of_workers.reshape(len(networks), -1).sum(1)
+    for replica, network, count in zip(trace.replicas, networks, taken.tolist(), strict=True):
+        if count or (network is not None and not network.gradients_per_s and len(trace)):
+            continue
+        got = f"no gradient of any worker in {replica.horizon_s:.3g} s"
+        expected = 0.0 if network is None else network.gradients_per_s * replica.horizon_s
+        if expected >= MANY:
+            allowed = "workers that stay up, and messages that arrive, long before that"
+            advice = f"Workers that never wait would take about {expected:.3g} each."
+            advice += " If you wrote the protocol, check that its workers call ctx.compute()."
+            if network is not None and network.cluster_or_default.faults.outage:
+                advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
+            raise InvalidInput("cluster", got, allowed, advice)
+        warnings.warn(f"{got}: nothing is learned. A later stop may have some.", stacklevel=3)
+        return
+
+
+def _realised_networks(trace: Trace | Stream, networks: Sequence[Network]) -> list[Network]:
+    """Return the networks with the exchange rates that occur in the trace.
+
+    Raises:
+        InvalidInput: The trace has too few pairwise exchanges to determine the rates.
+    """
+    found = []
+    for index, network in enumerate(networks):
+        realised = trace.realised_topology(network.time_unit_s, index)
+        if realised is None:
+            raise InvalidInput(
+                "constants",
+                "realised",
+                "'assumed'",
+                "In this trace pairs of workers meet too rarely, or not in pairs.",
+            )
+        nominal = None if network.exchanges_overlap is None else network.undirected
+        found.append(dataclasses.replace(network, topology=realised, nominal_topology=nominal))
+    return found
+
+
+def has_graph_constants(network: Network | None) -> bool:
+    """Return whether chi_1 and chi_2 are defined for a network, and cheap enough to be reported."""
+    return (
+        network is not None
+        and isinstance(network.topology, Topology)
+        and 1 < network.topology.n <= MOST_WORKERS_FOR_CHI
+    )
+
+
+def _warn_of_other_constants(setup: Setup, events: Trace | Stream) -> None:
+    """Warn if default step sizes rest on a chi_1 or chi_2 that differs from that of the first seed's exchanges."""
+    network = setup.networks[0]
+    # On a time-varying graph the step sizes assume the worst graph, not the average one.
+    if not has_graph_constants(network) or network.worst is not None:
+        return
+    if events.realised_rates()["exchange"] * events.horizon_s < ENOUGH:  # Even a tree has too few.
+        return
+    if hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1]):
+        return
+    realised = events.realised_topology(network.time_unit_s, 0)
+    if realised is None or realised.total_rate * events.horizon_s < ENOUGH * len(realised.edges):
+        return
+    for constant in ("chi_1", "chi_2"):
+        assumed, happened = getattr(network, constant), getattr(realised, constant)
+        # Step sizes on a cluster already account for the expected losses and waits.
+        expected = getattr(network.delayed.expected_topology, constant)
+        if min(abs(happened / assumed - 1), abs(happened / expected - 1)) > RATES_WARNING:
+            warnings.warn(
+                f"{setup.name}: {constant} of the exchanges as they happened is {happened:.3g}; {assumed:.3g} was assumed "
+                '(in units of time). To derive the step sizes from the former, set constants="realised".',
+                stacklevel=5,
+            )
+
+
+@contextlib.contextmanager
+def _collected_warnings() -> Iterator[list[str]]:
+    """Collect the messages of user warnings instead of showing them. Of those that differ only in numbers, keep the first.
+
+    Warnings of other categories pass through. If the block raises, all warnings do, because they may explain the error.
+    """
+    messages, caught, kinds, failed = [], [], set(), True
+    try:
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            yield messages
+        failed = False
+    finally:
+        for warning in caught:
+            if failed or not issubclass(warning.category, UserWarning):
+                warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
+            elif (kind := without_numbers(str(warning.message))) not in kinds:
+                kinds.add(kind)
+                messages.append(str(warning.message))
+
+
+def _is_hashable(value: Any) -> bool:
+    try:
+        hash(value)
+    except TypeError:
+        return False
+    return True
+
+
+def warn_of_missing_weights(trace: Trace, algorithm: Algorithm) -> None:
+    """Warn if events from a cluster need step weights, which only the network of the original run can supply."""
+    has_own_unit = trace.duration_s is not None and getattr(algorithm, "time_unit", 1.0) != 1.0
+    if algorithm.step_sizes == "cluster" and (has_own_unit or _overlaps(trace)):
+        warnings.warn(
+            "These events have overlapping exchanges or unequal speeds, but a trace does not store the weights that the step "
+            "sizes need for them. All weights are 1, so the results differ and may diverge. Use decentral.replay with "
+            "network=result.networks, or simulate on the original cluster.",
+            stacklevel=3,
+        )
+
+
+def _overlaps(trace: Trace) -> bool:
+    """Return whether some worker begins an exchange before its previous one has been applied or canceled."""
+
+    def events(*ops: Op) -> np.ndarray:
+        return np.flatnonzero(np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in ops]))
+
+    started, offered, ended = events(EXCHANGE_START), events(OFFER), events(EXCHANGE_COMMIT, CANCEL)
+    if not len(ended):
+        return False
+    event = np.concatenate([started, started, offered, ended])
+    worker = trace.operands[
+        event, np.repeat([0, 1, 0], [len(started), len(started), len(offered) + len(ended)])
+    ]
+    order = np.lexsort((event, worker))
+    worker, change = worker[order], np.where(order < len(event) - len(ended), 1, -1)
+    total = np.cumsum(change)
+    in_flight = total - (total - change)[np.searchsorted(worker, worker)]
+    # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
+    return bool(in_flight.max() > (2 if len(offered) else 1))

@@ -1,0 +1,115 @@
+"""Extension of a finished run to a later stop.
+
+The events are generated again up to the new stop, and the simulation continues from the final state of the shorter run. This
+is exact only if the shorter run did the same arithmetic as the beginning of the longer one, which their fingerprints show.
+Otherwise the longer run is computed from its beginning, so the result never depends on whether a run was extended.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import warnings
+from collections.abc import Mapping
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from decentral.engine.stream import Marks, Stream
+from decentral.engine.trace import Trace
+from decentral.errors import InvalidInput, RestartWarning
+from decentral.simulation.record import Record
+from decentral.simulation.setup import Setup
+from decentral.simulation.simulation import Simulation
+
+MOST_NEW_RECORDS = 10
+"""An extension adds at most this many times ``Record.count`` records."""
+
+
+@dataclasses.dataclass(frozen=True)
+class ExtendedRecord(Record):
+    """The records of a shorter run, followed by records at the same interval up to the new horizon.
+
+    Attributes:
+        earlier_times_s: The record times of the shorter run, in simulated seconds.
+        earlier_events: The number of events of the shorter run.
+    """
+
+    earlier_times_s: tuple[float, ...] = ()
+    earlier_events: int = 0
+
+    def schedule(self, trace: Trace | Stream) -> tuple[np.ndarray, np.ndarray]:
+        """Return the record times and event counts, as ``Record.schedule`` does."""
+        times_s, events = super().schedule(trace)
+        if isinstance(trace, Trace) and trace.one_horizon and self.events is None:
+            # A stop by gradients ends a run before other events of the same instant, and so does its last record.
+            earlier = len(self.earlier_times_s)
+            events = np.concatenate([np.minimum(events[:earlier], self.earlier_events), events[earlier:]])
+        return times_s, events
+
+    def marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
+        """Return the record positions, or raise :class:`InvalidInput` if the run does not end after the shorter one."""
+        earlier, horizon_s = np.array(self.earlier_times_s), float(horizons_s.min())
+        if not one_horizon or self.events is not None:
+            return self.uninterrupted_marks(horizons_s, one_horizon)
+        if horizon_s <= earlier[-1]:
+            got, allowed = (
+                f"a stop at {horizon_s:g} s",
+                f"a stop after the {earlier[-1]:g} s that were already simulated",
+            )
+            raise InvalidInput("stop", got, allowed)
+        ends = np.array([earlier[-2] if len(earlier) > 1 else 0.0, earlier[-1], horizon_s])
+        is_log = self.spacing == "log" and ends[0] > 0
+        interval, rest = np.diff(np.log(ends) if is_log else ends)
+        count = min(max(1, round(rest / interval)) if interval else math.inf, MOST_NEW_RECORDS * self.count)
+        later = (np.geomspace if is_log else np.linspace)(earlier[-1], horizon_s, int(count) + 1)[1:]
+        times_s = np.concatenate([earlier, later])
+        return Marks(np.broadcast_to(times_s, (len(horizons_s), len(times_s))), times_s, "time")
+
+
+def extended(setup: Setup, earlier_times_s: ArrayLike, earlier_events: int) -> Setup:
+    """Return a setup that keeps the records of a shorter run, if all its seeds have the same record times.
+
+    Args:
+        setup: The setup of the longer run, without events.
+        earlier_times_s: The record times of the shorter run, of shape ``(seeds, records)``.
+        earlier_events: The number of events of the shorter run.
+    """
+    times_s = np.asarray(earlier_times_s, float)
+    if (times_s != times_s[:1]).any():
+        return setup
+    fields = {field.name: getattr(setup.record, field.name) for field in dataclasses.fields(Record)}
+    return dataclasses.replace(
+        setup,
+        record=ExtendedRecord(
+            **fields, earlier_times_s=tuple(times_s[0].tolist()), earlier_events=earlier_events
+        ),
+    )
+
+
+def continue_from(simulation: Simulation, checkpoint: Mapping[str, np.ndarray] | None) -> None:
+    """Move a new simulation to the end of a shorter run, or warn that it starts from the beginning.
+
+    Args:
+        simulation: The longer run, before its first step.
+        checkpoint: The final checkpoint of the shorter run, or None if it was not kept.
+
+    Warns:
+        RestartWarning: The final state of the shorter run cannot be used.
+    """
+    if checkpoint is None:
+        reason = "its final state was not kept"
+    elif not simulation.trace.one_horizon:
+        reason = "its seeds stop at different times"
+    elif simulation.record.states:
+        reason = "the states at its records are needed"
+    elif differs := simulation.continue_after(checkpoint):
+        reason = f"the two runs differ in {differs}"
+    else:
+        return
+    warnings.warn(
+        f"{simulation.name}: the shorter run cannot be continued exactly, because {reason}. It is computed again from the "
+        "beginning, which takes longer and gives the result of an uninterrupted run.",
+        RestartWarning,
+        stacklevel=4,
+    )

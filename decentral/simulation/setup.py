@@ -1,0 +1,299 @@
+"""The setup of a run: one algorithm with its problems, rates and step sizes, checked and sized before anything runs."""
+
+from __future__ import annotations
+
+import dataclasses
+import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
+from decentral.engine.stream import Stream
+from decentral.engine.trace import Trace
+from decentral.errors import InvalidInput, check_choice, check_integer
+from decentral.optical.feedback import Feedback
+from decentral.optical.maps import Direction, Features
+from decentral.optical.newma import DETECTORS, Newma
+from decentral.problem import Problem
+from decentral.protocol import Network, Poisson, Protocol, Stop
+from decentral.protocol.base import as_stop
+from decentral.simulation.environment import network_of
+from decentral.simulation.initial_state import each, resolved
+from decentral.simulation.memory import Size, check_memory
+from decentral.simulation.record import Record
+from decentral.simulation.sharding import Devices
+from decentral.simulation.unused_settings import warn_of_unused
+from decentral.timing import Cluster
+from decentral.topology import DirectedTopology, Topology
+
+CONSTANTS = ("assumed", "realised")
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Setup:
+    """Everything that defines the run of one algorithm on all its seeds.
+
+    :func:`make_setup` returns a setup without events, which is all that a dry run needs.
+    :func:`decentral.simulation.events.with_events` adds the events, and a ``Simulation`` executes them.
+
+    Attributes:
+        name: The name of the result.
+        seeds: The seed of each replica.
+        problems: The problem of each replica.
+        networks: The rates and message sizes of each replica. They are None if a trace is replayed without a topology.
+        algorithms: The algorithm of each replica, with resolved step sizes.
+        given: The algorithm of the first replica as the user gave it.
+        record: The recording options.
+        protocol: The protocol, or None if a trace is replayed.
+        cluster: The cluster as the user gave it.
+        stop: The stop condition, or None if a trace is replayed.
+        constants: Whether default step sizes follow from the ``"assumed"`` or the ``"realised"`` rates.
+        may_stream: Whether the events may be generated window by window if the trace is not kept.
+        size: The expected number of events and bytes of memory.
+        initial: The initial parameters, if they are not the problem's.
+        states: The initial states of all workers, if they are not those of the algorithm's ``init``.
+        executor: ``"rows"`` or ``"eager"``.
+        devices: The devices over which the workers are sharded.
+        events: The events of all replicas, once they are known.
+        trace_name: The name of the first setup that has the same events.
+        events_wall_s: The wall time in which the events were generated.
+        warnings: The messages of the warnings that were issued about the events.
+    """
+
+    name: str
+    seeds: tuple[int, ...]
+    problems: tuple[Problem, ...]
+    networks: tuple[Any, ...]
+    algorithms: tuple[Algorithm, ...]
+    given: Algorithm
+    record: Record
+    protocol: Any = None
+    cluster: Cluster | None = None
+    stop: Any = None
+    constants: str = "assumed"
+    may_stream: bool = False
+    size: Size | None = None
+    initial: Any = None
+    states: Any = None
+    executor: str = "rows"
+    devices: Devices | int | None = None
+    events: Trace | Stream | None = None
+    trace_name: str = ""
+    events_wall_s: float = 0.0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def trace(self) -> Trace:
+        """The events, for callers that need all of them in memory."""
+        assert isinstance(self.events, Trace)
+        return self.events
+
+    def checked_size(self, replicas: int | None = None, data_sets: int | None = None) -> Size:
+        """Return the expected size of the run, or of a batch with other numbers of replicas and data sets.
+
+        Raises:
+            InvalidInput: The run does not fit into memory.
+        """
+        return check_memory(
+            self.protocol, self.stop, self.record, self.networks[0], replicas=replicas or len(self.seeds),
+            may_stream=self.may_stream, problem=self.problems[0], algorithm=self.algorithms[0],
+            data_sets=data_sets or len(set(map(id, self.problems))),
+        )  # fmt: skip
+
+
+def make_setup(
+    name: str,
+    problems: Sequence[Problem],
+    topologies: Sequence[Topology | DirectedTopology],
+    algorithm: Algorithm,
+    protocol: Protocol,
+    *,
+    cluster: Cluster | None,
+    stop: Stop,
+    record: Record,
+    seeds: Sequence[int],
+    constants: str = "assumed",
+    data_sets: int | None = None,
+    **fields: Any,
+) -> Setup:
+    """Derive the rates, resolve the step sizes and check the size of a run. No events are generated.
+
+    ``problems`` and ``topologies`` have one item per seed, ``data_sets`` overrides the number of different problems in the
+    memory estimate, and all other arguments are fields of :class:`Setup`.
+
+    Raises:
+        InvalidInput: The arguments do not fit together, or the run does not fit into memory.
+    """
+    check_choice("constants", constants, CONSTANTS)
+    # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
+    shared: dict[tuple[int, int], Network] = {}
+    networks = []
+    for topology, problem, seed in zip(topologies, problems, seeds, strict=True):
+        key = id(topology), id(problem)
+        if key not in shared:
+            shared[key] = network_of(protocol, topology, algorithm, problem, cluster)
+        networks.append(shared[key].for_seed(seed))
+    setup = Setup(
+        name=name, seeds=tuple(seeds), problems=tuple(problems), networks=tuple(networks),
+        algorithms=resolve_all((algorithm,) * len(seeds), problems, networks), given=algorithm, record=record,
+        protocol=protocol, cluster=cluster, stop=stop, constants=constants, trace_name=name, **fields,
+    )  # fmt: skip
+    size = setup.checked_size(data_sets=data_sets)
+    if constants == "assumed":
+        _warn_of_unknown_rates(name, algorithm, protocol, problems[0], networks[0])
+    return dataclasses.replace(setup, size=size)
+
+
+def user_setup(
+    problem: Problem | Sequence[Problem],
+    topology: Topology | Sequence[Topology],
+    algorithm: Algorithm,
+    protocol: Protocol | None = None,
+    *,
+    cluster: Cluster | None = None,
+    stop: Stop | float,
+    record: Record | None = None,
+    seeds: int | Sequence[int] = 1,
+    name: str | None = None,
+    check_unused: bool = True,
+    **fields: Any,
+) -> Setup:
+    """Check the arguments of :func:`decentral.simulate`, and return their setup without events.
+
+    ``check_unused`` warns of settings that have no effect, and ``fields`` are further fields of :class:`Setup`.
+
+    Raises:
+        InvalidInput: An argument has the wrong type, the arguments do not fit together, or the run does not fit into memory.
+    """
+    protocol, stop, chosen = protocol or Poisson(), as_stop(stop), check_seeds(seeds)
+    if not isinstance(algorithm, Algorithm):
+        raise InvalidInput("algorithm", algorithm, "an instance of decentral.Algorithm")
+    if isinstance(protocol, type):
+        kind = protocol.__name__
+        raise InvalidInput(
+            "protocol", protocol, "an instance, not a class", f"Write {kind}() instead of {kind}."
+        )
+    problems, topologies = each("problem", problem, len(chosen)), each("topology", topology, len(chosen))
+    for graph in topologies:
+        if not isinstance(graph, Topology | DirectedTopology):
+            advice = "Topology.from_graph(graph) makes one of a networkx graph."
+            raise InvalidInput("topology", graph, "a decentral.Topology", advice)
+    setup = make_setup(
+        name or type(algorithm).__name__.lower(), problems, topologies, algorithm, protocol, cluster=cluster, stop=stop,
+        record=record or Record(), seeds=chosen, **fields,
+    )  # fmt: skip
+    if check_unused:
+        warn_of_unused(
+            [({"cluster": cluster, "protocol": protocol, "algorithm": algorithm}, setup.networks[0])]
+        )
+    return setup
+
+
+def replay_setup(
+    trace: Trace | Stream,
+    problem: Problem | Sequence[Problem],
+    algorithm: Algorithm | Sequence[Algorithm],
+    *,
+    network: Network | Sequence[Network] | Topology | None = None,
+    record: Record | None = None,
+    name: str | None = None,
+    **fields: Any,
+) -> Setup:
+    """Return the setup for the arguments of :func:`decentral.replay`. ``fields`` are further fields of :class:`Setup`.
+
+    Raises:
+        InvalidInput: The sizes do not match, or a step size cannot be resolved.
+    """
+    replicas = len(trace.replicas)
+    if isinstance(network, Topology):
+        network = Network(network).with_unit(trace.replicas[0].unit_s or 1.0)
+    networks, problems = each("network", network, replicas), each("problem", problem, replicas)
+    check_workers(problems, trace)
+    given = each("algorithm", algorithm, replicas)
+    algorithms = resolve_all(given, problems, networks)
+    name = name or type(algorithms[0]).__name__.lower()
+    return Setup(
+        name=name, seeds=tuple(replica.seed or 0 for replica in trace.replicas), problems=problems, networks=networks,
+        algorithms=algorithms, given=given[0], record=record or Record(), events=trace, trace_name=name, **fields,
+    )  # fmt: skip
+
+
+def check_workers(problems: Sequence[Problem], trace: Trace | Stream) -> None:
+    """Raise :class:`InvalidInput` if a problem is split over another number of workers than the trace has."""
+    for problem in problems:
+        if problem.n_workers != trace.n_workers:
+            allowed = f"the {trace.n_workers} workers of the trace"
+            raise InvalidInput("problem.n_workers", problem.n_workers, allowed, "Build it with the same n.")
+
+
+def resolve_all(
+    algorithms: Sequence[Algorithm], problems: Sequence[Problem], networks: Sequence[Network | None]
+) -> tuple[Algorithm, ...]:
+    """Resolve the step sizes of each replica. Replicas that consist of the same objects share one result."""
+    replicas = [(tuple(map(id, parts)), parts) for parts in zip(algorithms, problems, networks, strict=True)]
+    found = {key: resolved(*parts) for key, parts in dict(replicas).items()}
+    return tuple(found[key] for key, _ in replicas)
+
+
+def hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
+    """Return the hyperparameters on which all the algorithms agree, as a table of a spec."""
+    kinds = {made: kind for kind, made in (ALGORITHMS | DETECTORS).items()}
+
+    def plain(value: Any) -> Any:
+        if isinstance(value, Algorithm):
+            value = {"kind": kinds.get(type(value), type(value).__name__), **hyperparameters([value])}
+        elif isinstance(value, Newma):
+            value = {"kind": kinds.get(type(value), type(value).__name__), **dataclasses.asdict(value)}
+        elif isinstance(value, Features | Direction):
+            value = dataclasses.asdict(value)
+        elif isinstance(value, Optimizer | Compressor | Feedback):
+            value = value.as_dict()
+        return {k: v for k, v in value.items() if v is not None} if isinstance(value, dict) else value
+
+    found = []
+    for algorithm in algorithms:
+        values = {field.name: getattr(algorithm, field.name) for field in dataclasses.fields(algorithm)}  # type: ignore[arg-type]
+        # Arrays, such as a step size per edge, are derived from the other values again.
+        found.append({k: plain(v) for k, v in values.items() if not isinstance(v, np.ndarray | jax.Array)})
+    first, *others = found
+    return {k: v for k, v in first.items() if v is not None and all(other.get(k) == v for other in others)}
+
+
+def _warn_of_unknown_rates(
+    name: str, algorithm: Algorithm, protocol: Protocol, problem: Problem, network: Network
+) -> None:
+    """Warn if the algorithm's default step sizes depend on edge rates that the protocol has not declared."""
+    graph = network.topology
+    if network.rates_are_known or not isinstance(graph, Topology) or graph.n == 1:
+        return
+    slower = dataclasses.replace(network, topology=graph.with_total_rate(graph.total_rate / 100))
+    assumed, other = (jax.tree.leaves(algorithm.resolve(problem, rates)) for rates in (network, slower))
+    if not all(map(np.array_equal, assumed, other)):
+        warnings.warn(
+            f"{name}: its default step sizes depend on how often each edge is used, which {type(protocol).__name__} does not "
+            "declare, so the run may diverge. Set them explicitly (the learning rate, and for A2CiD2 also eta and "
+            "alpha_tilde), or declare the edge rates in the protocol's network method.",
+            stacklevel=5,
+        )
+
+
+def check_seeds(seeds: int | Sequence[int]) -> list[int]:
+    """The list of seeds.
+
+    Raises:
+        InvalidInput: no seed, a repeated one, one that is not an integer from 0 to 2**31 - 1.
+    """
+    if not isinstance(seeds, Sequence | np.ndarray):
+        return list(range(check_integer("seeds", seeds)))
+    if not len(seeds):
+        raise InvalidInput("seeds", seeds, "at least one seed")
+    chosen = [check_integer("seeds", seed, 0) for seed in seeds]
+    if len(set(chosen)) != len(chosen):
+        raise InvalidInput(
+            "seeds", chosen, "seeds that are all different", "The same seed twice is the same run."
+        )
+    return chosen
