@@ -197,14 +197,14 @@ def same_state(what: str, ours: np.ndarray, theirs: np.ndarray, tolerance: float
 
 
 def make_trace(graph: str, n: int, time_s: float, algorithm, *, gradients_per_s: float = 1.0):
-    """``(trace, network)`` of Poisson clocks at seed 0, its events counted."""
-    from decentral import Network, Poisson, Time, topology
+    """``(trace, environment)`` of Poisson clocks at seed 0, its events counted."""
+    from decentral import Environment, Poisson, StopAtTime, topology
 
     protocol, workers = Poisson(gradients_per_s=gradients_per_s), topology.named(graph, n=n)
-    network = protocol.network(workers, algorithm.demand(Network(workers)))
-    trace = protocol.timeline(network, Time(time_s), 0)
+    environment = protocol.environment(workers, algorithm.requirements(Environment(workers)))
+    trace = protocol.timeline(environment, StopAtTime(time_s), 0)
     count_events(graph, n, time_s, gradients_per_s, trace)
-    return trace, network
+    return trace, environment
 
 
 def count_events(graph: str, n: int, time_s: float, gradients_per_s: float, trace) -> None:
@@ -236,20 +236,20 @@ def protocols() -> dict[str, tuple]:
 
 
 def on_cluster(name: str, n: int):
-    """``(timeline, network, algorithm)`` of a protocol on a ring; ``timeline(time_s)`` is its trace at seed 0.
+    """``(timeline, environment, algorithm)`` of a protocol on a ring; ``timeline(time_s)`` is its trace at seed 0.
 
     Gradients take a second (log-normal), messages of DIMENSION floats 50 ms and next to nothing on their links. Poisson
     clocks know neither.
     """
-    from decentral import Cluster, Links, Network, Time, topology
+    from decentral import Cluster, Environment, Links, StopAtTime, topology
     from decentral.timing.compute import LogNormal
 
     protocol, algorithm = protocols()[name]
     cluster = Cluster(LogNormal(1.0, 0.3), Links(latency_s=0.05, bandwidth_bytes_per_s=1e8))
     workers, size = topology.named("ring", n=n), 4 * DIMENSION
-    demand = replace(algorithm.demand(Network(workers)), message_bytes=size, model_bytes=size)
-    network = protocol.network(workers, demand, None if name == "poisson" else cluster)
-    return (lambda time_s: protocol.timeline(network, Time(time_s), 0)), network, algorithm
+    requirements = replace(algorithm.requirements(Environment(workers)), message_bytes=size, model_bytes=size)
+    environment = protocol.environment(workers, requirements, None if name == "poisson" else cluster)
+    return (lambda time_s: protocol.timeline(environment, StopAtTime(time_s), 0)), environment, algorithm
 
 
 def check_events(name: str, n: int, time_s: float, trace) -> None:
@@ -403,13 +403,15 @@ def ring(table: Table, quick: bool) -> None:
     for n, time_s in sizes:
         problem, features, labels = logistic(n)
         algorithm = decentral.A2CiD2(optimizer={"kind": "sgd", "learning_rate": LEARNING_RATE})
-        trace, network = make_trace("ring", n, time_s, algorithm)
+        trace, environment = make_trace("ring", n, time_s, algorithm)
         events, gradients = len(trace), trace.counts["gradient"]
         final = {}
 
-        def rows(trace=trace, problem=problem, algorithm=algorithm, network=network, final=final) -> float:
+        def rows(
+            trace=trace, problem=problem, algorithm=algorithm, environment=environment, final=final
+        ) -> float:
             record = decentral.Record(count=1, evaluate=False)
-            result = decentral.replay(trace, problem, algorithm, network=network, record=record)
+            result = decentral.replay(trace, problem, algorithm, environment=environment, record=record)
             final["rows"], final["algorithm"] = result.final, result.algorithm
             final["compile"] = result.wall_s["compile"]
             return result.wall_s["run"]
@@ -440,15 +442,15 @@ def ring(table: Table, quick: bool) -> None:
             "",
         )
         if n == 64:
-            simulation = Simulation(replay_setup(trace, problem, algorithm, network=network))
+            simulation = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
             table.add("n=64: time to compile run and record", first_compile, "s")
             compiled = executor(simulation.program).run_rows._cache_size()
             table.add("n=64: compilations of the row loop in all of these runs", compiled, "", at_most=1)
             short, _ = make_trace("ring", n, 30.0, algorithm)
 
-            def eager(trace=short, problem=problem, algorithm=algorithm, network=network) -> float:
+            def eager(trace=short, problem=problem, algorithm=algorithm, environment=environment) -> float:
                 record = decentral.Record(count=1, evaluate=False)
-                arguments = {"network": network, "record": record, "executor": "eager"}
+                arguments = {"environment": environment, "record": record, "executor": "eager"}
                 return decentral.replay(trace, problem, algorithm, **arguments).wall_s["run"]
 
             eager()
@@ -467,12 +469,12 @@ def gossip(table: Table, quick: bool) -> None:
     table.section(f"Gossip alone, ring of {n}, d={d:,}, float32")
     problem = Quadratic.of(np.ones(n), np.zeros((n, d)), dtype="float32", initial="per_worker")
     algorithm = decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": LEARNING_RATE})
-    trace, network = make_trace("ring", n, time_s, algorithm, gradients_per_s=0.0)
+    trace, environment = make_trace("ring", n, time_s, algorithm, gradients_per_s=0.0)
     final = {}
 
     def rows() -> float:
         record = decentral.Record(events=(0, len(trace)), evaluate=False)
-        result = decentral.replay(trace, problem, algorithm, network=network, record=record)
+        result = decentral.replay(trace, problem, algorithm, environment=environment, record=record)
         final["x"], final["distance"] = result.final.x, result.metrics["consensus_distance"][0]
         return result.wall_s["run"]
 
@@ -504,8 +506,8 @@ def bare_heap(n: int, events: int) -> Callable[[], None]:
 
 def edge_clocks(table: Table, quick: bool) -> None:
     """Compare Poisson clocks on a cluster with latencies to ideal Poisson clocks."""
-    from decentral import Cluster, Links, Poisson, Time, topology
-    from decentral.protocol import Demand
+    from decentral import Cluster, Links, Poisson, StopAtTime, topology
+    from decentral.protocol import Requirements
     from decentral.timing.compute import LogNormal
 
     table.section(
@@ -513,11 +515,13 @@ def edge_clocks(table: Table, quick: bool) -> None:
     )
     cluster = Cluster(LogNormal(1.0, 0.3), Links(latency_s=0.5, latency_sigma=0.5), speeds=(1.5, 0.5))
     for n in (64,) if quick else (64, 1024):
-        ring, stop, sides, events = topology.named("ring", n=n), Time(2**20 / n), {}, {}
+        ring, stop, sides, events = topology.named("ring", n=n), StopAtTime(2**20 / n), {}, {}
         for name, machines in (("ideal", None), ("cluster", cluster)):
-            network = Poisson().network(ring, Demand(), machines)
-            events[name] = len(Poisson().timeline(network, stop, 0))
-            sides[name] = clock(lambda network=network, stop=stop: Poisson().timeline(network, stop, 0))
+            environment = Poisson().environment(ring, Requirements(), machines)
+            events[name] = len(Poisson().timeline(environment, stop, 0))
+            sides[name] = clock(
+                lambda environment=environment, stop=stop: Poisson().timeline(environment, stop, 0)
+            )
         rates = {name: events[name] / seconds for name, seconds in take_turns(sides, 3).items()}
         table.add(f"edge clocks, n={n:,}", rates["cluster"], "events/s")
         table.add(
@@ -583,7 +587,7 @@ def timelines(table: Table, quick: bool) -> None:
 def contention(table: Table, quick: bool) -> None:
     """Measure how much the max-min sharing of NICs slows down the generation of events."""
     import decentral
-    from decentral import Cluster, Links, Network, Time, topology
+    from decentral import Cluster, Environment, Links, StopAtTime, topology
     from decentral.timing import NodeLinks
     from decentral.timing.compute import LogNormal
 
@@ -607,11 +611,13 @@ def contention(table: Table, quick: bool) -> None:
         ),
     }  # fmt: skip
     for name, (protocol, algorithm, graph, at_least, cases) in scenarios.items():
-        demand = replace(algorithm.demand(Network(graph)), message_bytes=1000, model_bytes=1000)
+        requirements = replace(
+            algorithm.requirements(Environment(graph)), message_bytes=1000, model_bytes=1000
+        )
         sides, events = {}, {}
         for case, (links, time_s) in {"unlimited": (Links(0.01), 40.0), **cases}.items():
-            network = protocol.network(graph, demand, Cluster(LogNormal(1.0, 0.3), links))
-            timeline = partial(protocol.timeline, network, Time(time_s / 4 if quick else time_s), 0)
+            environment = protocol.environment(graph, requirements, Cluster(LogNormal(1.0, 0.3), links))
+            timeline = partial(protocol.timeline, environment, StopAtTime(time_s / 4 if quick else time_s), 0)
             sides[case], events[case] = clock(timeline), len(timeline())
         rates = {
             case: events[case] / seconds for case, seconds in take_turns(sides, 1 if quick else 3).items()
@@ -623,7 +629,7 @@ def contention(table: Table, quick: bool) -> None:
 
 def memory_run(name: str, time_s: float) -> dict:
     """A timeline's bytes; run in a process of its own, because resident memory is a property of a process."""
-    from decentral.engine.plan import assign_slots
+    from decentral.engine.batching import assign_slots
 
     timeline, _, _ = on_cluster(name, 1024)
     timeline(1.0)
@@ -665,13 +671,15 @@ def running(table: Table, quick: bool) -> None:
     problem, features, labels = logistic(n)
     sides, traces, results = {}, {}, {}
     for name in protocols():
-        timeline, network, algorithm = on_cluster(name, n)
+        timeline, environment, algorithm = on_cluster(name, n)
         traces[name] = timeline(time_s)
         check_events(name, n, time_s, traces[name])
 
-        def rows(name=name, network=network, algorithm=algorithm) -> float:
+        def rows(name=name, environment=environment, algorithm=algorithm) -> float:
             record = decentral.Record(count=1, evaluate=False)
-            result = decentral.replay(traces[name], problem, algorithm, network=network, record=record)
+            result = decentral.replay(
+                traces[name], problem, algorithm, environment=environment, record=record
+            )
             results[name] = result
             return result.wall_s["run"]
 
@@ -694,7 +702,7 @@ def running(table: Table, quick: bool) -> None:
         ratio = gradients[name] / best[name] / (gradients["poisson"] / best["poisson"])
         if name != "poisson":
             table.add(f"{name}: gradients/s / those of Poisson clocks", ratio, "x")
-        for bank, slots in results[name].constants["slots_in_flight"].items():
+        for bank, slots in results[name].info["slots_in_flight"].items():
             table.add(f"{name}: slots for {bank}s in flight", slots, "slots")
     events = len(traces[paired])
     table.add(
@@ -940,23 +948,23 @@ def beside_scan(
 
     import decentral
     from decentral.engine.instructions import Draw
-    from decentral.simulation.environment import network_of
+    from decentral.simulation.environment import environment_of
     from decentral.simulation.setup import replay_setup
     from decentral.simulation.simulation import Simulation
 
     protocol, graph, algorithm, problem, time_s = simulation
-    network = network_of(protocol, graph, algorithm, problem)
-    protocol.timeline(network, decentral.Time(time_s), 0)  # compiled, as all the rest
+    environment = environment_of(protocol, graph, algorithm, problem)
+    protocol.timeline(environment, decentral.StopAtTime(time_s), 0)  # compiled, as all the rest
     began = time.perf_counter()
-    trace = protocol.timeline(network, decentral.Time(time_s), 0)
+    trace = protocol.timeline(environment, decentral.StopAtTime(time_s), 0)
     timeline_s = time.perf_counter() - began
     once = decentral.Record(count=1, evaluate=False)
-    keys = Simulation(replay_setup(trace, problem, algorithm, network=network)).context.keys
+    keys = Simulation(replay_setup(trace, problem, algorithm, environment=environment)).context.keys
     start = problem.initial(jax.random.fold_in(jax.random.key(0), int(Draw.INITIAL_POINT)))
     by_hand, results = scan(trace, keys), {}
 
     def ours() -> float:
-        results["ours"] = decentral.replay(trace, problem, algorithm, network=network, record=once)
+        results["ours"] = decentral.replay(trace, problem, algorithm, environment=environment, record=once)
         return results["ours"].wall_s["run"] + results["ours"].wall_s["plan"] + timeline_s
 
     def theirs() -> None:
@@ -964,7 +972,7 @@ def beside_scan(
 
     theirs()  # compile
     best = take_turns({"ours": ours, "theirs": clock(theirs)}, 2 if quick else 5)
-    final = algorithm.estimate(results["ours"].final)
+    final = algorithm.eval_params(results["ours"].final)
     whole = jax.tree.map(lambda leaf: leaf[None], results["theirs"])
     same_state("by hand", np.asarray(leaf(final)), np.asarray(leaf(whole)), limits["tolerance"])
     for side, what in (("ours", "timeline, plan and run"), ("theirs", "scan by hand")):
@@ -987,7 +995,7 @@ def pipelines(table: Table, quick: bool) -> None:
     )
     task = problem.mlp(
         stages, data="clusters", hidden=(32,), activation="tanh", blocks=stages - 2, reversible=True, pipeline=True,
-        initialisation="lecun_normal", batch_size=32,
+        initialization="lecun_normal", batch_size=32,
     )  # fmt: skip
     algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": rate, "momentum": momentum})
     lock_step = Pipeline(backward=1, reconstruct=0, turn=1)

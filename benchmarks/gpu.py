@@ -94,7 +94,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
     import jax
 
     import decentral
-    from decentral import Network, Time, topology
+    from decentral import Environment, StopAtTime, topology
     from decentral.engine.execute import executor
     from decentral.simulation.driver import run_to_end
     from decentral.simulation.setup import replay_setup
@@ -104,12 +104,12 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
         return {"workload": name, "n": n, "needs_gib": needed / 2**30}
     problem, algorithm, protocol, time_s = WORKLOADS[name](n, smoke)
     workers = topology.named("ring", n=n)
-    network = protocol.network(workers, algorithm.demand(Network(workers)))
-    trace = protocol.timeline(network, Time(time_s), 0)
+    environment = protocol.environment(workers, algorithm.requirements(Environment(workers)))
+    trace = protocol.timeline(environment, StopAtTime(time_s), 0)
     record = decentral.Record(events=(0, len(trace)), evaluate=False)
 
     def simulation():
-        return Simulation(replay_setup(trace, problem, algorithm, network=network, record=record))
+        return Simulation(replay_setup(trace, problem, algorithm, environment=environment, record=record))
 
     best: dict[str, float] = {}
     rounds = 1 if smoke else ROUNDS

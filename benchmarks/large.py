@@ -71,7 +71,7 @@ def _streamed(time_s: float, algorithm=None, **arguments) -> dict:
     )
     wall_s = {stage: round(seconds, 1) for stage, seconds in result.wall_s.items()}
     seconds = round(time.perf_counter() - began, 1)
-    return {"events": result.constants["events"], "peak_mib": round(peak_mib()), "seconds": seconds} | wall_s
+    return {"events": result.info["events"], "peak_mib": round(peak_mib()), "seconds": seconds} | wall_s
 
 
 def devices(count: str, n: int) -> dict:
@@ -87,7 +87,7 @@ def devices(count: str, n: int) -> dict:
         record=decentral.Record(count=1, evaluate=False),
         devices=int(count),
     )
-    events = result.constants["events"]
+    events = result.info["events"]
     return {"devices": int(count), "events": events, "events_per_s": round(events / result.wall_s["run"])}
 
 

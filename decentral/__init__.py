@@ -97,10 +97,9 @@ if TYPE_CHECKING:
     from decentral.problem import Problem
     from decentral.protocol import (
         AllReduce,
+        Environment,
         Federated,
-        Gradients,
         Mailbox,
-        Network,
         Node,
         NodeProtocol,
         Overlapped,
@@ -111,7 +110,8 @@ if TYPE_CHECKING:
         Rounds,
         Server,
         SpanningTree,
-        Time,
+        StopAtGradients,
+        StopAtTime,
     )
     from decentral.results.comparison import Comparison, load
     from decentral.results.result import Evaluation, Result
@@ -161,14 +161,14 @@ _HOMES = {
     "decentral.apps.planner.command": "plan",
     "decentral.problem": "Problem",
     "decentral.protocol": (
-        "AllReduce Federated Gradients Mailbox Network Overlapped Pipeline Poisson Recorded Rendezvous Rounds Server "
-        "Node NodeProtocol SpanningTree Time"
+        "AllReduce Federated StopAtGradients Mailbox Environment Overlapped Pipeline Poisson Recorded Rendezvous Rounds Server "
+        "Node NodeProtocol SpanningTree StopAtTime"
     ),
     "decentral.timing": "Cluster Faults Links",
     "decentral.topology": "DirectedTopology Topology",
 }
 """Module -> the names that are loaded from it on first use."""
-_ROOMS = (
+_SUBPACKAGES = (
     "algorithm", "analysis", "cost", "engine", "errors", "plotting", "hardware", "learned", "optical", "problem", "protocol",
     "testing", "timing", "topology",
 )  # fmt: skip
@@ -205,6 +205,7 @@ __all__ = [
     "DiLoCo",
     "DirectedTopology",
     "Diverged",
+    "Environment",
     "Evaluation",
     "EventTriggered",
     "Faults",
@@ -213,7 +214,6 @@ __all__ = [
     "GASLoC",
     "Gossip",
     "GradientTracking",
-    "Gradients",
     "HALoS",
     "InvalidInput",
     "Links",
@@ -222,7 +222,6 @@ __all__ = [
     "MetaTrained",
     "MetaTrainingFailed",
     "MomentumLookAhead",
-    "Network",
     "NoLoCo",
     "Node",
     "NodeProtocol",
@@ -248,9 +247,10 @@ __all__ = [
     "Simulation",
     "SpanningTree",
     "SparseLoCo",
+    "StopAtGradients",
+    "StopAtTime",
     "StreamingDiLoCo",
     "Sweep",
-    "Time",
     "Topology",
     "Trace",
     "algorithm",
@@ -288,7 +288,7 @@ __all__ = [
 def __getattr__(name: str):
     if name in _HOME_OF:
         return getattr(importlib.import_module(_HOME_OF[name]), name)
-    if name in _ROOMS:
+    if name in _SUBPACKAGES:
         return importlib.import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

@@ -17,7 +17,7 @@ LARGEST = 1e30
 """Numbers that somebody gives are 0, infinite or from 1 / ``LARGEST`` to this: products of a few of them stay finite."""
 Needs = Mapping[str, tuple[str, Callable[[Any, Any], Any]]]
 """``needs`` of a class: which of its settings only have an effect beside certain others -> what to say where they have none, and
-``needed(self, network)``. A protocol may also name settings of the cluster that it does not look at, by their dotted keys."""
+``needed(self, environment)``. A protocol may also name settings of the cluster that it does not look at, by their dotted keys."""
 LONGEST_SHOWN = 500
 """Characters of a value that a message repeats."""
 _CONTROLS = re.compile(r"[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
@@ -266,7 +266,7 @@ def check_choice(name: str, value: Any, allowed: Iterable[str]) -> str:
 
 
 def check_keys(
-    room: str,
+    category: str,
     table: Mapping[str, Any],
     keys: Iterable[str],
     optional: Iterable[str] = (),
@@ -277,11 +277,11 @@ def check_keys(
     """InvalidInput for a key of a table that is not among ``keys``, with the nearest one; and for one that is missing."""
     for key, value in table.items():
         if key not in keys:
-            allowed = f"an argument of {of}" if of else f"a key of {room}"
-            raise InvalidInput(f"{room}.{key}", value, allowed, suggest(str(key), [*keys, *also]))
+            allowed = f"an argument of {of}" if of else f"a key of {category}"
+            raise InvalidInput(f"{category}.{key}", value, allowed, suggest(str(key), [*keys, *also]))
     for key in keys:
         if key not in table and key not in optional:
-            raise InvalidInput(f"{room}.{key}", "nothing", f"a value: {of or room} needs it")
+            raise InvalidInput(f"{category}.{key}", "nothing", f"a value: {of or category} needs it")
 
 
 def made(name: str, recipe: Any, kinds: Mapping[str, Callable], base: type) -> Any:
@@ -300,7 +300,7 @@ def made(name: str, recipe: Any, kinds: Mapping[str, Callable], base: type) -> A
 
 
 def function_of(
-    room: str,
+    category: str,
     kinds: Mapping[str, Callable],
     kind: Any,
     arguments: Mapping[str, Any],
@@ -309,7 +309,7 @@ def function_of(
     """The function of a kind, which takes these arguments.
 
     Args:
-        room: the table of a spec that says so.
+        category: the table of a spec that says so.
         kinds: functions by name.
         kind: one of the names.
         arguments: by name.
@@ -319,12 +319,12 @@ def function_of(
         InvalidInput: an unknown kind or argument, with the nearest one that is known; an argument that is missing.
     """
     if not isinstance(kind, str) or kind not in kinds:
-        raise InvalidInput(f"{room}.kind", kind, "a known kind", suggest(str(kind), kinds))
+        raise InvalidInput(f"{category}.kind", kind, "a known kind", suggest(str(kind), kinds))
     parameters = {
         name: parameter
         for name, parameter in inspect.signature(kinds[kind]).parameters.items()
         if parameter.kind != parameter.POSITIONAL_ONLY
     }
     optional = [name for name, parameter in parameters.items() if parameter.default is not parameter.empty]
-    check_keys(room, arguments, parameters, optional, of=kind, also=also)
+    check_keys(category, arguments, parameters, optional, of=kind, also=also)
     return kinds[kind]

@@ -15,7 +15,7 @@ from decentral.engine.arrays import unwrap_keys
 from decentral.engine.instructions import INSTRUCTIONS, Actor, Local, meet
 from decentral.errors import DecentralError, InvalidInput
 from decentral.problem import Problem, from_loss
-from decentral.protocol import Network, Poisson
+from decentral.protocol import Environment, Poisson
 from decentral.topology import Topology, named
 
 __all__ = ["AlgorithmCheckFailed", "check_algorithm"]
@@ -49,7 +49,7 @@ def check_algorithm(
     problem: Problem | None = None,
     topology: Topology | None = None,
     seed: int = 0,
-    meeting: str | None = None,
+    pattern: str | None = None,
 ) -> None:
     """Put an algorithm through the conformance battery; returns when it passes. Takes a few seconds.
 
@@ -60,7 +60,7 @@ def check_algorithm(
       structure, so that they compile nothing anew.
     * ``traced (...)``: every function can be traced, the hyper-parameters included.
     * ``shapes (...)``: ``flow``, ``update``, ``message`` and ``receive`` keep the state's structure, shapes and dtypes,
-      ``estimate`` and ``point`` have those of the parameters, and nothing is wider than the parameters: float32 stays
+      ``eval_params`` and ``query_point`` have those of the parameters, and nothing is wider than the parameters: float32 stays
       float32. A message has the same shapes every time, so its bytes are known before a run. Where workers meet a server
       (``sync``) the same holds for ``serve``, its state and its answers.
     * ``vmap (...)``: compiled and batched over workers, every function computes what it computes for each alone.
@@ -77,7 +77,7 @@ def check_algorithm(
             in float32 and in float64; a problem given is used in its own precision alone.
         topology: the graph, of as many workers as the problem; by default a ring.
         seed: of states, draws and clocks.
-        meeting: how the workers meet, one of those the algorithm's ``demand`` names; by default the first.
+        pattern: how the workers meet, one of those the algorithm's ``requirements`` names; by default the first.
 
     Raises:
         AlgorithmCheckFailed: an ``AssertionError`` that lists the checks that fail, and by how much.
@@ -107,14 +107,14 @@ def check_algorithm(
         problems = [_small_problem(n, dtype, seed) for dtype in TOLERANCE] if problem is None else [problem]
         name, failures = type(algorithm).__name__, {}
         for each in problems:
-            found = _attempt(failures, "resolve", lambda p=each: _resolve(algorithm, p, topology, meeting))
+            found = _attempt(failures, "resolve", lambda p=each: _resolve(algorithm, p, topology, pattern))
             if found is None:
                 break
-            resolved, network, way = found
+            resolved, environment, way = found
             _attempt(failures, "pytree", lambda a=resolved: _check_pytree(a))
             if "pytree" in failures:
                 break
-            _run_battery(_Bench.of(resolved, network, each, seed, way), failures)
+            _run_battery(_Bench.of(resolved, environment, each, seed, way), failures)
     if failures:
         raise AlgorithmCheckFailed(name, failures)
 
@@ -170,32 +170,34 @@ class _Bench:
     algorithm: Algorithm
     numbers: Any
     problem: Problem
-    network: Network
+    environment: Environment
     dtype: str
     seed: int
-    meeting: str
+    pattern: str
 
     @classmethod
-    def of(cls, algorithm: Algorithm, network: Network, problem: Problem, seed: int, meeting: str) -> _Bench:
+    def of(
+        cls, algorithm: Algorithm, environment: Environment, problem: Problem, seed: int, pattern: str
+    ) -> _Bench:
         dtype = np.dtype(problem.dtype).name
         numbers = jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), algorithm)
-        return cls(algorithm, numbers, problem, network, dtype, seed, meeting)
+        return cls(algorithm, numbers, problem, environment, dtype, seed, pattern)
 
     @property
     def topology(self) -> Topology:
         """The graph, with the rates of the run."""
-        assert isinstance(self.network.topology, Topology)
-        return self.network.topology
+        assert isinstance(self.environment.topology, Topology)
+        return self.environment.topology
 
     @property
     def sends(self) -> bool:
         """Workers meet, and so have messages."""
-        return self.meeting not in ("gradient", "batches")
+        return self.pattern not in ("gradient", "batches")
 
     @property
     def meets_server(self) -> bool:
         """Workers meet a server, and not each other."""
-        return self.meeting == "sync"
+        return self.pattern == "sync"
 
     @property
     def tolerance(self) -> float:
@@ -244,30 +246,30 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
     functions = {
         "init": lambda algorithm, params, key: algorithm.init(params, key),
         "flow": lambda algorithm, state, dt: algorithm.flow(state, dt),
-        "point": lambda algorithm, state: algorithm.point(state),
+        "query_point": lambda algorithm, state: algorithm.query_point(state),
         "update": lambda algorithm, state, gradient, key: algorithm.update(state, gradient, key),
-        "estimate": lambda algorithm, state: algorithm.estimate(state),
+        "eval_params": lambda algorithm, state: algorithm.eval_params(state),
     }
     if bench.meets_server:
         functions["init_server"] = lambda algorithm, params, key: algorithm.init_server(params, key)
         functions["serve"] = lambda algorithm, server, mine, key: algorithm.serve(
             server, algorithm.decode(mine), key
         )
-        functions["estimate of a server"] = lambda algorithm, server: algorithm.estimate(server)
+        functions["eval_params of a server"] = lambda algorithm, server: algorithm.eval_params(server)
     return functions | ({"message": message, "receive": receive} if bench.sends else {})
 
 
 NEEDS = {
     "init": ("params", "key"),
     "flow": ("state", "dt"),
-    "point": ("state",),
+    "query_point": ("state",),
     "update": ("state", "gradient", "key"),
     "message": ("state", "worker", "key"),
     "receive": ("sent", "theirs", "mine"),
-    "estimate": ("state",),
+    "eval_params": ("state",),
     "init_server": ("params", "key"),
     "serve": ("server", "mine", "key"),
-    "estimate of a server": ("server",),
+    "eval_params of a server": ("server",),
 }
 """What a function is called with; ``sent`` is the state after a message was sent, which may have changed it."""
 
@@ -338,21 +340,25 @@ def _call(
 
 
 def _resolve(
-    algorithm: Algorithm, problem: Problem, topology: Topology, meeting: str | None
-) -> tuple[Algorithm, Network, str]:
-    demand = algorithm.demand(Network(topology))
-    meeting = demand.meetings[0] if meeting is None else meeting
-    if meeting not in demand.meetings:
-        raise _Failed(f"it cannot meet by {meeting!r}: demand names {demand.meetings}")
-    demand = dataclasses.replace(demand, meetings=(meeting,))
-    network = Poisson().network(topology, demand) if meeting in ATOMIC else Network(topology, demand=demand)
-    resolved = algorithm.resolve(problem, network)
+    algorithm: Algorithm, problem: Problem, topology: Topology, pattern: str | None
+) -> tuple[Algorithm, Environment, str]:
+    requirements = algorithm.requirements(Environment(topology))
+    pattern = requirements.patterns[0] if pattern is None else pattern
+    if pattern not in requirements.patterns:
+        raise _Failed(f"it cannot meet by {pattern!r}: demand names {requirements.patterns}")
+    requirements = dataclasses.replace(requirements, patterns=(pattern,))
+    environment = (
+        Poisson().environment(topology, requirements)
+        if pattern in ATOMIC
+        else Environment(topology, requirements=requirements)
+    )
+    resolved = algorithm.resolve(problem, environment)
     if type(resolved) is not type(algorithm):
         raise _Failed(f"returns {resolved!r}; it must return a {type(algorithm).__name__}")
-    again = resolved.resolve(problem, network)
+    again = resolved.resolve(problem, environment)
     if not _same_numbers(again, resolved):
         raise _Failed(f"resolving again changes it, from {resolved} to {again}")
-    return resolved, network, meeting
+    return resolved, environment, pattern
 
 
 def _check_pytree(algorithm: Algorithm) -> None:
@@ -433,7 +439,7 @@ def _check_shapes(bench: _Bench, given: dict[str, Any], out: dict[str, Any]) -> 
     if bench.sends:
         wrong += _differences("message (the state after it)", out["message"][1], given["state"])
         wrong += _differences("message (a second one)", out["message again"][0], given["mine"])
-    for name in ("point", "estimate", *(("estimate of a server",) if bench.meets_server else ())):
+    for name in ("query_point", "eval_params", *(("eval_params of a server",) if bench.meets_server else ())):
         wrong += _differences(name, out[name], given["params"])
     if wrong:
         raise _Failed("; ".join(wrong))
@@ -469,11 +475,11 @@ def _check_conserved(bench: _Bench, samples: dict) -> None:
 
         ends = [actor(pick(columns, k)) for k in range(STATES)]
         flowed = [algorithm.flow(end.state, end.elapsed) for end in ends]
-        if bench.meeting not in ("mix", "average"):
+        if bench.pattern not in ("mix", "average"):
             pairs = [slice(k, k + 2) for k in range(0, STATES, 2)]
             meetings = [(flowed[pair], INSTRUCTIONS["exchange"](*ends[pair])) for pair in pairs]
         else:
-            weights = _stochastic() if bench.meeting == "mix" else np.full((STATES, STATES), 1 / STATES)
+            weights = _stochastic() if bench.pattern == "mix" else np.full((STATES, STATES), 1 / STATES)
 
             def combine(messages):
                 return jax.tree.map(lambda leaf: jnp.tensordot(weights.astype(leaf.dtype), leaf, 1), messages)
@@ -487,7 +493,7 @@ def _check_conserved(bench: _Bench, samples: dict) -> None:
 
     elapsed = jnp.linspace(0.6, 1.7, STATES, dtype=bench.dtype)
     columns = (samples["state"], elapsed, samples["worker"], samples["key"])
-    what = {"mix": "a mixing matrix", "average": "a mean"}.get(bench.meeting, "an exchange")
+    what = {"mix": "a mixing matrix", "average": "a mean"}.get(bench.pattern, "an exchange")
     for before, after in jax.jit(sums)(bench.numbers, columns):
         gap = _gap(after, before, max(_largest(samples["state"]), _largest(before)))
         _judge(gap, bench, f"{what} changes the sum of what `conserved` returns")

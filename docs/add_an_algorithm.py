@@ -4,7 +4,7 @@
 
 An algorithm is a frozen dataclass of hyper-parameters and a few pure functions of ONE worker's state. What a function
 does not need, it ignores; what an algorithm does not define keeps its default (``flow``: nothing happens between events;
-``point``: gradients are taken at ``estimate``; ``resolve``: nothing to fill in).
+``query_point``: gradients are taken at ``eval_params``; ``resolve``: nothing to fill in).
 """
 
 from typing import NamedTuple
@@ -40,7 +40,7 @@ class HeavyBallGossip(decentral.Algorithm):
         x = jax.tree.map(lambda x, theirs, ours: x - 0.5 * weight * (ours - theirs), state.x, message, mine)
         return state._replace(x=x)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.x
 
 

@@ -40,10 +40,10 @@ workers, seconds, seeds = (4, 3.0, 2) if smoke else (16, 30.0, 5)
 # | function | is asked | answers with |
 # |---|---|---|
 # | `init` | the starting parameters | the state of a worker |
-# | `update` | the state, and a gradient taken at `estimate(state)` | the state after it |
+# | `update` | the state, and a gradient taken at `eval_params(state)` | the state after it |
 # | `message` | the state | what goes on the wire, and the state after sending |
 # | `receive` | the state, a neighbour's message, and what this worker sent (`mine`) | the state after the meeting |
-# | `estimate` | the state | the parameters to evaluate |
+# | `eval_params` | the state | the parameters to evaluate |
 #
 # The state is yours to choose: here the parameters `x`, and a velocity. Parameters may be any tree of arrays (a network's
 # layers), which is why sums go through `jax.tree.map`. Hyper-parameters are fields of the class; numbers among them can be
@@ -80,7 +80,7 @@ class FirstAttempt(decentral.Algorithm):
     def receive(self, state, message, mine, weight):
         return state._replace(x=jax.tree.map(lambda x, theirs: x + 0.5 * theirs, state.x, message))
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.x
 
     def conserved(self, state):
@@ -236,7 +236,8 @@ clips.plot("suboptimality", title="How hard to clip")
 #
 # * Your own model and data: `decentral.Problem.from_loss(loss, params, data)`, with any JAX function as the loss.
 # * Neural networks: `problem.mlp(n=8)`, `cnn`, `transformer`; nothing in the algorithm changes.
-# * Dynamics between events (as in A²CiD²): define `flow(state, dt)`. Step sizes from theory: define `resolve(problem, network)`.
+# * Dynamics between events (as in A²CiD²): define `flow(state, dt)`. Step sizes from theory: define
+# `resolve(problem, environment)`.
 # * In specs, sweeps and the command line, with an op or a protocol of its own: `docs/extend.md`.
 # * `python docs/add_an_algorithm.py` is a template to copy, 40 lines long.
 #

@@ -56,15 +56,15 @@ print(
 # %%
 layout = cost.Layout(dp=64, workers=8, global_batch=1024, micro_batch=8, sharding="zero_3")
 methods = [
-    cost.Algorithm("ddp", name="all-reduce every step"),
-    cost.Algorithm("acco", name="ACCO"),
-    cost.Algorithm("local_sgd", name="local SGD, 32 steps", local_steps=32),
-    cost.Algorithm("diloco", name="DiLoCo, 100 steps", local_steps=100),
-    cost.Algorithm("adpsgd", name="AD-PSGD"),
-    cost.Algorithm("a2cid2", name="A2CiD2"),
-    cost.Algorithm("sgp", name="SGP"),
+    cost.Strategy("ddp", name="all-reduce every step"),
+    cost.Strategy("acco", name="ACCO"),
+    cost.Strategy("local_sgd", name="local SGD, 32 steps", local_steps=32),
+    cost.Strategy("diloco", name="DiLoCo, 100 steps", local_steps=100),
+    cost.Strategy("adpsgd", name="AD-PSGD"),
+    cost.Strategy("a2cid2", name="A2CiD2"),
+    cost.Strategy("sgp", name="SGP"),
 ]
-slow = {one.label: cost.project(model, layout, cluster(10.0), one) for one in methods}
+slow = {one.label: cost.estimate(model, layout, cluster(10.0), one) for one in methods}
 plotting.breakdown_figure(
     "Where a step's time goes, 10 Gb/s", {name: one.parts for name, one in slow.items()}
 )
@@ -101,7 +101,7 @@ gigabits = np.geomspace(1, 3200, points)
 figure, axes = plt.subplots(figsize=(7.2, 4.2), layout="constrained")
 looks = plotting.styles([one.label for one in methods])
 for one in methods:
-    mfu = np.broadcast_to(cost.project(model, layout, cluster(gigabits), one).mfu, gigabits.shape)
+    mfu = np.broadcast_to(cost.estimate(model, layout, cluster(gigabits), one).mfu, gigabits.shape)
     axes.plot(gigabits, 100 * mfu, label=one.label, **looks[one.label])
 for rate, words in ((1, "home fibre"), (25, "cloud"), (400, "one card"), (3200, "eight cards")):
     axes.annotate(words, (rate, 1), ha="center", va="bottom", fontsize=7.5, color="#6b6b6b")
@@ -110,7 +110,7 @@ axes.set(
     xlim=(0.5, 6500),
     ylim=(0, None),
     xlabel="network of a site, Gb/s one way",
-    ylabel="model FLOP/s utilisation, %",
+    ylabel="model FLOP/s utilization, %",
 )
 axes.set_title("How fast must the network be?")
 axes.legend(fontsize=8)
@@ -130,7 +130,7 @@ plt.show()
 bill = cost.Conditions(tokens=28e9, price_per_device_hour=2.5, kg_co2_per_kwh=0.1, pue=1.2)
 for one in (methods[0], methods[3]):
     for rate in (10.0, 400.0):
-        run = cost.project(model, layout, cluster(rate), one, bill)
+        run = cost.estimate(model, layout, cluster(rate), one, bill)
         print(
             f"{one.label:24s}{rate:5.0f} Gb/s: {float(run.run_s) / 3600:7.1f} hours, {float(run.run_money):9,.0f} of your money, "
             f"{float(run.run_kwh) / 1e3:5.1f} MWh"
@@ -151,7 +151,7 @@ for label in ("all-reduce every step", "DiLoCo, 100 steps"):
 # The same from a terminal, with the best layout searched for and an interval on every number:
 #
 # ```
-# decentral project slow_network --search --plot bars.png
+# decentral cost slow_network --search --plot bars.png
 # ```
 #
 # Next: [an optical node](05_an_optical_node.py).

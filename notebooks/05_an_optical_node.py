@@ -147,8 +147,8 @@ print(crossover(one, rivals, against="hadamard").words)
 
 # %%
 workers, gradients, seeds = (4, 40, 2) if smoke else (8, 1500, 3)
-network = problem.mlp(
-    n=workers, hidden=(32, 32), activation="tanh", initialisation="lecun_normal", scaling="range",
+environment = problem.mlp(
+    n=workers, hidden=(32, 32), activation="tanh", initialization="lecun_normal", scaling="range",
     test_fraction=0.3, batch_size=16,
 )  # fmt: skip
 kinds = {
@@ -159,13 +159,13 @@ kinds = {
 trained = decentral.Comparison(
     [
         decentral.simulate(
-            network,
+            environment,
             topology.named("ring", n=workers),
             decentral.DPSGD(
                 optimizer={"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}, feedback=feedback
             ),
             decentral.Rounds(),
-            stop=decentral.Gradients(gradients),
+            stop=decentral.StopAtGradients(gradients),
             record=decentral.Record(count=15),
             seeds=seeds,
             name=name,

@@ -84,7 +84,7 @@ agreed = {
 
 # %%
 figure, panels = plt.subplots(1, 2, figsize=(10.0, 3.9), sharey=True, layout="constrained")
-looks = plotting.colours(shown)
+looks = plotting.colors(shown)
 rates = {method: [] for method in algorithms}
 for axes, method in zip(panels, algorithms, strict=True):
     for name in shown:
@@ -153,9 +153,9 @@ plotting.topology_figure(bells)
 
 # %%
 real = {name: topology.load_network(name) for name in topology.network_names()}
-for name, network in real.items():
-    print(f"{name:16s}{network.n:4d} workers at {network.n_sites} places: {network.description}")
-plotting.topology_figure({name: network.topology() for name, network in real.items()}, columns=6)
+for name, environment in real.items():
+    print(f"{name:16s}{environment.n:4d} workers at {environment.n_sites} places: {environment.description}")
+plotting.topology_figure({name: environment.topology() for name, environment in real.items()}, columns=6)
 
 # %% [markdown]
 # Your own: any connected networkx graph is a topology, `topology.Topology.from_graph(graph)`.

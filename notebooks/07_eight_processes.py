@@ -56,7 +56,7 @@ class SignGossip(decentral.Algorithm):
     def receive(self, state, message, mine, weight):
         return jax.tree.map(lambda x, theirs, ours: x + 0.5 * weight * (theirs - ours), state, message, mine)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state
 
 
@@ -94,7 +94,7 @@ with tempfile.TemporaryDirectory() as folder:
 
 calibrated = decentral.simulate(*run, cluster=mine, stop=seconds, name="calibrated")
 for result in (real, calibrated, simulated):
-    rates = result.trace.realised_rates()
+    rates = result.trace.realized_rates()
     print(
         f"{result.name:10}  {rates['gradient']:.2f} gradients and {rates['exchange']:.2f} exchanges a second"
     )

@@ -1,4 +1,4 @@
-"""What tests/test_executors.py has executors do: workers import it by its name."""
+"""What tests/test_launchers.py has executors do: workers import it by its name."""
 
 from __future__ import annotations
 

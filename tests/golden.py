@@ -74,7 +74,6 @@ from decentral.engine.ops import StageShape
 from decentral.problem import Quadratic
 from decentral.protocol import (
     AllReduce,
-    Demand,
     Federated,
     Mailbox,
     Overlapped,
@@ -82,10 +81,11 @@ from decentral.protocol import (
     Poisson,
     Recorded,
     Rendezvous,
+    Requirements,
     Rounds,
     Server,
     SpanningTree,
-    Time,
+    StopAtTime,
 )
 from decentral.protocol.service import Service
 from decentral.simulation.api import prepare
@@ -173,7 +173,8 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "pipeline, backprop": (Pipeline("backprop"), "stages"),
     "pipeline, dfa": (Pipeline("dfa", gossip_every=3, feedback_s=0.1), "feedback"),
     "recorded": (LOG, "exchange"),
-    "poisson, rates": (Poisson(exchanges_per_s=2.3, schedule="random_geometric", switch_s=1.7, rounds=4, radius=0.8), "exchange"),
+    "poisson, rates": (Poisson(exchanges_per_time_unit=2.3, schedule="random_geometric", switch_s=1.7,
+        rounds=4, radius=0.8), "exchange"),
     "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
     "rendezvous, released pairing": (Rendezvous(pairing="released"), "exchange"),
     "poisson, optical": (Poisson(max_utilization=0.2), "exchange"),
@@ -205,8 +206,8 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
 """Name -> protocol, and how workers meet."""
 SIZES = {"message_bytes": 700, "reply_bytes": 1900, "model_bytes": 1300}
 OPTICAL = {"service": Service(RandomProjection(inputs=100, outputs=400, batch=60), before=0.3, after=0.45)}
-DEMANDS: dict[str, dict[str, Any]] = {
-    "rendezvous, rate of the algorithm": SIZES | {"exchanges_per_s": 1.7},
+ALL_REQUIREMENTS: dict[str, dict[str, Any]] = {
+    "rendezvous, rate of the algorithm": SIZES | {"exchanges_per_time_unit": 1.7},
     "rendezvous, optical": OPTICAL,
     "poisson, optical": OPTICAL,
     "mailbox, push-sum": SIZES | {"returns_lost": True, "reply": True},
@@ -221,7 +222,7 @@ DEMANDS: dict[str, dict[str, Any]] = {
     "federated, three regions": SIZES | {"restarts": True},
     "federated, optical": SIZES | OPTICAL,
     "spanning tree, given root": SIZES | {"optimizer_s": 0.3},
-    "pipeline, given costs": {"token_bytes": ((300, 900), (1700, 500)), "optimizer_share": 0.1},
+    "pipeline, given costs": {"activation_bytes": ((300, 900), (1700, 500)), "optimizer_share": 0.1},
 }
 """Protocol name -> the algorithm's requirements, where they differ from those that :func:`asked` sets."""
 
@@ -230,8 +231,8 @@ def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
     """A protocol and the clocks it has on a cluster. Nothing else here knows how a protocol is asked."""
     kind, meeting = PROTOCOLS[protocol]
     graph = named("grid", n=N)
-    demand = Demand(
-        meetings=tuple(meeting.split()),
+    requirements = Requirements(
+        patterns=tuple(meeting.split()),
         message_bytes=1000,
         reply_bytes=1000,
         model_bytes=1000,
@@ -242,21 +243,21 @@ def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
     if isinstance(kind, Pipeline):
         graph = named("pipelines", n=N, stages=3, broadcast=True)
         stages = StageShape("stem", "", "x"), StageShape("block", "x", "x"), StageShape("head", "x", "")
-        demand = Demand(
-            meetings=(meeting,), local_steps=kind.micro_batches or 1, stages=stages,
-            token_bytes=((1000, 1000),) * 2, error_bytes=100,
+        requirements = Requirements(
+            patterns=(meeting,), local_steps=kind.micro_batches or 1, stages=stages,
+            activation_bytes=((1000, 1000),) * 2, error_bytes=100,
         )  # fmt: skip
-    demand = dataclasses.replace(demand, **DEMANDS.get(protocol, {}))
-    if demand.service is not None:
+    requirements = dataclasses.replace(requirements, **ALL_REQUIREMENTS.get(protocol, {}))
+    if requirements.service is not None:
         units = {"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.02, "bandwidth_bytes_per_s": 4e5}
-        graph = named("grid", n=N, units=units)
-    return kind, kind.network(graph, demand, cluster)
+        graph = named("grid", n=N, optical_units=units)
+    return kind, kind.environment(graph, requirements, cluster)
 
 
 def timeline(protocol: str, cluster: str, seed: int) -> Trace:
     """The events of a cell."""
-    kind, network = asked(protocol, CLUSTERS[cluster])
-    return kind.timeline(network, Time(HORIZON_S), seed)
+    kind, environment = asked(protocol, CLUSTERS[cluster])
+    return kind.timeline(environment, StopAtTime(HORIZON_S), seed)
 
 
 def told(trace: Trace) -> Iterator[tuple[str, set[str]]]:
@@ -337,7 +338,7 @@ ALGORITHMS: dict[str, Any] = {
         nu=0.6, eta=0.07, alpha=0.13, alpha_tilde=0.05, theta=0.9, beta=0.4, beta_tilde=2.3, gamma=0.11, gamma_tilde=0.21,
         delta=0.15, delta_tilde=0.8, time_unit=1.15, step_sizes="paper",
     ),
-    "adpsgd": ADPSGD(MOMENTUM, rescale="realised_rate"),
+    "adpsgd": ADPSGD(MOMENTUM, rescale="realized_rate"),
     "sgp": SGP(MOMENTUM, share=0.7),
     "noloco": NoLoCo(MOMENTUM, coupling=0.9, **OUTER),
     "async_local_sgd": AsyncLocalSGD(MOMENTUM, buffer=4, activation=0.1, discount=0.7, **OUTER),
@@ -483,7 +484,7 @@ def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) ->
 
 def numbers(result: Result) -> dict[str, np.ndarray]:
     """Return, for every seed, ten records of some metrics and the final parameters of the workers."""
-    points = jax.vmap(result.algorithm.estimate)(jax.tree.map(jnp.asarray, result.final))
+    points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jnp.asarray, result.final))
     parameters = np.asarray(jax.tree.leaves(points)[0]).reshape(len(result.seeds), -1)[:, :12]
     names = "loss", "consensus_distance", "messages", "alarms", "statistic"
     metrics = {name: result.metrics[name] for name in names if name in result.metrics}
@@ -495,7 +496,12 @@ def plain(cell: str, seeds: Sequence[int] = SEEDS, **changes: Any) -> dict[str, 
     alone = []
     for seed in seeds:
         run = prepared(cell, [seed], trace=True, **changes)
-        options = {"network": run.networks, "record": run.record, "initial": run.initial, "executor": "eager"}
+        options = {
+            "environment": run.environments,
+            "record": run.record,
+            "initial": run.initial,
+            "executor": "eager",
+        }
         alone.append(numbers(replay(run.trace, run.problems, run.algorithms, **options)))
     return {name: np.concatenate([one[name] for one in alone]) for name in alone[0]}
 

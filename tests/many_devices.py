@@ -47,7 +47,7 @@ def worst(name, dtype):
         decentral.simulate(task, named("ring", n=16), algorithm, protocol, devices=devices, **options)
         for devices in (None, 4)
     )
-    assert many.constants["devices"]["count"] == 4
+    assert many.info["devices"]["count"] == 4
     # a suboptimality is the difference of two losses: as exact as these
     loss = float(np.abs(one.metrics["loss"]).max())
     scales = {"suboptimality": loss}
@@ -80,7 +80,7 @@ def refused(algorithm, protocol=None, **options):
     quadratic = problem.quadratic(n=8, d=3)
     run = prepare(quadratic, named("ring", n=8), algorithm, protocol, stop=5.0)
     try:
-        Simulation(replay_setup(run.trace, quadratic, algorithm, network=run.networks, **options))
+        Simulation(replay_setup(run.trace, quadratic, algorithm, environment=run.environments, **options))
     except InvalidInput as error:
         return str(error)
 

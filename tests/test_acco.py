@@ -15,21 +15,21 @@ import decentral
 from decentral import ACCO, DPU, SGD, WP, AllReduce, InvalidInput, Overlapped, Record, replay, simulate
 from decentral.errors import RunFailed
 from decentral.problem import Quadratic
-from decentral.protocol import Demand, Gradients, Time, rounds_of_counts
+from decentral.protocol import Requirements, StopAtGradients, StopAtTime, rounds_of_counts
 from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import named
 
 pytestmark = pytest.mark.slow
 
-BATCHES = Demand(meetings=("batches",), model_bytes=1000)
-GRADIENT = Demand(meetings=("gradient",), model_bytes=1000)
+BATCHES = Requirements(patterns=("batches",), model_bytes=1000)
+GRADIENT = Requirements(patterns=("gradient",), model_bytes=1000)
 
 
 def run(protocol, cluster=None, n=8, stop=100.0, seed=1):
-    demand = BATCHES if isinstance(protocol, Overlapped) else GRADIENT
-    network = protocol.network(named("complete", n=n), demand, cluster)
-    trace = protocol.timeline(network, Time(stop) if isinstance(stop, float) else stop, seed)
+    requirements = BATCHES if isinstance(protocol, Overlapped) else GRADIENT
+    environment = protocol.environment(named("complete", n=n), requirements, cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return unfolded(trace)
 
@@ -77,7 +77,7 @@ def test_recorded_runs_are_reached(recorded, name, algorithm, released):
     ends = tuple(events(trace, "reduce") + 1)
     record = Record(events=ends, states=True)
     result = replay(trace, problem, algorithm, initial=recorded["theta0"], record=record)
-    loaded = np.concatenate([algorithm.point(state) for state in result.states])
+    loaded = np.concatenate([algorithm.query_point(state) for state in result.states])
     reference = recorded[f"{name}_loaded_params" + ("" if released else "_paper")]
     assert np.abs(loaded - reference[1:]).max() <= 1e-10
     steps = [int(state.optimizer[0].count[0]) for state in result.states]
@@ -130,7 +130,7 @@ def growth(algorithm, curvatures, updates):
     """
     each = algorithm.events_per_update
     if isinstance(algorithm, SGD):
-        trace = run(AllReduce(), n=2, stop=Gradients(2 * updates))
+        trace = run(AllReduce(), n=2, stop=StopAtGradients(2 * updates))
         ends = events(trace, "step")
     else:
         trace = rounds_of_counts(np.ones((updates * each, 2), int))
@@ -300,9 +300,9 @@ def test_a_collective_as_long_as_a_micro_batch_is_at_the_edge():
 
 def test_without_no_sync_communication_is_paid_several_times():
     """4 micro-batches a step, T = 2: 8,000 gradients of 8 workers take ACCO 1,000 s, DDP 1.5 and 3 times as long."""
-    overlapped = run(Overlapped(collective_s=2.0), stop=Gradients(8000)).horizon_s
+    overlapped = run(Overlapped(collective_s=2.0), stop=StopAtGradients(8000)).horizon_s
     for no_sync, ratio in ((True, 1.5), (False, 3.0)):
-        ddp = run(AllReduce(accumulate=4, collective_s=2.0, no_sync=no_sync), stop=Gradients(8000))
+        ddp = run(AllReduce(accumulate=4, collective_s=2.0, no_sync=no_sync), stop=StopAtGradients(8000))
         assert ddp.horizon_s == 1000 * ratio
         assert ddp.horizon_s / overlapped == pytest.approx(ratio, rel=0.01)
 
@@ -316,10 +316,10 @@ def test_a_slow_worker_costs_only_its_own_work(slowdown, published):
     The published times are when the gradients are computed; here the last collective has to end too.
     """
     cluster = Cluster(speeds=(1.0, 1.0, 1.0, 1 / slowdown))
-    trace = run(Overlapped(collective_s=0.5), cluster, 4, Gradients(4000))
+    trace = run(Overlapped(collective_s=0.5), cluster, 4, StopAtGradients(4000))
     assert trace.horizon_s == pytest.approx(published, rel=0.01)
     assert trace.gradients_of_events.sum() / trace.horizon_s >= 0.99 * (3 + 1 / slowdown)
-    ddp = run(AllReduce(accumulate=2, collective_s=0.5), cluster, 4, Gradients(4000)).horizon_s
+    ddp = run(AllReduce(accumulate=2, collective_s=0.5), cluster, 4, StopAtGradients(4000)).horizon_s
     assert ddp == {1: 1250, 2: 2250, 4: 4250, 8: 8250}[slowdown]
     assert ddp / trace.horizon_s == pytest.approx({1: 1.25, 2: 1.97, 4: 3.46, 8: 6.45}[slowdown], rel=0.01)
 
@@ -348,7 +348,7 @@ def test_links_and_the_optimizer_make_the_collective():
 )
 def test_every_timeline(cluster, protocol, seed):
     """Pure, in order, prefixes of longer ones; weights sum to 1; nobody computes more than there is time."""
-    trace = check_timeline(protocol, protocol.network(named("ring", n=4), BATCHES, cluster), seed, 9.0)
+    trace = check_timeline(protocol, protocol.environment(named("ring", n=4), BATCHES, cluster), seed, 9.0)
     groups = trace.groups
     np.testing.assert_allclose([groups.weight[a:b].sum() for a, b in itertools.pairwise(groups.start)], 1)
     assert np.bincount(groups.sender, groups.duration_s, 4).max(initial=0) <= 9.0 + 1e-6
@@ -402,7 +402,7 @@ def test_a_transformer_learns_under_acco():
     result = simulate(
         problem, named("complete", n=4), ACCO(ADAMW), Overlapped(),
         cluster=Cluster(speeds=(1.0, 1.0, 1.0, 0.25), links=Links(latency_s=0.25)),
-        stop=Gradients(240), record=Record(count=1),
+        stop=StopAtGradients(240), record=Record(count=1),
     )  # fmt: skip
     loss = result.metrics["loss"]
     assert (loss[:, -1] < loss[:, 0] - 0.1).all()
@@ -427,12 +427,12 @@ def test_bad_arguments_are_refused(protocol, message):
 
 def test_what_does_not_fit_is_refused():
     with pytest.raises(InvalidInput, match=r"stop.gradients: got 7.*at least 8, the number of workers"):
-        run(Overlapped(), stop=Gradients(7))
-    assert run(Overlapped(), stop=Gradients(8)).gradients_of_events.sum() == 8
+        run(Overlapped(), stop=StopAtGradients(7))
+    assert run(Overlapped(), stop=StopAtGradients(8)).gradients_of_events.sum() == 8
     with pytest.raises(InvalidInput, match="meet as the algorithm needs"):
-        Overlapped().network(named("complete", n=4), GRADIENT)
+        Overlapped().environment(named("complete", n=4), GRADIENT)
     with pytest.raises(InvalidInput, match="meet as the algorithm needs"):
-        AllReduce().network(named("complete", n=4), BATCHES)
+        AllReduce().environment(named("complete", n=4), BATCHES)
     with pytest.raises(InvalidInput, match=r"optimizer.learning_rate"):
         ACCO().resolve(None, None)
 

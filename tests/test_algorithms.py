@@ -16,13 +16,13 @@ from decentral import (
     DADAO,
     A2CiD2,
     Algorithm,
+    Environment,
     Gossip,
     InvalidInput,
-    Network,
     Optimizer,
     Poisson,
     Record,
-    Time,
+    StopAtTime,
 )
 from decentral.algorithm.base import known
 from decentral.algorithm.optimizer import as_optimizer
@@ -34,8 +34,8 @@ from decentral.topology import named
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
-def network(kind="ring", n=16, rate=1.0):
-    return Network(named(kind, n=n, rate=rate))
+def environment(kind="ring", n=16, rate=1.0):
+    return Environment(named(kind, n=n, rate=rate))
 
 
 # -- the battery -------------------------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ class Plain(Algorithm):
         rate = self.alpha * weight
         return state._replace(x=jax.tree.map(lambda x, a, b: x + rate * (a - b), state.x, message, mine))
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.x
 
     def conserved(self, state):
@@ -101,7 +101,7 @@ class RoundedGossip(Algorithm):
         x = jax.tree.map(lambda x, a, b: x + weight / 2 * (a - b), state["x"], message, mine)
         return state | {"x": x}
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state["x"]
 
     def conserved(self, state):
@@ -217,13 +217,13 @@ class NameAmongTheNumbers(Plain):
 
 
 class NoPytree(Plain.__base__):
-    def resolve(self, problem, network):
+    def resolve(self, problem, environment):
         return self
 
 
 @decentral.pytree
 class HalvesItsStep(Plain):
-    def resolve(self, problem, network):
+    def resolve(self, problem, environment):
         return dataclasses.replace(self, step=self.step / 2)
 
 
@@ -276,26 +276,26 @@ def test_what_is_no_algorithm_is_refused():
 def test_a2cid2_step_sizes():
     """Ring 16 [CODE]: eta = 1/(2 sqrt(chi_1 chi_2)), alpha_tilde = sqrt(chi_1/chi_2)/2 with chi 13.1371, 0.9375."""
     problem = quadratic(16, d=3, condition_number=4.0)
-    resolved = A2CiD2().resolve(problem, network())
+    resolved = A2CiD2().resolve(problem, environment())
     assert resolved.eta == pytest.approx(0.1424738268255741, rel=1e-12)
     assert resolved.alpha_tilde == pytest.approx(1.8716888049419578, rel=1e-12)
     assert resolved.alpha == 0.5
     chi = np.sqrt(13.137071184544 * 0.9375)
     assert resolved.optimizer.arguments["learning_rate"] == pytest.approx(1 / (16 * (1 + chi)), rel=1e-9)
-    assert resolved.resolve(problem, network("complete")) == resolved, "what is set stays set"
+    assert resolved.resolve(problem, environment("complete")) == resolved, "what is set stays set"
 
 
 def test_a2cid2_on_twice_the_rate():
     """chi ~ 1/rate: eta doubles, alpha_tilde stays."""
     problem = quadratic(16, d=3)
-    slow, fast = (A2CiD2().resolve(problem, network(rate=rate)) for rate in (1.0, 2.0))
+    slow, fast = (A2CiD2().resolve(problem, environment(rate=rate)) for rate in (1.0, 2.0))
     assert fast.eta == pytest.approx(2 * slow.eta, rel=1e-12)
     assert fast.alpha_tilde == pytest.approx(slow.alpha_tilde, rel=1e-12)
 
 
 def test_a_number_that_is_given_is_kept():
     problem = quadratic(16, d=3)
-    given = A2CiD2(eta=0.3, optimizer=MOMENTUM).resolve(problem, network())
+    given = A2CiD2(eta=0.3, optimizer=MOMENTUM).resolve(problem, environment())
     assert given.eta == 0.3
     assert given.alpha_tilde == pytest.approx(1.8716888049419578, rel=1e-12)
     assert given.optimizer == Optimizer("sgd", learning_rate=0.05, momentum=0.9)
@@ -306,7 +306,7 @@ def test_a_number_that_is_given_is_kept():
 def test_gossip_step_size():
     """1/(16 L (1 + chi_1)), chi_1 = 15/16 on the complete graph."""
     problem = quadratic(16, d=3)
-    rate = Gossip().resolve(problem, network("complete")).optimizer.arguments["learning_rate"]
+    rate = Gossip().resolve(problem, environment("complete")).optimizer.arguments["learning_rate"]
     assert rate == pytest.approx(1 / (16 * problem.L * (1 + 15 / 16)), rel=1e-12)
 
 
@@ -326,7 +326,7 @@ def test_dadao_asks_for_its_own_rates():
     """sqrt(2 chi_1 chi_2) in total (unit-rate chi): star n - 1, complete (n - 1)/sqrt 2; then chi_1 chi_2 = 1/2."""
     for kind, total in (("star", 9.0), ("complete", 9 / np.sqrt(2))):
         topology = named(kind, n=10)
-        clocks = Poisson().network(topology, DADAO().demand(Network(topology)))
+        clocks = Poisson().environment(topology, DADAO().requirements(Environment(topology)))
         assert clocks.topology.total_rate == pytest.approx(total, rel=1e-9)
         assert clocks.chi_1 * clocks.chi_2 == pytest.approx(0.5, rel=1e-9)
         resolved = DADAO().resolve(quadratic(10, d=2), clocks)  # warns of nothing: warnings are errors here
@@ -335,9 +335,11 @@ def test_dadao_asks_for_its_own_rates():
 
 def test_dadao_warns_of_rates_too_low():
     topology = named("ring", n=10)
-    clocks = Poisson(exchanges_per_s=0.5).network(topology, DADAO().demand(Network(topology)))
+    clocks = Poisson(exchanges_per_time_unit=0.5).environment(
+        topology, DADAO().requirements(Environment(topology))
+    )
     with pytest.warns(
-        UserWarning, match=r"chi_1 chi_2 <= 1/2; these rates give .* Raise protocol.exchanges_per_s"
+        UserWarning, match=r"chi_1 chi_2 <= 1/2; these rates give .* Raise protocol.exchanges_per_time_unit"
     ):
         DADAO().resolve(quadratic(10, d=2), clocks)
 
@@ -350,19 +352,19 @@ class Unknown:
     ("resolve", "message"),
     [
         (
-            lambda: Gossip().resolve(Unknown(), network()),
+            lambda: Gossip().resolve(Unknown(), environment()),
             "problem.L: got None.*or set optimizer.learning_rate",
         ),
         (lambda: Gossip().resolve(quadratic(4), None), "chi: got None.*or set optimizer.learning_rate"),
         (lambda: A2CiD2().resolve(quadratic(4), None), "chi_1: got None.*eta, alpha_tilde and optimizer"),
-        (lambda: A2CiD2(eta=1.0, alpha_tilde=1.0).resolve(Unknown(), network()), "problem.L: got None"),
-        (lambda: DADAO().resolve(Unknown(), network()), "mu: got None.*strongly convex"),
-        (lambda: DADAO(mu=0.0).resolve(quadratic(4), network()), "mu: got 0.0.*> 0"),
-        (lambda: DADAO(mu=1.0).resolve(Unknown(), network()), "L: got None.*smooth"),
+        (lambda: A2CiD2(eta=1.0, alpha_tilde=1.0).resolve(Unknown(), environment()), "problem.L: got None"),
+        (lambda: DADAO().resolve(Unknown(), environment()), "mu: got None.*strongly convex"),
+        (lambda: DADAO(mu=0.0).resolve(quadratic(4), environment()), "mu: got 0.0.*> 0"),
+        (lambda: DADAO(mu=1.0).resolve(Unknown(), environment()), "L: got None.*smooth"),
         (lambda: DADAO(mu=1.0, L=2.0).resolve(Unknown(), None), "chi_1: got None.*topology"),
         (lambda: DADAO(mu=2.0, L=1.0, chi_1=1.0).resolve(None, None), "mu: got 2.0; allowed: at most L"),
         (
-            lambda: DADAO().resolve(quadratic(4), Network(named("ring", n=4), 2.0)),
+            lambda: DADAO().resolve(quadratic(4), Environment(named("ring", n=4), 2.0)),
             "protocol.gradients_per_s: got 2.0; allowed: 1.0 for DADAO",
         ),
         (lambda: known("mu", float("nan"), "x"), "mu: got nan"),
@@ -390,7 +392,7 @@ def test_functions_a_subclass_forgets_are_named():
         "update": lambda a: a.update(state, state, None),
         "message": lambda a: a.message(state, None, None),
         "receive": lambda a: a.receive(state, state, state, 1.0),
-        "estimate": lambda a: a.estimate(state),
+        "eval_params": lambda a: a.eval_params(state),
     }
     for name, call in calls.items():
         with pytest.raises(NotImplementedError, match=f"NoPytree must define {name}"):
@@ -482,7 +484,7 @@ def run(algorithm, kind="ring", n=8, stop=40.0, protocol=None, **options):
     problem = quadratic(n, d=4, condition_number=10.0, initial="per_worker")
     record = Record(count=1, evaluate=False)
     return decentral.simulate(
-        problem, named(kind, n=n), algorithm, protocol, stop=Time(stop), record=record, **options
+        problem, named(kind, n=n), algorithm, protocol, stop=StopAtTime(stop), record=record, **options
     )
 
 

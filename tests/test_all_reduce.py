@@ -12,21 +12,21 @@ from scipy.special import ndtri
 from test_rounds import CLUSTERS, check_timeline
 
 from decentral import InvalidInput
-from decentral.analysis.activity import utilisation
-from decentral.engine.plan import make_plan
+from decentral.analysis.activity import utilization
+from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
-from decentral.protocol import Demand, Gradients, Time
+from decentral.protocol import Requirements, StopAtGradients, StopAtTime
 from decentral.protocol.all_reduce import AllReduce, shares
 from decentral.timing import Cluster, Faults, Links, TableLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, Normal
 from decentral.topology import named
 
-DEMAND = Demand(meetings=("gradient",), model_bytes=1000)
+REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=1000)
 
 
 def run(protocol, cluster=None, n=8, stop=10.0, seed=1):
-    network = protocol.network(named("complete", n=n), DEMAND, cluster)
-    trace = protocol.timeline(network, Time(stop) if isinstance(stop, float) else stop, seed)
+    environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return unfolded(trace)
 
@@ -88,7 +88,7 @@ def test_work_that_is_thrown_away_is_seen():
     assert trace.duration_s.tolist() == [1, 0] * 5
     for n, compute in ((3, Constant(1.0)), (8, LogNormal(1.0, 0.5)), (8, Exponential(1.0))):
         trace = run(AllReduce(first=2), Cluster(compute), n, 200.0)
-        busy = utilisation(trace)
+        busy = utilization(trace)
         assert busy.compute_s.min() > 0.8 * 200.0, "members of a step wait for each other, nobody else does"
         assert busy.idle_share[2:].mean() < 0.15
         assert trace.counts["work"] == (n - 2) * trace.counts["step"]
@@ -171,7 +171,7 @@ def test_micro_batches():
         np.testing.assert_allclose(trace.groups.weight, 1 / 4)
         entries = trace.groups.sender[: trace.groups.start[1]]
         np.testing.assert_array_equal(trace.groups.duration_s[: len(entries)], 1 + entries)
-    busy = utilisation(run(AllReduce(accumulate=2, no_sync=False, collective_s=0.75), cluster, 2, 5.5))
+    busy = utilization(run(AllReduce(accumulate=2, no_sync=False, collective_s=0.75), cluster, 2, 5.5))
     np.testing.assert_allclose(busy.communication_s, 2 * 0.75)
     # shared out by speed it is the last micro-batch too that hides it: 1 + 1 and 2 s, then the second of the fast worker
     shared = AllReduce(batches="speed", per_round=3, overlap=0.5, collective_s=5.0)
@@ -275,7 +275,9 @@ def test_partitions():
 )  # fmt: skip
 def test_every_timeline(cluster, protocol, seed):
     """Pure, in order, prefixes of longer ones; weights sum to 1."""
-    trace = check_timeline(protocol, protocol.network(named("ring", n=4), DEMAND, cluster), seed, 9.0)
+    trace = check_timeline(
+        protocol, protocol.environment(named("ring", n=4), REQUIREMENTS, cluster), seed, 9.0
+    )
     sums = [trace.groups.weight[a:b].sum() for a, b in itertools.pairwise(trace.groups.start)]
     np.testing.assert_allclose(sums, 1)
 
@@ -285,13 +287,17 @@ def test_every_timeline(cluster, protocol, seed):
 
 def test_stops_and_clocks():
     protocol = AllReduce()
-    network = protocol.network(named("ring", n=8), DEMAND, Cluster(LogNormal(2.0, 0.3)))
-    assert (network.gradients_per_s, network.time_unit_s, protocol.events_per_gradient(network)) == (
+    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)))
+    assert (
+        environment.gradients_per_s,
+        environment.time_unit_s,
+        protocol.events_per_gradient(environment),
+    ) == (
         0.5,
         2.0,
         1 / 8,
     )
-    trace = protocol.timeline(network, Gradients(100), 0)
+    trace = protocol.timeline(environment, StopAtGradients(100), 0)
     make_plan(trace)
     assert (len(trace), trace.gradients_of_events.sum()) == (13, 104)
 
@@ -322,4 +328,4 @@ def test_bad_arguments_are_refused(arguments, message):
 
 def test_gossip_is_refused():
     with pytest.raises(InvalidInput, match="workers meet as the algorithm needs"):
-        AllReduce().network(named("ring", n=8), Demand())
+        AllReduce().environment(named("ring", n=8), Requirements())

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import Cluster, Faults, Gradients, InvalidInput, Links, Time
-from decentral.protocol import Demand
+from decentral import Cluster, Faults, InvalidInput, Links, StopAtGradients, StopAtTime
+from decentral.protocol import Requirements
 from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import named
 
@@ -31,8 +31,8 @@ PROTOCOLS = [name for name in golden.PROTOCOLS if supports_outages(name)]
 
 
 def timeline(name, faults, stop):
-    protocol, network = golden.asked(name, Cluster(LogNormal(0.5, 0.3), LINKS, faults))
-    return protocol.timeline(network, stop, 0)
+    protocol, environment = golden.asked(name, Cluster(LogNormal(0.5, 0.3), LINKS, faults))
+    return protocol.timeline(environment, stop, 0)
 
 
 def events(trace, until_s):
@@ -56,12 +56,12 @@ def test_all_down_intervals():
 def test_a_run_ends_or_continues(name, stagger_s):
     """The events until the stop do not depend on whether the workers recover after it."""
     temporary, permanent = (everyone(10.0, until_s, stagger_s=stagger_s) for until_s in (40.0, math.inf))
-    continued = timeline(name, temporary, Time(55.0))
+    continued = timeline(name, temporary, StopAtTime(55.0))
     assert gradients(continued, 0.0, 10.0) > 0
     assert gradients(continued, 45.0) > 0
     assert gradients(continued, 15.0, 40.0) == 0
     for faults in (temporary, permanent):
-        ended = timeline(name, faults, Time(30.0))
+        ended = timeline(name, faults, StopAtTime(30.0))
         assert ended.horizon_s == 30.0
         assert events(ended, 30.0) == events(continued, 30.0)
 
@@ -69,7 +69,7 @@ def test_a_run_ends_or_continues(name, stagger_s):
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_a_stop_by_gradients_waits_for_the_recovery(name):
     recovery_s = 2e3 if name.startswith("poisson") else 1e9  # Edge clocks tick during an outage.
-    trace = timeline(name, everyone(2.0, recovery_s), Gradients(100))
+    trace = timeline(name, everyone(2.0, recovery_s), StopAtGradients(100))
     assert trace.gradients_of_events.sum() >= 100
     assert recovery_s < trace.horizon_s < recovery_s + 100
 
@@ -78,10 +78,10 @@ def test_a_stop_by_gradients_waits_for_the_recovery(name):
 def test_a_stop_by_gradients_before_or_after_a_permanent_outage(name):
     """Gradients that were sent before the outage count even if they are applied during it."""
     faults = everyone(10.0, math.inf)
-    possible = int(timeline(name, faults, Time(30.0)).gradients_of_events.sum())
-    assert timeline(name, faults, Gradients(possible)).gradients_of_events.sum() == possible
+    possible = int(timeline(name, faults, StopAtTime(30.0)).gradients_of_events.sum())
+    assert timeline(name, faults, StopAtGradients(possible)).gradients_of_events.sum() == possible
     with pytest.raises(InvalidInput, match=f"at most {possible}: all workers are permanently down from 10 s"):
-        timeline(name, faults, Gradients(possible + 1))
+        timeline(name, faults, StopAtGradients(possible + 1))
 
 
 ALONE = {
@@ -102,17 +102,17 @@ def test_a_single_worker(name):
     protocol, meeting = ALONE[name]
 
     def gradient_times_s(faults, stop):
-        network = protocol.network(
-            named("complete", n=1), Demand(meetings=(meeting,)), Cluster(faults=faults)
+        environment = protocol.environment(
+            named("complete", n=1), Requirements(patterns=(meeting,)), Cluster(faults=faults)
         )
-        trace = protocol.timeline(network, stop, 0)
+        trace = protocol.timeline(environment, stop, 0)
         return trace.time_s.repeat(trace.gradients_of_events).tolist()
 
-    assert gradient_times_s(everyone(2.5, math.inf, n=1), Time(9.0)) == [1.0, 2.0]
-    assert gradient_times_s(everyone(0.0, math.inf, n=1), Time(9.0)) == []
-    assert gradient_times_s(everyone(2.5, 7.0, n=1), Time(9.0)) == [1.0, 2.0, 8.0, 9.0]
-    assert gradient_times_s(everyone(2.5, 7.0, n=1), Gradients(3)) == [1.0, 2.0, 8.0]
-    assert len(gradient_times_s(Faults(crash_every_s=5.0, down_s=1e6), Gradients(30))) == 30
+    assert gradient_times_s(everyone(2.5, math.inf, n=1), StopAtTime(9.0)) == [1.0, 2.0]
+    assert gradient_times_s(everyone(0.0, math.inf, n=1), StopAtTime(9.0)) == []
+    assert gradient_times_s(everyone(2.5, 7.0, n=1), StopAtTime(9.0)) == [1.0, 2.0, 8.0, 9.0]
+    assert gradient_times_s(everyone(2.5, 7.0, n=1), StopAtGradients(3)) == [1.0, 2.0, 8.0]
+    assert len(gradient_times_s(Faults(crash_every_s=5.0, down_s=1e6), StopAtGradients(30))) == 30
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from decentral.analysis import (
     time_to_target_summary,
 )
 from decentral.errors import InvalidInput
-from decentral.plotting import colours, paper_style, plot_metric, save_figure, styles
+from decentral.plotting import colors, paper_style, plot_metric, save_figure, styles
 
 ROOT = Path(__file__).parents[1]
 NAN, INF = math.nan, math.inf
@@ -290,7 +290,7 @@ def test_every_algorithm_has_a_look_of_its_own():
     for kind, look in looks.items():
         spelled = kind.replace("_", "-").upper()
         assert styles([kind])[kind] == styles(["a", "gossip", spelled, "z"])[spelled] == look
-    assert len(set(colours(map(str, range(10))).values())) == 10
+    assert len(set(colors(map(str, range(10))).values())) == 10
     many = styles(map(str, range(40)))
     assert len({(look["color"], str(look["linestyle"])) for look in many.values()}) == 40
 

@@ -26,8 +26,8 @@ from decentral import (
 )
 from decentral.errors import InvalidInput
 from decentral.problem import least_squares, logistic, quadratic
-from decentral.protocol import Network
-from decentral.simulation.environment import network_of
+from decentral.protocol import Environment
+from decentral.simulation.environment import environment_of
 from decentral.timing import Cluster, Links
 from decentral.topology import SCHEDULES, named
 
@@ -169,13 +169,15 @@ def test_continuized_goes_there_too_and_its_gradients_are_those_of_its_exchanges
 def test_continuized_takes_each_edges_own_resistance(objective):
     """On a barbell the bridge has the largest resistance; the steps are in proportion, and symmetric."""
     topology = named("barbell", n=N)
-    algorithm = Continuized().resolve(objective, network_of(Poisson(), topology, Continuized(), objective))
+    algorithm = Continuized().resolve(
+        objective, environment_of(Poisson(), topology, Continuized(), objective)
+    )
     resistances = topology.effective_resistances()
     i, j = topology.edges.T
     np.testing.assert_allclose(algorithm.gamma[i, j] / algorithm.gamma.max(), resistances / resistances.max())
     np.testing.assert_array_equal(algorithm.gamma, algorithm.gamma.T)
     assert algorithm.gamma.max() == objective.mu / 2
-    assert np.ndim(Continuized().resolve(objective, Network(named("star", n=N))).gamma) == 0
+    assert np.ndim(Continuized().resolve(objective, Environment(named("star", n=N))).gamma) == 0
     result = decentral.simulate(objective, topology, Continuized(), Poisson(), stop=2000.0, seeds=2)
     assert (result.metrics["distance_to_optimum"][:, -1] < 1e-8).all()
 
@@ -203,9 +205,9 @@ def test_multi_consensus_mixes_over_the_schedules_graphs_in_turn(objective):
     protocol = Rounds(mixing="random_geometric", rounds=5)
     algorithm = ADOM(multi_consensus=True)
     topology = named("ring", n=N)
-    network = network_of(protocol, topology, algorithm, objective)
+    environment = environment_of(protocol, topology, algorithm, objective)
     low, high = protocol.schedule(topology).gossip_spectrum
-    steps = network.demand.mixings
+    steps = environment.requirements.mixings
     assert steps == int(np.ceil(high / low * np.log(2)))
     result = rounds(objective, algorithm, protocol=protocol, count=10, record=Record(count=4))
     trace = result.trace
@@ -240,14 +242,16 @@ def test_the_laplacian_schedule(objective):
 
 def test_wrong_constants_of_dadao(objective):
     """mu_factor and L_factor are the constants a user gets wrong: the same as giving the wrong ones."""
-    network = network_of(Poisson(), named("ring", n=N), DADAO(), objective)
-    factors = DADAO(mu_factor=0.5, L_factor=2.0).resolve(objective, network)
-    given = DADAO(mu=0.5 * objective.mu, L=2.0 * objective.L).resolve(objective, network)
+    environment = environment_of(Poisson(), named("ring", n=N), DADAO(), objective)
+    factors = DADAO(mu_factor=0.5, L_factor=2.0).resolve(objective, environment)
+    given = DADAO(mu=0.5 * objective.mu, L=2.0 * objective.L).resolve(objective, environment)
     assert (factors.mu, factors.L) == (objective.mu, objective.L)  # the factors stand beside them
     assert dataclasses.replace(factors, mu=given.mu, L=given.L, mu_factor=1.0, L_factor=1.0) == given
-    assert factors.resolve(objective, network) == factors
+    assert factors.resolve(objective, environment) == factors
     # As after a resume, where the seeds did not agree on a constant.
-    assert dataclasses.replace(factors, beta_tilde=None, gamma=None).resolve(objective, network) == factors
+    assert (
+        dataclasses.replace(factors, beta_tilde=None, gamma=None).resolve(objective, environment) == factors
+    )
 
 
 @pytest.mark.parametrize(
@@ -304,7 +308,7 @@ def test_adom_knows_what_a_few_mixing_steps_leave(objective):
     low, high = SCHEDULES["laplacian"](topology).gossip_spectrum
     for steps, chi in ((1, high / low), (5, 1 / (1 - (1 - low / high) ** 5)), (1000, 2.0)):
         algorithm = ADOM(mixings=steps)
-        resolved = algorithm.resolve(objective, network_of(Rounds(), topology, algorithm, objective))
+        resolved = algorithm.resolve(objective, environment_of(Rounds(), topology, algorithm, objective))
         assert resolved.chi == pytest.approx(chi)
 
 
@@ -346,7 +350,7 @@ def test_seeds_with_graphs_of_their_own(algorithm, protocol):
 def test_wrong_constants_are_not_multiplied_twice():
     """A resolved spec with a constant left open (seeds disagree on it) resolves to what it was."""
     objective = quadratic(N, d=2)
-    network = network_of(Poisson(), named("ring", n=N), DADAO(), objective)
-    resolved = DADAO(mu_factor=0.5, L_factor=4.0).resolve(objective, network)
-    again = dataclasses.replace(resolved, beta_tilde=None, eta=None).resolve(objective, network)
+    environment = environment_of(Poisson(), named("ring", n=N), DADAO(), objective)
+    resolved = DADAO(mu_factor=0.5, L_factor=4.0).resolve(objective, environment)
+    again = dataclasses.replace(resolved, beta_tilde=None, eta=None).resolve(objective, environment)
     assert again == resolved

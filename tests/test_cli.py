@@ -224,9 +224,9 @@ def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
         from decentral.runner.interrupt import interruptible
 
         def doctor(options):
-            with interruptible() as way_on:
+            with interruptible() as resume_hint:
                 if {begun}:
-                    way_on("To go on: again.")
+                    resume_hint("To go on: again.")
                 words = "ready"
                 while True:
                     try:
@@ -519,14 +519,14 @@ def test_compare_a_damaged_folder(content, finished, decentral):
 
 def test_list_names_everything_a_spec_can_use(decentral):
     from decentral.learned.meta_parameters import SHIPPED
-    from decentral.spec.registry import ROOMS
+    from decentral.spec.registry import REGISTRIES
 
     said = decentral("list")
     assert [line for line in said.out.splitlines() if not line.startswith(" ")] == [
         f"{room}:" for room in LISTED
     ]
     for room in ("topology", "problem", "protocol", "algorithm"):
-        for name in ROOMS[room]:
+        for name in REGISTRIES[room]:
             assert f"\n  {name} " in said.out
     for name in ("dadao/star300", "learned", "adamw", *SHIPPED):
         assert f"\n  {name} " in said.out

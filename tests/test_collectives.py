@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, Time
-from decentral.protocol import Demand
+from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, StopAtTime
+from decentral.protocol import Requirements
 from decentral.protocol.collectives import all_reduce_ns, step_ns
 from decentral.timing import NodeLinks, Purpose, TableLinks
+from decentral.timing.random_streams import four_uniforms
 from decentral.timing.sharing import finish_times_ns
-from decentral.timing.tapes import four_uniforms
 from decentral.timing.transport import LinkTable
 from decentral.topology import named, named_directed
 
@@ -94,8 +94,8 @@ PROTOCOLS = {
 def test_no_link_or_nic_carries_more_than_its_rate(name):
     """Every synchronization lasts at least as long as its busiest resource needs, and no two of them overlap."""
     protocol, meeting, collective = PROTOCOLS[name]
-    demand = Demand(
-        meetings=(meeting,), message_bytes=SIZE, model_bytes=SIZE, gathered=collective == "gather"
+    requirements = Requirements(
+        patterns=(meeting,), message_bytes=SIZE, model_bytes=SIZE, gathered=collective == "gather"
     )
     for seed in range(30):
         rng = np.random.default_rng(seed)
@@ -107,7 +107,7 @@ def test_no_link_or_nic_carries_more_than_its_rate(name):
         )
         graph = named(("star", "ring", "complete", "path", "lollipop")[seed % 5], n=n)
         graph = named_directed("random_digraph", n=n, seed=seed) if meeting == "push_sum" else graph
-        trace = protocol.timeline(protocol.network(graph, demand, cluster), Time(80.0), seed)
+        trace = protocol.timeline(protocol.environment(graph, requirements, cluster), StopAtTime(80.0), seed)
 
         steps, op = {}, trace.ops[-1]
         for event in np.flatnonzero(trace.op == len(trace.ops) - 1):
@@ -145,10 +145,10 @@ def test_the_closed_form_of_a_step_equals_max_min_sharing():
 def test_messages_with_jitter_share_a_nic():
     """The hub's NIC is busy until it has sent, and received, all 8 messages, so a step takes the larger of two sums."""
     links = Links(nic_bytes_per_s=(1e3, *[math.inf] * 8), jitter="log_normal", jitter_sigma=0.3)
-    network = Rounds().network(
-        named("star", n=9), Demand(meetings=("mix",), message_bytes=SIZE), Cluster(links=links)
+    environment = Rounds().environment(
+        named("star", n=9), Requirements(patterns=("mix",), message_bytes=SIZE), Cluster(links=links)
     )
-    trace = Rounds().timeline(network, Time(100.0), 0)
+    trace = Rounds().timeline(environment, StopAtTime(100.0), 0)
 
     def total_s(pairs, step):
         return sum(
@@ -162,13 +162,13 @@ def test_messages_with_jitter_share_a_nic():
 
 def test_jitter_on_a_dense_graph_warns_that_it_is_slow():
     cluster = Cluster(links=Links(nic_bytes_per_s=1e3, jitter="exponential"))
-    network = Rounds().network(
-        named("complete", n=40), Demand(meetings=("mix",), message_bytes=SIZE), cluster
+    environment = Rounds().environment(
+        named("complete", n=40), Requirements(patterns=("mix",), message_bytes=SIZE), cluster
     )
     with pytest.raises(
         UserWarning, match="1,560 messages that share NICs"
     ):  # The error spares the test the simulation.
-        Rounds().timeline(network, Time(1.0), 0)
+        Rounds().timeline(environment, StopAtTime(1.0), 0)
 
 
 def collective_s(links, n, kind):
@@ -205,7 +205,7 @@ def diloco(compressor, links, collective="ring", n=16):
     algorithm = decentral.DiLoCo({"kind": "sgd", "learning_rate": 0.05}, local_steps=1, compressor=compressor)
     result = decentral.simulate(
         problem, named("complete", n=n), algorithm, Rounds(collective=collective), cluster=Cluster(links=links),
-        stop=decentral.Gradients(2 * n), record=decentral.Record(count=1),
+        stop=decentral.StopAtGradients(2 * n), record=decentral.Record(count=1),
     )  # fmt: skip
     trace = result.trace
     (duration_s,) = trace.duration_s[trace.op == len(trace.ops) - 1]

@@ -116,7 +116,7 @@ def test_a_trace_is_shared_where_its_hash_is_the_same(tmp_path):
         folder(tmp_path / name, {"a": SEEDS}, trace={"a": "a"}, trace_hash={"a": [told]})
         for name, told in (("x", "1"), ("y", "1"), ("z", "2"))
     ]
-    for chosen, said in ((paths[:1], "-"), (paths[:2], "trace"), (paths[1:], "tape")):
+    for chosen, said in ((paths[:1], "-"), (paths[:2], "trace"), (paths[1:], "random_streams")):
         assert {row["paired"] for row in json.loads(compare(chosen, "json"))} == {said}
 
 

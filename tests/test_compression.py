@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from decentral import Gradients, InvalidInput, Record, Trace, replay, simulate
+from decentral import InvalidInput, Record, StopAtGradients, Trace, replay, simulate
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
 from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
 from decentral.optical import NotCalibrated
@@ -176,7 +176,7 @@ def test_compressed_exchanges_conserve_the_sum(kind, cls):
         np.testing.assert_allclose(part.sum(0), times * start.sum(0), atol=1e-11)
     if kind == "int8":
         assert np.ptp(result.final.x, axis=0).max() < 0.05 * np.ptp(start, axis=0).max()
-    assert result.metrics["bytes"][0, -1] == 240 * result.constants["message_bytes"]
+    assert result.metrics["bytes"][0, -1] == 240 * result.info["message_bytes"]
 
 
 @pytest.mark.parametrize(
@@ -293,7 +293,7 @@ def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
         compressor = {"kind": "sketch", "fraction": 0.5, "allow_rank_deficient": True, **sketch}
         algorithm = CHOCO(optimizer={"kind": "sgd", "learning_rate": 0.0}, gamma=0.15, compressor=compressor)
         result = simulate(
-            problem, named("ring", n=n), algorithm, Rounds(), stop=Gradients(n * 300), initial=start,
+            problem, named("ring", n=n), algorithm, Rounds(), stop=StopAtGradients(n * 300), initial=start,
             record=Record(count=2, evaluate=False),
         )  # fmt: skip
         curve = result.metrics["consensus_distance"][0]

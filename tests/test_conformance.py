@@ -19,7 +19,7 @@ def test_battery(kind):
 
 def test_a_meeting_the_algorithm_does_not_name_is_refused():
     with pytest.raises(AlgorithmCheckFailed, match=r"cannot meet by 'push'.*'mix'"):
-        check_algorithm(DPSGD(optimizer=MOMENTUM), meeting="push")
+        check_algorithm(DPSGD(optimizer=MOMENTUM), pattern="push")
 
 
 @decentral.pytree

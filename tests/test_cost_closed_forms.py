@@ -211,8 +211,8 @@ def test_daly_against_a_simulation():
 
 
 def test_failures_of_one_worker_and_storage():
-    assert failures.decentralised_goodput(99.0, 1.0) == pytest.approx(0.99)
-    assert failures.decentralised_goodput(99.0, 1.0, lost_s=9.0) == pytest.approx(0.9)
+    assert failures.decentralized_goodput(99.0, 1.0) == pytest.approx(0.99)
+    assert failures.decentralized_goodput(99.0, 1.0, lost_s=9.0) == pytest.approx(0.9)
     # BLOOM's checkpoint on Jean-Zay: 2.3 TB in 40 s
     (jean_zay,) = (each for each in HARDWARE["storage"] if "2021" in each["name"])
     assert failures.checkpoint_s(2.3e12, 48, 5e9, jean_zay["write_GBps"] * 1e9) == pytest.approx(40)

@@ -17,11 +17,11 @@ import decentral
 from decentral import InvalidInput, cost, hardware, problem, topology
 from decentral.cost import kernels, network, trust
 from decentral.cost.algorithms import METHODS, Between, between
-from decentral.cost.config import MODELS, load_plan
+from decentral.cost.config import MODELS, load_scenario
 from decentral.cost.layout import problems
 from decentral.cost.pipeline import bubble_s
 from decentral.cost.shards import Held
-from decentral.cost.step import Step, step
+from decentral.cost.step_time import Step, step
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ MOE = replace(LLAMA, moe=cost.MoE(experts=64, top_k=4, ffn=2048, shared_ffn=2048
 
 
 def known(name):
-    return load_plan(
+    return load_scenario(
         {
             "model": {"name": name},
             "cluster": {"device": "H100-SXM5", "devices": 1, "node_size": 1},
@@ -258,12 +258,12 @@ def test_arrays_of_configurations_give_what_each_alone_gives(name):
     micro = np.array([1.0, 2.0])
     batch = np.asarray(layout.global_batch) * np.array([2.0, 4.0])
     cluster = machine(layout)
-    both = cost.project(
-        model, replace(layout, micro_batch=micro, global_batch=batch), cluster, cost.Algorithm("ddp")
+    both = cost.estimate(
+        model, replace(layout, micro_batch=micro, global_batch=batch), cluster, cost.Strategy("ddp")
     )
     for index in range(2):
         one = replace(layout, micro_batch=micro[index], global_batch=batch[index])
-        alone = cost.project(model, one, cluster, cost.Algorithm("ddp"))
+        alone = cost.estimate(model, one, cluster, cost.Strategy("ddp"))
         assert np.broadcast_to(both.step_s, (2,))[index] == pytest.approx(float(alone.step_s), rel=1e-12)
         total = np.broadcast_to(both.memory.total_bytes, (2,))[index]
         assert total == pytest.approx(float(alone.memory.total_bytes), rel=1e-12)
@@ -290,8 +290,7 @@ def test_recomputation_costs_a_forward_pass_and_saves_memory():
     assert float(again.hardware_flops / done.hardware_flops) == pytest.approx(4 / 3, rel=0.02)
     assert float(again.total_s) > 1.25 * float(done.total_s)
     first, second = (
-        cost.memory(LLAMA, one, CLUSTER, cost.Algorithm("ddp")).parts["activations"]
-        for one in (layout, whole)
+        cost.memory(LLAMA, one, CLUSTER, cost.Strategy("ddp")).parts["activations"] for one in (layout, whole)
     )
     assert second < 0.3 * first
 
@@ -306,7 +305,7 @@ def test_activations_are_korthikantis():
 
     def stored(**words):
         layout = cost.Layout(dp=8, workers=1, global_batch=64, micro_batch=b, **words)
-        return float(cost.memory(GPT, layout, CLUSTER, cost.Algorithm("ddp")).parts["activations"])
+        return float(cost.memory(GPT, layout, CLUSTER, cost.Strategy("ddp")).parts["activations"])
 
     tp = words = {}
     assert stored() == pytest.approx(layers * s * b * h * (34 + 5 * a * s / h) + scores)
@@ -320,7 +319,7 @@ def test_activations_are_korthikantis():
 def test_sharding_divides_what_it_says():
     def parts(sharding):
         layout = cost.Layout(dp=64, workers=1, global_batch=64, sharding=sharding)
-        return cost.memory(LLAMA, layout, CLUSTER, cost.Algorithm("ddp")).parts
+        return cost.memory(LLAMA, layout, CLUSTER, cost.Strategy("ddp")).parts
 
     p = float(LLAMA.parameters)
     held = [
@@ -359,12 +358,12 @@ def test_memory_between_workers_is_what_a_simulated_worker_holds(kind, optimizer
         decentral.Rounds() if kind in ("diloco", "local_sgd") else None,
         stop=20.0,
     )
-    held = result.constants["memory_bytes"]["worker"]
+    held = result.info["memory_bytes"]["worker"]
     vectors = METHODS[kind].vectors
     assert vectors * 4 * d <= held < (vectors * d + 20) * 4
     model = cost.Measured(parameters=d, forward_flops=1.0)
     layout = cost.Layout(dp=n, global_batch=n)
-    parts = cost.memory(model, layout, CLUSTER, cost.Algorithm(kind)).parts
+    parts = cost.memory(model, layout, CLUSTER, cost.Strategy(kind)).parts
     beside = float(parts["algorithm"]) - 2 * METHODS[kind].buffers * d  # messages of 16 bits
     assert beside == (vectors - 1) * 4 * d  # the parameters themselves are elsewhere
 
@@ -380,9 +379,9 @@ def group(n=16, per_node=8, parameters=1e9, compute_s=1.0, cluster=CLUSTER, micr
 
 def test_periodic_averaging_pays_an_all_reduce_every_period():
     one = group()
-    whole = cost.Algorithm("local_sgd", local_steps=1).exchange(one)
+    whole = cost.Strategy("local_sgd", local_steps=1).exchange(one)
     for local_steps in (8, 100):
-        each = cost.Algorithm("local_sgd", local_steps=local_steps).exchange(one)
+        each = cost.Strategy("local_sgd", local_steps=local_steps).exchange(one)
         assert float(each.exposed_s) == pytest.approx(float(whole.exposed_s) / local_steps)
         assert float(each.sent_bytes) == pytest.approx(2 * 15 / 16 * 2e9 / local_steps)
 
@@ -406,7 +405,7 @@ def test_streaming_needs_far_less_bandwidth_for_the_same_share_of_compute():
     slow = replace(CLUSTER, node_bytes_per_s=1.25e9)
     one = group(cluster=slow, per_node=1, compute_s=5.0)
     shares = {
-        kind: float(1 / (1 + cost.Algorithm(kind).exchange(one).exposed_s / 5.0))
+        kind: float(1 / (1 + cost.Strategy(kind).exchange(one).exposed_s / 5.0))
         for kind in ("ddp", "diloco", "streaming_diloco")
     }
     assert shares["ddp"] < 0.5 < shares["diloco"] < shares["streaming_diloco"]
@@ -416,18 +415,18 @@ def test_streaming_needs_far_less_bandwidth_for_the_same_share_of_compute():
 def test_acco_never_waits_and_grows_its_batch_instead():
     for bandwidth in (400e9, 1e9, 1e8):
         one = group(cluster=replace(CLUSTER, node_bytes_per_s=bandwidth))
-        done = cost.Algorithm("acco").exchange(one)
+        done = cost.Strategy("acco").exchange(one)
         assert float(done.exposed_s) <= 0.1 + 1e-9  # interference alone
         each = 2 * float(network.gather_s(2e9, 16, 8, one.cluster))
         assert float(done.batch) == pytest.approx(max(1.0, math.ceil(each * 8 - 1e-9) / 4))
 
 
 def test_gossip_overlaps_until_the_links_are_full():
-    fast = cost.Algorithm("a2cid2").exchange(group())
+    fast = cost.Strategy("a2cid2").exchange(group())
     assert float(fast.exposed_s) < 0.1
-    slow = cost.Algorithm("a2cid2").exchange(group(cluster=replace(CLUSTER, node_bytes_per_s=1e9)))
+    slow = cost.Strategy("a2cid2").exchange(group(cluster=replace(CLUSTER, node_bytes_per_s=1e9)))
     assert float(slow.exposed_s) == pytest.approx(float(slow.busy_s) - 1.0, abs=0.1)
-    twice = cost.Algorithm("a2cid2", exchanges_per_gradient=2.0).exchange(group())
+    twice = cost.Strategy("a2cid2", exchanges_per_gradient=2.0).exchange(group())
     assert float(twice.busy_s) == pytest.approx(2 * float(fast.busy_s))
 
 
@@ -435,8 +434,8 @@ def test_gossip_overlaps_until_the_links_are_full():
 def test_workers_of_a_node_share_its_links_in_pairwise_exchanges(kind):
     """Of 15 others 8 are on the other node: a round is no shorter than the node's links need for all that leaves."""
     size, per_node = 4e9, 8
-    busy = float(cost.Algorithm(kind).exchange(group(n=16, per_node=per_node, parameters=size / 2)).busy_s)
-    rounds = 1 / cost.Algorithm(kind).get("local_steps") if kind == "noloco" else 1.0
+    busy = float(cost.Strategy(kind).exchange(group(n=16, per_node=per_node, parameters=size / 2)).busy_s)
+    rounds = 1 / cost.Strategy(kind).get("local_steps") if kind == "noloco" else 1.0
     least = rounds * per_node * 8 / 15 * size / CLUSTER.node_bytes_per_s
     assert least <= busy < 1.3 * least + rounds * size / CLUSTER.scaleup_bytes_per_s
 
@@ -446,9 +445,9 @@ def test_one_peer_rounds_leave_the_node_as_often_as_their_hops_do():
     one = group(
         n=32, per_node=4, parameters=63.1e6, cluster=replace(CLUSTER, node_size=4, node_bytes_per_s=3.125e9)
     )
-    busy = float(cost.Algorithm("sgp").exchange(one).busy_s)
+    busy = float(cost.Strategy("sgp").exchange(one).busy_s)
     assert busy == pytest.approx((5 - 2) / 5 * 4 * 126.2e6 / 3.125e9, rel=0.02)
-    ring = float(cost.Algorithm("alternating_ring").exchange(one).busy_s)
+    ring = float(cost.Strategy("alternating_ring").exchange(one).busy_s)
     assert ring == pytest.approx(0.5 * 2 * 7 / 8 * 126.2e6 / 3.125e9, rel=0.02)
 
 
@@ -466,7 +465,7 @@ def test_experts_are_shared_once(sharding):
     """However experts are spread, all devices together hold 12 bytes of optimizer for each parameter of a worker."""
     for ep in (1, 8, 64):
         layout = cost.Layout(dp=64, workers=1, ep=ep, global_batch=64, sharding=sharding)
-        parts = cost.memory(MOE, layout, CLUSTER, cost.Algorithm("ddp")).parts
+        parts = cost.memory(MOE, layout, CLUSTER, cost.Strategy("ddp")).parts
         assert float(parts["optimizer"]) * 64 == pytest.approx(12 * float(MOE.parameters))
         islands = replace(layout, workers=8, ep=min(ep, 8))
         sent = between(islands, CLUSTER, cost.step(MOE, islands, CLUSTER)).parameters
@@ -483,7 +482,7 @@ def test_what_an_island_sends_does_not_depend_on_how_it_is_cut(cp):
 def test_synchronising_in_islands_costs_about_what_synchronising_all_at_once_does():
     slow = replace(CLUSTER, node_bytes_per_s=1.25e9)
     found = [
-        float(cost.project(LLAMA, layout, slow, cost.Algorithm("ddp")).step_s)
+        float(cost.estimate(LLAMA, layout, slow, cost.Strategy("ddp")).step_s)
         for layout in (
             cost.Layout(dp=64, workers=workers, global_batch=64, sharding=sharding)
             for workers, sharding in ((1, "zero_1"), (8, "zero_1"), (64, "none"))
@@ -494,10 +493,10 @@ def test_synchronising_in_islands_costs_about_what_synchronising_all_at_once_doe
 
 @pytest.mark.parametrize("kind", METHODS)
 def test_one_worker_has_nobody_to_meet_and_many_do(kind):
-    alone = cost.Algorithm(kind).exchange(group(n=1, per_node=1))
+    alone = cost.Strategy(kind).exchange(group(n=1, per_node=1))
     assert float(alone.busy_s) == pytest.approx(0, abs=1e-12)
     assert float(alone.sent_bytes) == 0
-    many = cost.Algorithm(kind).exchange(group(n=16, per_node=1))
+    many = cost.Strategy(kind).exchange(group(n=16, per_node=1))
     assert float(many.busy_s) > 0
     assert float(many.sent_bytes) > 0
     assert 0 < float(many.leaving) <= 1
@@ -505,7 +504,7 @@ def test_one_worker_has_nobody_to_meet_and_many_do(kind):
 
 def test_petras_stages_never_flush_and_remember_no_micro_batches():
     layout = cost.Layout(pp=8, dp=8, global_batch=256, micro_batch=1)
-    late, flush = (cost.project(LLAMA, layout, CLUSTER, cost.Algorithm(kind)) for kind in ("petra", "ddp"))
+    late, flush = (cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy(kind)) for kind in ("petra", "ddp"))
     assert float(late.parts["recompute"]) > 0 == float(flush.parts["recompute"])
     steady = 32 * float(late.step.forward_s)  # the output of the last stage is an imbalance, not a flush
     assert float(late.parts["bubble"]) < float(flush.parts["bubble"]) - 0.9 * 7 / 32 * 3 * steady / 1.5
@@ -515,7 +514,7 @@ def test_petras_stages_never_flush_and_remember_no_micro_batches():
 
 def test_the_stages_of_direct_feedback_alignment_wait_for_the_forward_pass_alone():
     layout = cost.Layout(pp=8, dp=8, global_batch=256, micro_batch=1)
-    feedback, chain = (cost.project(LLAMA, layout, CLUSTER, cost.Algorithm(kind)) for kind in ("dfa", "ddp"))
+    feedback, chain = (cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy(kind)) for kind in ("dfa", "ddp"))
     saved = float(chain.parts["bubble"] - feedback.parts["bubble"])
     backward = float(cost.step(LLAMA, layout, CLUSTER).total_s) / 32 - float(feedback.step.forward_s)
     assert 0.5 * 7 * backward < saved < 7 * backward
@@ -537,7 +536,7 @@ def test_a_barrier_is_one_barrier_however_replicas_are_grouped():
     slower = []
     for workers in (8, 64):
         layout = cost.Layout(dp=64, workers=workers, global_batch=64, sharding="zero_3")
-        done = cost.project(LLAMA, layout, CLUSTER, cost.Algorithm("ddp"), spread)
+        done = cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy("ddp"), spread)
         slower.append(float(done.parts["stragglers"] / done.step.total_s))
     assert slower[0] == pytest.approx(slower[1])
 
@@ -547,8 +546,8 @@ def test_laws_whose_sums_are_not_known_are_simulated():
     layout = cost.Layout(dp=16, global_batch=16)
     rare, often = (
         float(
-            cost.project(
-                cost.ResNet(50), layout, CLUSTER, cost.Algorithm("diloco", local_steps=h), spread
+            cost.estimate(
+                cost.ResNet(50), layout, CLUSTER, cost.Strategy("diloco", local_steps=h), spread
             ).parts["stragglers"]
         )
         for h in (64, 4)
@@ -570,7 +569,7 @@ def test_masked_and_recomputed_work_counts_for_hfu_alone():
         2 * float(dropless.sent_bytes["expert parallel"])
     )
     kept = [
-        float(cost.memory(model, spread, CLUSTER, cost.Algorithm("ddp")).parts["activations"])
+        float(cost.memory(model, spread, CLUSTER, cost.Strategy("ddp")).parts["activations"])
         for model in (MOE, capacity)
     ]
     assert 1.1 * kept[0] < kept[1] < 2 * kept[0]  # a slot's activations are kept, empty or not
@@ -813,7 +812,7 @@ def test_a_row_of_another_source_is_in_its_steady_state():
 def test_sensitivities_sum_to_minus_one_where_only_rates_matter():
     """Twice of every rate halves the time; launches and hops, which have no rate, are what is missing."""
     model, layout = LAYOUTS["fsdp"]
-    done = cost.project(model, layout, CLUSTER, cost.Algorithm("ddp"))
+    done = cost.estimate(model, layout, CLUSTER, cost.Strategy("ddp"))
     values = cost.sensitivity(done)
     total = sum(value for name, value in values.items() if name.endswith("_per_s") or name == "ceiling_flops")
     assert -1.0 <= total < -0.9
@@ -821,11 +820,11 @@ def test_sensitivities_sum_to_minus_one_where_only_rates_matter():
 
 def test_a_search_finds_legal_layouts_that_fit_and_nothing_beats_its_front():
     layout = cost.Layout(global_batch=256)
-    everything = cost.search(LLAMA, layout, CLUSTER, cost.Algorithm("ddp"))
+    everything = cost.search(LLAMA, layout, CLUSTER, cost.Strategy("ddp"))
     assert len(everything) > 100
     for one in everything[::37]:
         assert problems(LLAMA, one.layout, 64) == []
-        alone = cost.project(LLAMA, one.layout, CLUSTER, cost.Algorithm("ddp"))
+        alone = cost.estimate(LLAMA, one.layout, CLUSTER, cost.Strategy("ddp"))
         assert float(alone.tokens_per_s) == pytest.approx(one.tokens_per_s, rel=1e-9)
         assert bool(alone.memory.fits)
     front = cost.pareto(everything)
@@ -843,7 +842,7 @@ def test_stragglers_slow_a_barrier_more_than_gossip_and_averaging_rarely_less_st
     layout = cost.Layout(dp=64, global_batch=128, micro_batch=1)
     steps = {
         kind: float(
-            cost.project(cost.ResNet(50), layout, CLUSTER, cost.Algorithm(kind), spread).parts["stragglers"]
+            cost.estimate(cost.ResNet(50), layout, CLUSTER, cost.Strategy(kind), spread).parts["stragglers"]
         )
         / float(cost.step(cost.ResNet(50), layout, CLUSTER).total_s)
         for kind in ("ddp", "local_sgd", "dpsgd", "sgp", "a2cid2")
@@ -860,7 +859,7 @@ def test_failures_stop_everybody_or_one():
     lost = {
         kind: float(done.parts["failures"] / done.step_s)
         for kind in ("ddp", "adpsgd")
-        for done in [cost.project(LLAMA, layout, CLUSTER, cost.Algorithm(kind), conditions)]
+        for done in [cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy(kind), conditions)]
     }
     assert lost["adpsgd"] == pytest.approx(600 / 1e7, rel=0.01)
     assert lost["ddp"] > 50 * lost["adpsgd"]
@@ -872,7 +871,7 @@ def test_failures_stop_everybody_or_one():
 def test_a_projection_imports_no_jax():
     code = (
         "import sys; from decentral.cli.main import main; "
-        "assert main(['project', 'llama3_70b', '--json']) == 0; assert 'jax' not in sys.modules"
+        "assert main(['cost', 'llama3_70b', '--json']) == 0; assert 'jax' not in sys.modules"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -10,7 +10,7 @@ from decentral.cost import optical as cost
 from decentral.cost.cluster import of_device
 from decentral.cost.config import _storage
 from decentral.cost.kernels import Constants, product
-from decentral.cost.optical import Host, RandomProjection, Rivals
+from decentral.cost.optical import OpticalHost, RandomProjection, Rivals
 from decentral.hardware import (
     CPUS,
     HARDWARE,
@@ -180,7 +180,7 @@ def test_exposure_host_and_several_units():
     assert light(task, exposure_s=1e-4).work_s == pytest.approx(3.0), "no quicker than the unit's rate"
     assert light(task, units=4).seconds == pytest.approx(light(replace(task, batch=1500)).seconds)
     assert light(task, units=4).joules == pytest.approx(4 * light(replace(task, batch=1500)).joules)
-    more = light(task, host=Host(call_s=4.0, vector_s=1e-3, power_w=70))
+    more = light(task, host=OpticalHost(call_s=4.0, vector_s=1e-3, power_w=70))
     assert more.seconds == pytest.approx(light(task).seconds + 2 * 4.0 + 6.0)
     assert more.joules == pytest.approx(100 * more.seconds)
 

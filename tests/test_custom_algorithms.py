@@ -13,7 +13,7 @@ from chains import reversible_mlp
 import decentral
 from decentral import InvalidInput, Record, Trace, problem, replay, simulate, topology
 from decentral.algorithm import PETRA, Faulty
-from decentral.protocol import AllReduce, Demand, Federated, Mailbox, Pipeline, Rounds
+from decentral.protocol import AllReduce, Federated, Mailbox, Pipeline, Requirements, Rounds
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 
@@ -22,7 +22,7 @@ RING = topology.named("ring", n=N)
 QUADRATIC = problem.quadratic(n=N, d=3)
 GRADIENTS = Trace.from_arrays([1.0, 2.0, 3.0, 4.0], [0] * 4, [[0, -1]] * 4, n_workers=N, seed=0)
 """Worker 0 computes four gradients."""
-EXECUTORS = pytest.mark.parametrize("executor", ["rows", "eager"])
+EXECUTORS = pytest.mark.parametrize("executor", ["batched", "eager"])
 
 
 @decentral.pytree
@@ -32,8 +32,8 @@ class Probe(decentral.Algorithm):
     start: str = decentral.static(default="float")
     meeting: str = decentral.static(default="exchange")
 
-    def demand(self, network):
-        return Demand(meetings=(self.meeting,))
+    def requirements(self, environment):
+        return Requirements(patterns=(self.meeting,))
 
     def init(self, params, key):
         return {"x": params, "seen": 0 if self.start == "int" else 0.0}
@@ -47,7 +47,7 @@ class Probe(decentral.Algorithm):
     def receive(self, state, message, mine, weight):
         return state
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state["x"]
 
 
@@ -300,7 +300,9 @@ def test_a_checkpoint_restores_keys():
 @pytest.mark.parametrize(("meeting", "protocol"), [("push", Mailbox()), ("mix", Rounds())])
 def test_a_live_state_may_hold_keys_and_empty_arrays(meeting, protocol):
     pair, graph = problem.quadratic(n=2, d=3), topology.named("path", n=2)
-    result = decentral.live(pair, graph, KeepsKey(meeting=meeting), protocol, stop=decentral.Gradients(20))
+    result = decentral.live(
+        pair, graph, KeepsKey(meeting=meeting), protocol, stop=decentral.StopAtGradients(20)
+    )
     assert_keys_advanced(result.final)
     assert decentral.verify(result)
 
@@ -309,7 +311,7 @@ def test_a_live_state_may_hold_keys_and_empty_arrays(meeting, protocol):
 def test_the_live_mean_of_integer_messages_is_not_truncated():
     pair, graph = problem.quadratic(n=2, d=3), topology.named("path", n=2)
     result = decentral.live(
-        pair, graph, AveragesRanks(meeting="average"), Rounds(), stop=decentral.Gradients(8)
+        pair, graph, AveragesRanks(meeting="average"), Rounds(), stop=decentral.StopAtGradients(8)
     )
     np.testing.assert_array_equal(result.final["seen"], [0.5, 0.5])
     assert decentral.verify(result)
@@ -351,8 +353,8 @@ def test_flow_counts_in_time_units_and_converts_to_seconds_as_documented():
     class Stopwatch(Probe):
         unit_s: float = 1.0
 
-        def resolve(self, problem, network):
-            return dataclasses.replace(self, unit_s=network.time_unit_s)
+        def resolve(self, problem, environment):
+            return dataclasses.replace(self, unit_s=environment.time_unit_s)
 
         def init(self, params, key):
             return {"x": params, "seen": jnp.zeros(2)}

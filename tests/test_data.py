@@ -14,7 +14,7 @@ import pytest
 
 from decentral.errors import InvalidInput, MissingExtra
 from decentral.problem import data
-from decentral.problem.data import Markov
+from decentral.problem.data import MarkovLanguage
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_sizes_and_standardisation(name, train, test):
 def test_entropy_of_two_states_is_the_textbooks():
     """P = [[1-a, a], [b, 1-b]]: stationary (b, a)/(a+b), entropy rate (b H(a) + a H(b))/(a+b) (Cover and Thomas, 4.2)."""
     a, b = 0.1, 0.4
-    language = Markov.of(np.array([[1 - a, a], [b, 1 - b]]))
+    language = MarkovLanguage.of(np.array([[1 - a, a], [b, 1 - b]]))
     np.testing.assert_allclose(language.contexts, [b / (a + b), a / (a + b)], rtol=1e-13)
 
     def entropy(p):
@@ -64,7 +64,7 @@ def test_contexts_are_stationary_and_the_rate_is_that_of_independent_tokens_if_t
     assert language.contexts.sum() == pytest.approx(1)
     assert 0 < language.entropy_rate < np.log(3)
     one = np.array([0.5, 0.3, 0.2])
-    independent = Markov.of(np.broadcast_to(one, (3,) * order + (3,)))
+    independent = MarkovLanguage.of(np.broadcast_to(one, (3,) * order + (3,)))
     assert independent.entropy_rate == pytest.approx(-(one * np.log(one)).sum(), rel=1e-12)
 
 
@@ -203,7 +203,7 @@ def test_markov_refuses(options, words):
 def test_a_language_of_two_that_never_meet_is_refused():
     """What is said once is said for ever: there is no one long run."""
     with pytest.raises(InvalidInput, match=r"concentration: got 'a language that falls apart'.* larger"):
-        Markov.of(np.eye(2))
+        MarkovLanguage.of(np.eye(2))
 
 
 @pytest.mark.parametrize(("name", "module"), [("mnist", "mlxtend.data"), ("digits", "sklearn")])

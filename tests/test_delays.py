@@ -14,7 +14,7 @@ import decentral as d
 from decentral import problem, topology
 from decentral.algorithm import Monitored
 from decentral.engine.trace import joined
-from decentral.protocol import Demand
+from decentral.protocol import Requirements
 from decentral.timing import NodeLinks, TableLinks
 from decentral.timing.cluster import linked
 from decentral.timing.compute import Constant, Exponential, LogNormal, Markov
@@ -39,8 +39,10 @@ def alternating_ring(n, slow_s):
     return d.Topology.from_graph(graph)
 
 
-def network_of(graph, cluster=None, protocol=None, **demand):
-    return (protocol or d.Poisson()).network(graph, Demand(**demand), linked(cluster or d.Cluster(), graph))
+def environment_of(graph, cluster=None, protocol=None, **requirements):
+    return (protocol or d.Poisson()).environment(
+        graph, Requirements(**requirements), linked(cluster or d.Cluster(), graph)
+    )
 
 
 def events(trace, name):
@@ -64,8 +66,8 @@ def reduction(result):
 
 def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
     ring = alternating_ring(4, 5.0)
-    trace = d.Poisson().timeline(network_of(ring, d.Cluster(speeds=(1.5, 0.5))), d.Time(100.0), 3)
-    ideal = d.Poisson().timeline(d.Poisson().network(ring, Demand()), d.Time(100.0), 3)
+    trace = d.Poisson().timeline(environment_of(ring, d.Cluster(speeds=(1.5, 0.5))), d.StopAtTime(100.0), 3)
+    ideal = d.Poisson().timeline(d.Poisson().environment(ring, Requirements()), d.StopAtTime(100.0), 3)
     start_s, started, _ = events(trace, "exchange_start")
     np.testing.assert_array_equal(start_s, ideal.time_s[ideal.op == 1])
     np.testing.assert_array_equal(started[:, :2], ideal.operands[ideal.op == 1])
@@ -94,10 +96,13 @@ def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
     ],
 )
 def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph):
-    network, stop_s = network_of(graph, cluster, protocol, message_bytes=8), 150 * cluster.compute.mean_s
-    looped = joined(list(d.NodeProtocol.run(protocol, network, 3, stop_s, 1000)))
+    environment, stop_s = (
+        environment_of(graph, cluster, protocol, message_bytes=8),
+        150 * cluster.compute.mean_s,
+    )
+    looped = joined(list(d.NodeProtocol.run(protocol, environment, 3, stop_s, 1000)))
     for size in (9, 100_000):
-        bulk = joined(list(protocol.stream(network, d.Time(stop_s), 3).pieces(size)))
+        bulk = joined(list(protocol.stream(environment, d.StopAtTime(stop_s), 3).pieces(size)))
         for column in ("time_s", "op", "operands", "duration_s"):
             np.testing.assert_array_equal(getattr(bulk, column), getattr(looped, column))
 
@@ -107,20 +112,20 @@ def test_a_changing_graph_runs_on_a_cluster_with_instant_links():
         d.Poisson(schedule="random_geometric", radius=0.9, switch_s=2.0),
         topology.named("ring", n=6),
     )
-    network = network_of(graph, d.Cluster(), protocol)
-    ideal = protocol.timeline(protocol.network(graph, Demand()), d.Time(50.0), 1)
+    environment = environment_of(graph, d.Cluster(), protocol)
+    ideal = protocol.timeline(protocol.environment(graph, Requirements()), d.StopAtTime(50.0), 1)
     for trace in (
-        protocol.timeline(network, d.Time(50.0), 1),
-        joined(list(d.NodeProtocol.run(protocol, network, 1, 50.0, 1000))),
+        protocol.timeline(environment, d.StopAtTime(50.0), 1),
+        joined(list(d.NodeProtocol.run(protocol, environment, 1, 50.0, 1000))),
     ):
         np.testing.assert_allclose(events(trace, "exchange_start")[0], ideal.time_s[ideal.op == 1], atol=2e-9)
     with pytest.raises(d.InvalidInput, match="fixed graph"):
-        network_of(graph, d.Cluster(links=d.Links(0.1)), protocol)
+        environment_of(graph, d.Cluster(links=d.Links(0.1)), protocol)
 
 
 def test_a_gradient_longer_than_any_run_does_not_overflow():
-    network = network_of(topology.named("ring", n=3), d.Cluster(speeds=(1.0, 1e-15, 1.0)))
-    time_s, operands, _ = events(d.Poisson().timeline(network, d.Time(10.0), 0), "gradient_commit")
+    environment = environment_of(topology.named("ring", n=3), d.Cluster(speeds=(1.0, 1e-15, 1.0)))
+    time_s, operands, _ = events(d.Poisson().timeline(environment, d.StopAtTime(10.0), 0), "gradient_commit")
     assert (len(time_s), set(operands[:, 0])) == (20, {0, 2})
 
 
@@ -128,7 +133,7 @@ def test_no_exchange_starts_with_a_worker_that_is_down_or_across_a_partition():
     faults = d.Faults(down=((1, 10.0, 30.0),), partitions=((40.0, 60.0, 2),))
     graph = topology.named("complete", n=4)
     healthy, failing = (
-        events(d.Poisson().timeline(network_of(graph, cluster), d.Time(80.0), 0), "exchange_start")
+        events(d.Poisson().timeline(environment_of(graph, cluster), d.StopAtTime(80.0), 0), "exchange_start")
         for cluster in (d.Cluster(links=d.Links(0.5)), d.Cluster(links=d.Links(0.5), faults=faults))
     )
     time_s, (low, high) = healthy[0], healthy[1][:, :2].T
@@ -161,25 +166,27 @@ def test_edge_rates_stay_within_the_capacity_of_links_and_nics():
     # A message of 100 bytes takes 4 s on the first edge, and 0.01 s on the others.
     path = with_edges(nx.path_graph(4), bandwidth_bytes_per_s=[25.0, 1e4, 1e4])
     np.testing.assert_allclose(
-        network_of(path, message_bytes=100).topology.edge_rates, [0.5 / 4, 2 / 3, 2 / 3]
+        environment_of(path, message_bytes=100).topology.edge_rates, [0.5 / 4, 2 / 3, 2 / 3]
     )
     # The hub's NIC needs a second for each message, and a half-duplex one needs two for each exchange.
     for duplex, total in (("full", 0.8), ("half", 0.4)):
         cluster = d.Cluster(links=d.Links(nic_bytes_per_s=100.0, duplex=duplex))
-        network = network_of(
+        environment = environment_of(
             topology.named("star", n=9), cluster, d.Poisson(max_utilization=0.8), message_bytes=100
         )
-        np.testing.assert_allclose(network.topology.edge_rates, total / 8)
+        np.testing.assert_allclose(environment.topology.edge_rates, total / 8)
 
 
 def test_simulate_limits_the_rates_by_the_size_of_the_algorithms_messages():
     cluster, ring = d.Cluster(links=d.Links(bandwidth_bytes_per_s=8.0)), topology.named("ring", n=4)
-    with pytest.warns(UserWarning, match="exchanges_per_s is 3, but the links and NICs carry only 0.2"):
+    with pytest.warns(
+        UserWarning, match="exchanges_per_time_unit is 3, but the links and NICs carry only 0.2"
+    ):
         result = d.simulate(
             problem.quadratic(n=4, d=5),
             ring,
             d.Gossip(SGD),
-            d.Poisson(exchanges_per_s=3.0),
+            d.Poisson(exchanges_per_time_unit=3.0),
             cluster=cluster,
             stop=2000.0,
         )
@@ -195,7 +202,7 @@ def test_optimal_rates_are_optimal_under_the_capacities():
         graph, dict(zip(sorted(graph.edges), bandwidths, strict=True)), "bandwidth_bytes_per_s"
     )
     optimal = d.Topology.from_graph(graph, rates="optimal")
-    rated, limits = network_of(optimal, message_bytes=100).topology, 0.5 * bandwidths / 100
+    rated, limits = environment_of(optimal, message_bytes=100).topology, 0.5 * bandwidths / 100
     assert (rated.edge_rates <= limits * (1 + 1e-9)).all()
     assert rated.total_rate <= 3 * (1 + 1e-9)
 
@@ -237,7 +244,7 @@ class SumsWeights(d.Algorithm):
     def receive(self, state, message, mine, weight):
         return state | {"seen": state["seen"].at[:, message].add(jnp.array([weight, 1.0]))}
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state["x"]
 
 
@@ -246,7 +253,7 @@ def test_receive_gets_the_weight_of_its_edge_in_every_seed():
     graph, quadratic = d.Topology.from_graph(nx.wheel_graph(7)), problem.quadratic(n=7, d=2)
     result = d.simulate(quadratic, graph, SumsWeights(), cluster=cluster, stop=100.0, seeds=2)
     i, j = graph.edges.T
-    weights = [network.delayed.weights for network in result.networks]
+    weights = [environment.delayed.weights for environment in result.environments]
     assert not np.allclose(*weights)
     for seen, expected in zip(np.reshape(result.final["seen"], (2, 7, 2, 7)), weights, strict=True):
         np.testing.assert_allclose(seen[i, 0, j] / seen[i, 1, j], expected)
@@ -255,7 +262,7 @@ def test_receive_gets_the_weight_of_its_edge_in_every_seed():
 
 def test_weights_and_constants_of_a_ring_have_closed_forms():
     n, rate, delay = 8, 0.5, 3.0  # The gradients take 2 s, so 6 s are three time units.
-    delayed = network_of(topology.named("ring", n=n), d.Cluster(Constant(2.0), d.Links(6.0))).delayed
+    delayed = environment_of(topology.named("ring", n=n), d.Cluster(Constant(2.0), d.Links(6.0))).delayed
     weight = 1 / (1 + 2 * rate * delay)
     np.testing.assert_allclose(delayed.weights, weight)
     assert delayed.chi_1 == pytest.approx(1 / (rate * weight * (2 - 2 * math.cos(2 * math.pi / n))))
@@ -266,12 +273,12 @@ def test_weights_and_constants_of_a_ring_have_closed_forms():
     ring = alternating_ring(n, delay)
     is_slow = np.array([i % 2 == 1 or j > i + 1 for i, j in ring.edges])
     expected = np.where(is_slow, 1 / (1 + rate * (delay + 0.05)), 1 / (1 + 2 * rate * 0.05))
-    np.testing.assert_allclose(network_of(ring).delayed.weights, expected)
+    np.testing.assert_allclose(environment_of(ring).delayed.weights, expected)
 
 
 def test_the_weighted_exchanges_in_flight_are_bounded_for_any_spread_of_delays():
     star = with_edges(nx.star_graph(40), latency_s=2.0 ** np.linspace(0, 20, 40))
-    delayed = network_of(star).delayed
+    delayed = environment_of(star).delayed
     in_flight = star.with_edge_rates(star.edge_rates * delayed.weights * delayed.delays)
     assert 1.5 < np.linalg.eigvalsh(in_flight.laplacian.toarray())[-1] < 2 + 1e-9
 
@@ -279,7 +286,7 @@ def test_the_weighted_exchanges_in_flight_are_bounded_for_any_spread_of_delays()
 def test_faults_do_not_raise_the_weights():
     """Between outages and bursts of losses, the edges run at their full rates."""
     ring, faults = alternating_ring(8, 2.0), d.Faults(loss=0.3, crash_every_s=300.0, down_s=150.0)
-    healthy, failing = (network_of(ring, d.Cluster(faults=each)).delayed for each in (d.Faults(), faults))
+    healthy, failing = (environment_of(ring, d.Cluster(faults=each)).delayed for each in (d.Faults(), faults))
     np.testing.assert_array_equal(failing.weights, healthy.weights)
     assert failing.chi_1 == pytest.approx(healthy.chi_1 / (0.7 * 2 / 3) ** 2)
 
@@ -287,30 +294,30 @@ def test_faults_do_not_raise_the_weights():
 @pytest.mark.parametrize("graph", [nx.random_regular_graph(4, 200, seed=0), nx.circular_ladder_graph(100)])
 def test_the_effective_delay_of_large_graphs_is_that_of_the_dense_calculation(graph, monkeypatch):
     graph = with_edges(graph, latency_s=[100.0] + [0.05] * 500)
-    dense = network_of(graph).delayed.effective_delay
+    dense = environment_of(graph).delayed.effective_delay
     monkeypatch.setattr(topology.spectra, "DENSE_EIGENVALUES_MAX_N", 10)
-    assert network_of(graph).delayed.effective_delay == pytest.approx(dense, rel=0.02)
+    assert environment_of(graph).delayed.effective_delay == pytest.approx(dense, rel=0.02)
     assert dense < 20
 
 
 @pytest.mark.parametrize("links", [d.Links(latency_s=1e6), d.Links(nic_bytes_per_s=1e-3)])
 def test_exchanges_that_take_longer_than_the_run_are_reported(links):
-    network = network_of(topology.named("ring", n=4), d.Cluster(links=links), message_bytes=24)
+    environment = environment_of(topology.named("ring", n=4), d.Cluster(links=links), message_bytes=24)
     with pytest.warns(UserWarning, match="On 4 of 4 edges, an exchange takes longer than the whole run"):
-        d.Poisson().timeline(network, d.Time(100.0), 0)
+        d.Poisson().timeline(environment, d.StopAtTime(100.0), 0)
 
 
 def test_dadao_warns_if_it_was_resolved_for_a_faster_cluster():
-    fast, slower = (network_of(alternating_ring(8, latency_s)) for latency_s in (2.0, 20.0))
+    fast, slower = (environment_of(alternating_ring(8, latency_s)) for latency_s in (2.0, 20.0))
     with pytest.warns(UserWarning, match="do not reuse"):
         d.DADAO(mu=0.1, L=1.0).resolve(None, fast).resolve(None, slower)
 
 
 def test_a_slow_link_that_is_bypassed_does_not_slow_dadao_down():
     def time_unit(graph):
-        demand = d.DADAO().demand(d.Network(graph))
-        network = d.Poisson().network(graph, demand, linked(d.Cluster(), graph))
-        return d.DADAO(mu=0.1, L=1.0).resolve(None, network).time_unit
+        requirements = d.DADAO().requirements(d.Environment(graph))
+        environment = d.Poisson().environment(graph, requirements, linked(d.Cluster(), graph))
+        return d.DADAO(mu=0.1, L=1.0).resolve(None, environment).time_unit
 
     assert time_unit(with_edges(nx.complete_graph(12), latency_s=[100.0] + [0.0] * 65)) < 2
     assert time_unit(with_edges(nx.path_graph(12), latency_s=[100.0] + [0.0] * 10)) > 50
@@ -320,26 +327,28 @@ def test_a_slow_link_that_is_bypassed_does_not_slow_dadao_down():
 @pytest.mark.parametrize("method", [d.Gossip, d.A2CiD2, d.DADAO])
 def test_without_delays_and_at_equal_speeds_the_constants_are_those_of_the_papers(method, protocol):
     graph, quadratic = topology.named("barbell", n=8), problem.quadratic(n=8, d=2)
-    demand = method().demand(d.Network(graph))
+    requirements = method().requirements(d.Environment(graph))
     if method is d.DADAO and isinstance(protocol, d.Rendezvous):
         with pytest.raises(d.InvalidInput, match=r"Poisson\(\) accepts the same cluster"):
-            protocol.network(graph, demand, d.Cluster())
+            protocol.environment(graph, requirements, d.Cluster())
         return
-    network = protocol.network(graph, demand, d.Cluster(LogNormal(0.37, 0.5), speeds=(1.3,)))
-    ours = method().resolve(quadratic, network)
-    assert ours == method().resolve(quadratic, d.Poisson().network(graph, demand))
-    assert (ours.exchange_weights(network), ours.update_weights(network)) == (None, None)
+    environment = protocol.environment(graph, requirements, d.Cluster(LogNormal(0.37, 0.5), speeds=(1.3,)))
+    ours = method().resolve(quadratic, environment)
+    assert ours == method().resolve(quadratic, d.Poisson().environment(graph, requirements))
+    assert (ours.exchange_weights(environment), ours.update_weights(environment)) == (None, None)
 
 
 @pytest.mark.parametrize("method", [d.Gossip, d.A2CiD2, d.DADAO])
 def test_the_constants_of_the_papers_are_an_option_on_any_cluster(method):
     graph, quadratic = topology.named("barbell", n=8), problem.quadratic(n=8, d=2)
-    paper, demand = method(step_sizes="paper"), method().demand(d.Network(graph))
-    network = d.Poisson().network(graph, demand, d.Cluster(links=d.Links(2.0), speeds=(1.0, 0.2)))
-    resolved = paper.resolve(quadratic, network)
-    assert resolved == paper.resolve(quadratic, d.Poisson().network(graph, demand))
-    assert (resolved.exchange_weights(network), resolved.update_weights(network)) == (None, None)
-    assert dataclasses.replace(method().resolve(quadratic, network), step_sizes="paper") != resolved
+    paper, requirements = method(step_sizes="paper"), method().requirements(d.Environment(graph))
+    environment = d.Poisson().environment(
+        graph, requirements, d.Cluster(links=d.Links(2.0), speeds=(1.0, 0.2))
+    )
+    resolved = paper.resolve(quadratic, environment)
+    assert resolved == paper.resolve(quadratic, d.Poisson().environment(graph, requirements))
+    assert (resolved.exchange_weights(environment), resolved.update_weights(environment)) == (None, None)
+    assert dataclasses.replace(method().resolve(quadratic, environment), step_sizes="paper") != resolved
     with pytest.raises(d.InvalidInput, match="step_sizes"):
         method(step_sizes="papers")
 
@@ -347,12 +356,14 @@ def test_the_constants_of_the_papers_are_an_option_on_any_cluster(method):
 def test_a_replay_needs_the_network_for_the_weights(tmp_path):
     quadratic, ring = problem.quadratic(n=4, d=2), alternating_ring(4, 2.0)
     result = d.simulate(quadratic, ring, d.Gossip(SGD), stop=30.0)
-    again = d.replay(result.trace, quadratic, d.Gossip(SGD), network=result.networks, executor="eager")
+    again = d.replay(
+        result.trace, quadratic, d.Gossip(SGD), environment=result.environments, executor="eager"
+    )
     np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
-    with pytest.warns(UserWarning, match="network=result.networks"):
+    with pytest.warns(UserWarning, match="environment=result.environments"):
         d.replay(result.trace, quadratic, d.Gossip(SGD), executor="eager")
     result.trace.save(tmp_path / "trace.npz")
-    with pytest.warns(UserWarning, match="network=result.networks"):
+    with pytest.warns(UserWarning, match="environment=result.environments"):
         d.simulate(quadratic, ring, d.Gossip(SGD), d.Recorded(str(tmp_path / "trace.npz")), stop=30.0)
 
 
@@ -421,7 +432,8 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
     )
     first = d.simulate(quadratic, graph, d.DADAO(), cluster=cluster, stop=20.0, seeds=2)
     unit_s = max(
-        d.DADAO().resolve(quadratic, network).time_unit * network.time_unit_s for network in first.networks
+        d.DADAO().resolve(quadratic, environment).time_unit * environment.time_unit_s
+        for environment in first.environments
     )
     stop_s = 130 * math.sqrt(condition_number) * unit_s
     assert reduction(d.simulate(quadratic, graph, d.DADAO(), cluster=cluster, stop=stop_s, seeds=2)) < 1e-6
@@ -448,8 +460,8 @@ def test_a2cid2_keeps_its_gain_when_every_second_link_is_slow(protocol):
 
 def rendezvous_counts(graph, pairing, cluster=None):
     protocol = d.Rendezvous(pairing=pairing)
-    network = network_of(graph, cluster or d.Cluster(STEADY), protocol)
-    return exchanges_per_edge(protocol.timeline(network, d.Time(600.0), 0), graph)
+    environment = environment_of(graph, cluster or d.Cluster(STEADY), protocol)
+    return exchanges_per_edge(protocol.timeline(environment, d.StopAtTime(600.0), 0), graph)
 
 
 @pytest.mark.parametrize(

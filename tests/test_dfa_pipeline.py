@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 
 from decentral import InvalidInput
 from decentral.analysis import pipeline as says
-from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilisation
+from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
 from decentral.cost.pipeline import bubble_s, dfa_times
+from decentral.engine.batching import make_plan
 from decentral.engine.ops import StageShape, feedback_ops, pipeline_ops
-from decentral.engine.plan import make_plan
 from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure
-from decentral.protocol import Demand, Gradients, Pipeline, Time
+from decentral.protocol import Pipeline, Requirements, StopAtGradients, StopAtTime
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
@@ -31,11 +31,11 @@ def shapes(stages):
 def run(protocol, stages, stop, pipelines=1, cluster=None, seed=0, **sizes):
     topology = named("pipelines", n=stages * pipelines, stages=stages, broadcast=True)
     meeting = "feedback" if protocol.schedule == "dfa" else "stages"
-    demand = Demand(
-        meetings=(meeting,), stages=shapes(stages), local_steps=protocol.micro_batches or 1, **sizes
+    requirements = Requirements(
+        patterns=(meeting,), stages=shapes(stages), local_steps=protocol.micro_batches or 1, **sizes
     )
-    network = protocol.network(topology, demand, cluster)
-    trace = protocol.timeline(network, Time(stop) if isinstance(stop, float) else stop, seed)
+    environment = protocol.environment(topology, requirements, cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return trace
 
@@ -111,16 +111,16 @@ def test_steps_follow_each_other_as_the_closed_form_says(arguments, stages, micr
 def test_rates_without_a_flush(arguments, per_s, stages):
     """The longest pass, the window over a batch's way, or the unit: whichever is the slowest."""
     protocol = dfa(**arguments)
-    trace = run(protocol, stages, Gradients(90))
+    trace = run(protocol, stages, StopAtGradients(90))
     turns = trace.time_s[trace.gradients_of_events > 0]
     cycle = 6 * arguments.get("window", 1)  # windows repeat
     assert cycle / (turns[40 + cycle] - turns[40]) == pytest.approx(per_s(stages), rel=1e-12)
     if "feedback_s" not in arguments:
         assert protocol.batches_per_unit(stages) == pytest.approx(per_s(stages), rel=1e-12)
-    network = protocol.network(
-        named("complete", n=stages), Demand(meetings=("feedback",), stages=shapes(stages))
+    environment = protocol.environment(
+        named("complete", n=stages), Requirements(patterns=("feedback",), stages=shapes(stages))
     )
-    assert network.gradients_per_s * stages == pytest.approx(per_s(stages), rel=1e-12)
+    assert environment.gradients_per_s * stages == pytest.approx(per_s(stages), rel=1e-12)
 
 
 @pytest.mark.parametrize("stages", range(2, 17))
@@ -131,7 +131,7 @@ def test_how_late_updates_are_without_a_flush(stages):
     assert late.steady()[0].tolist() == [stages - j for j in range(stages)]
     np.testing.assert_array_equal(late.seconds, stages + 1 - late.worker)
     assert says.in_flight(trace).batches[0].tolist() == [stages + 1 - j for j in range(stages)]
-    assert not says.in_flight(trace).cotokens.any()
+    assert not says.in_flight(trace).activation_gradients.any()
     every = says.delays(trace, k=2)
     warm = every.batch >= 2 * stages
     for j in range(stages):
@@ -147,7 +147,7 @@ def test_the_broadcast_is_one_hop_of_its_own_links():
     cluster = Cluster(links=Links(latency_s=0.5, bandwidth_bytes_per_s=10.0))
     stages = 4
     trace = run(
-        dfa(micro_batches=1), stages, 30.0, cluster=cluster, token_bytes=((20, 0),) * 3, error_bytes=40
+        dfa(micro_batches=1), stages, 30.0, cluster=cluster, activation_bytes=((20, 0),) * 3, error_bytes=40
     )
     error, updates = rows(trace, "error")[0], rows(trace, "update")[:stages]
     assert trace.time_s[error] == 3 * (1 + 2.5)
@@ -156,7 +156,7 @@ def test_the_broadcast_is_one_hop_of_its_own_links():
     assert [at[j] - trace.time_s[error] for j in range(3)] == [1 + 0.5 + 4 + 1] * 3
     cluster = Cluster(links=Links(latency_s=0.5, nic_bytes_per_s=10.0))
     shared = run(
-        dfa(micro_batches=1), stages, 30.0, cluster=cluster, token_bytes=((20, 0),) * 3, error_bytes=40
+        dfa(micro_batches=1), stages, 30.0, cluster=cluster, activation_bytes=((20, 0),) * 3, error_bytes=40
     )
     assert (
         shared.time_s[rows(shared, "update")[1:stages]].tolist() == [3 * (1 + 2.5) + 1 + 0.5 + 3 * 4 + 1] * 3
@@ -201,7 +201,7 @@ LINKS = st.sampled_from(
 def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
     """Slots open once and close once, an error when all have read it; nothing overtakes, or comes before it was sent."""
     cluster = Cluster(LogNormal(1.0, 0.5), links, speed_sigma=0.3)
-    sizes = {"token_bytes": ((20, 0),) * (stages - 1), "error_bytes": 10}
+    sizes = {"activation_bytes": ((20, 0),) * (stages - 1), "error_bytes": 10}
     trace = run(protocol, stages, 60.0, pipelines, cluster, seed, **sizes)
     n, open_slots, seen, readers = trace.n_workers, set(), set(), {}
     for code, operands in zip(trace.op, trace.operands, strict=True):
@@ -262,7 +262,7 @@ def test_same_seed_same_trace_and_longer_runs_begin_alike():
     assert hashes[0] == hashes[1] != hashes[2]
     short, long = (run(dfa(), 4, stop, 2, cluster) for stop in (50.0, 200.0))
     np.testing.assert_array_equal(short.operands, long.operands[: len(short)])
-    counted = run(dfa(), 4, Gradients(30), 2, cluster)
+    counted = run(dfa(), 4, StopAtGradients(30), 2, cluster)
     assert counted.gradients_of_events.sum() == 30
     assert counted.ops[counted.op[-1]].name == "update:head"
     # Compute times are the tape's, whatever the schedule.
@@ -297,7 +297,7 @@ def test_what_people_see():
     trace = run(dfa(micro_batches=6), 4, 15.0)
     assert says.shape_of(trace) == (1, 4)
     # A stage that has done its updates goes on with the next flush: with more batches than stages nobody waits.
-    assert utilisation(trace).compute_s.tolist() == [15, 14, 13, 12]
+    assert utilization(trace).compute_s.tolist() == [15, 14, 13, 12]
     traffic = bytes_per_link(trace, 1)
     links = dict(zip(zip(traffic.sender, traffic.receiver, strict=True), traffic.messages, strict=True))
     assert set(links) == {(0, 1), (1, 2), (2, 3), (3, 0), (3, 1), (3, 2)}
@@ -334,9 +334,9 @@ def test_bad_arguments(arguments, words):
 
 def test_networks_that_cannot():
     def refused(words, protocol, topology, meeting="feedback", cluster=None, local_steps=1):
-        demand = Demand(meetings=(meeting,), stages=shapes(4), local_steps=local_steps)
+        requirements = Requirements(patterns=(meeting,), stages=shapes(4), local_steps=local_steps)
         with pytest.raises(InvalidInput, match=words):
-            protocol.network(topology, demand, cluster)
+            protocol.environment(topology, requirements, cluster)
 
     line = named("path", n=4)
     refused("no edge between 0 and 3, which hold stages 0 and 3, the last.*broadcast = true", dfa(), line)

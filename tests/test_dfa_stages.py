@@ -12,8 +12,8 @@ from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback
 from decentral.problem import Stage, from_stages
-from decentral.protocol import Gradients, Time
-from decentral.simulation.environment import network_of
+from decentral.protocol import StopAtGradients, StopAtTime
+from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Links
@@ -60,7 +60,7 @@ def graph(n=4, stages=4):
 
 def timeline(task, protocol, stop, algorithm, *, cluster=None, seed=0):
     on = graph(task.n_workers, len(task.stages))
-    return protocol.timeline(network_of(protocol, on, algorithm, task, cluster), stop, seed)
+    return protocol.timeline(environment_of(protocol, on, algorithm, task, cluster), stop, seed)
 
 
 def model(state, index=0):
@@ -100,7 +100,7 @@ def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     protocol = Pipeline(schedule="dfa", micro_batches=micro_batches, feedback_s=0.3)
     cluster = Cluster(LogNormal(1.0, 0.4), Links(latency_s=0.2))
     flushes = 3
-    trace = timeline(task, protocol, Time(60.0), algorithm, cluster=cluster, seed=5)
+    trace = timeline(task, protocol, StopAtTime(60.0), algorithm, cluster=cluster, seed=5)
     updates = np.flatnonzero([op.instruction == "update" for op in trace.ops])[:, None] == trace.op
     per_flush = task.n_workers * micro_batches
     done = np.flatnonzero(updates.any(0))[per_flush - 1 :: per_flush]
@@ -159,7 +159,7 @@ def test_without_a_flush_it_is_what_the_events_say(keep_weights):
     task = layered()
     algorithm = DFA(optimizer=SGD, keep_weights=keep_weights, feedback=Feedback())
     cluster = Cluster(LogNormal(1.0, 0.4), Links(latency_s=0.3))
-    trace = timeline(task, Pipeline(schedule="dfa"), Gradients(8), algorithm, cluster=cluster, seed=2)
+    trace = timeline(task, Pipeline(schedule="dfa"), StopAtGradients(8), algorithm, cluster=cluster, seed=2)
     found = replay(trace, task, algorithm, record=Record(count=2, states=True, evaluate=False))
     resolved = algorithm.resolve(task, None)
     expected = by_hand(
@@ -177,19 +177,22 @@ def test_axes_and_memory():
     task, micro_batches = layered(), 3
     algorithm = DFA(optimizer=SGD, accumulate=micro_batches)
     protocol = Pipeline(schedule="dfa", micro_batches=micro_batches)
-    trace = timeline(task, protocol, Time(9.0), algorithm)  # P - 1 + 2 M: one flush, and the next has begun
+    trace = timeline(
+        task, protocol, StopAtTime(9.0), algorithm
+    )  # P - 1 + 2 M: one flush, and the next has begun
     run = replay(trace, task, algorithm, record=Record(count=1))
     final = {name: values[0, -1] for name, values in run.metrics.items()}
     assert (final["gradients"], final["samples"], final["updates"]) == (3, 3 * BATCH, 1)
     ups, errors = trace.counts["forward:stem"] + trace.counts["forward:block"], trace.counts["error:head"]
     assert final["messages"] == ups + 3 * errors
     assert final["bytes"] == 8 * BATCH * (WIDTH * ups + CLASSES * 3 * errors)
-    (held,) = run.constants["memory_bytes"]["stages"]
+    (held,) = run.info["memory_bytes"]["stages"]
     state = [(4 + 1) * WIDTH, (WIDTH + 1) * WIDTH, (WIDTH + 1) * WIDTH, (WIDTH + 1) * CLASSES]
     inputs = [0, BATCH * WIDTH, BATCH * WIDTH, BATCH * WIDTH]  # samples are read again
     own = decentral.analysis.pipeline.in_flight(trace)
     expected = [
-        (2 * p + own.batches[0, j] * (i + p) + own.tokens[0, j] * BATCH * WIDTH * (j < 3) + own.errors[0, j] * BATCH * CLASSES)
+        (2 * p + own.batches[0, j] * (i + p) + own.activations[0, j] * BATCH * WIDTH * (j < 3) + own.errors[0,
+            j] * BATCH * CLASSES)
         * 8
         for j, (p, i) in enumerate(zip(state, inputs, strict=True))
     ]  # fmt: skip
@@ -212,7 +215,12 @@ def test_it_learns_what_the_shallow_control_does_not():
     for kind in ("dfa", "shallow"):
         algorithm = DFA(optimizer=recipe, feedback=Feedback(kind=kind))
         run = simulate(
-            task, graph(), algorithm, Pipeline(schedule="dfa"), stop=Gradients(1500), record=Record(count=1)
+            task,
+            graph(),
+            algorithm,
+            Pipeline(schedule="dfa"),
+            stop=StopAtGradients(1500),
+            record=Record(count=1),
         )
         found[kind] = run.metrics["loss"][0, -1]
     assert found["dfa"] < 0.8 * found["shallow"]
@@ -249,8 +257,8 @@ def test_what_does_not_fit_together():
     refused("feedback: got 'dfa'; allowed: none for PETRA", algorithm=down, protocol=Pipeline())
     refused("learning_rate", algorithm=DFA())
     refused("problem.pipeline: got False", task=layered(4, pipeline=False))
-    up = timeline(task, broadcast, Gradients(4), algorithm)
-    down = timeline(task, Pipeline(), Gradients(4), PETRA(optimizer=SGD))
+    up = timeline(task, broadcast, StopAtGradients(4), algorithm)
+    down = timeline(task, Pipeline(), StopAtGradients(4), PETRA(optimizer=SGD))
     with pytest.raises(
         InvalidInput, match="algorithm: got 'PETRA'; allowed: one for pipelines, with an error"
     ):

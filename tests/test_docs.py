@@ -30,7 +30,7 @@ import decentral
 from decentral.cost.algorithms import METHODS
 from decentral.engine.instructions import INSTRUCTIONS
 from decentral.engine.ops import OPS
-from decentral.spec.registry import ROOMS
+from decentral.spec.registry import REGISTRIES
 
 QUICK = {"README.md", "docs/cost_model.md"}
 """Pages whose Python takes no more than seconds; that of the others is run by the slow tests."""
@@ -38,7 +38,7 @@ NOT_RUN = {
     "docs/extend.md": 2,
     "docs/getting_started.md": 1,
     "docs/index.md": 1,
-    "docs/league.md": 1,
+    "docs/leaderboard.md": 1,
     "docs/learned.md": 1,
     "docs/live.md": 1,
     "docs/paper_figures.md": 1,
@@ -123,7 +123,7 @@ def mostly_slow_pages():
 @pytest.fixture
 def own_registries():
     """What a page adds to them is gone after it."""
-    before = [(registry, dict(registry)) for registry in (OPS, INSTRUCTIONS, *ROOMS.values())]
+    before = [(registry, dict(registry)) for registry in (OPS, INSTRUCTIONS, *REGISTRIES.values())]
     yield
     for registry, entries in before:
         registry.clear()
@@ -234,7 +234,7 @@ PUBLIC = [
     "GASLoC",
     "Gossip",
     "GradientTracking",
-    "Gradients",
+    "StopAtGradients",
     "HALoS",
     "InvalidInput",
     "Links",
@@ -244,7 +244,7 @@ PUBLIC = [
     "MetaTrained",
     "MetaTrainingFailed",
     "MomentumLookAhead",
-    "Network",
+    "Environment",
     "NoLoCo",
     "Node",
     "NodeProtocol",
@@ -276,7 +276,7 @@ PUBLIC = [
     "SparseLoCo",
     "StreamingDiLoCo",
     "Sweep",
-    "Time",
+    "StopAtTime",
     "Topology",
     "Trace",
     "WP",

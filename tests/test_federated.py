@@ -23,19 +23,19 @@ from decentral import (
     Rounds,
     Server,
     Simulation,
-    Time,
+    StopAtTime,
     Trace,
     replay,
     simulate,
 )
 from decentral.algorithm import Ringleader
 from decentral.analysis.activity import Outcome, activity, bytes_per_link, staleness
+from decentral.engine.batching import make_plan
 from decentral.engine.import_trace import export_csv, import_trace
-from decentral.engine.plan import make_plan
 from decentral.engine.trace import merge
 from decentral.problem import Quadratic
 from decentral.simulation.driver import run_to_end
-from decentral.simulation.environment import network_of
+from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
@@ -51,12 +51,12 @@ CLUSTER = Cluster(LogNormal(1.0, 0.5), Links(**SLOW_LINKS), FAULTS, speeds=(1.0,
 
 
 def run(protocol, cluster=CLUSTER, algorithm=ALGORITHM, stop=60.0, seed=0):
-    """``(trace, network)``."""
-    network = network_of(protocol, named("ring", n=N), algorithm, PROBLEM, cluster)
-    trace = protocol.timeline(network, Time(stop), seed)
+    """``(trace, environment)``."""
+    environment = environment_of(protocol, named("ring", n=N), algorithm, PROBLEM, cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop), seed)
     trace.validate()
     make_plan(trace)
-    return trace, network
+    return trace, environment
 
 
 def events(trace):
@@ -65,9 +65,11 @@ def events(trace):
         yield trace.ops[code].name, operands
 
 
-def servers_of(trace, algorithm=ALGORITHM, network=None):
+def servers_of(trace, algorithm=ALGORITHM, environment=None):
     """The algorithm with its step sizes, and every server's parameters at the end."""
-    simulation = Simulation(replay_setup(trace, PROBLEM, algorithm, network=network, record=Record(count=3)))
+    simulation = Simulation(
+        replay_setup(trace, PROBLEM, algorithm, environment=environment, record=Record(count=3))
+    )
     return run_to_end(simulation).algorithm, np.asarray(simulation.banks["server"].x)
 
 
@@ -183,9 +185,9 @@ QUORUM = Federated(steps="speed", overlap=True, quorum=2, grace_s=0.7)
 )  # fmt: skip
 def test_the_papers_equations(kind, options, protocol, cluster, servers, merge):
     algorithm = kind(ALGORITHM.optimizer, local_steps=3, **options)
-    trace, network = run(protocol, cluster, algorithm)
+    trace, environment = run(protocol, cluster, algorithm)
     expected = from_the_paper(trace, list(map(copy.deepcopy, servers)), merge)
-    np.testing.assert_allclose(servers_of(trace, algorithm, network)[1], expected, rtol=1e-10)
+    np.testing.assert_allclose(servers_of(trace, algorithm, environment)[1], expected, rtol=1e-10)
 
 
 @pytest.mark.parametrize(
@@ -237,7 +239,7 @@ def test_what_an_algorithm_cannot_do_is_refused(options, words):
 def test_ringleader_keeps_a_table_of_everyones_gradients(cluster):
     """As the two phases of a round are told, without a word of masks."""
     algorithm = Ringleader({"kind": "sgd", "learning_rate": 0.3})
-    trace, network = run(Federated(), cluster, algorithm, stop=100.0)
+    trace, environment = run(Federated(), cluster, algorithm, stop=100.0)
     x, points, gradients, sent, replies = np.zeros(3), {}, {}, {}, {}
     pulled = np.zeros((N, 3))
     table, later, may_step = [[] for _ in range(N)], [[] for _ in range(N)], set()
@@ -271,7 +273,7 @@ def test_ringleader_keeps_a_table_of_everyones_gradients(cluster):
             pulled[i] = replies[a]
         elif name == "sync":
             pulled[i] = serve(i, gradients[i])
-    np.testing.assert_allclose(servers_of(trace, algorithm, network)[1][0], x, rtol=1e-10)
+    np.testing.assert_allclose(servers_of(trace, algorithm, environment)[1][0], x, rtol=1e-10)
 
 
 def test_fast_workers_do_not_pull_ringleader_to_their_own_data():
@@ -288,12 +290,14 @@ def test_fast_workers_do_not_pull_ringleader_to_their_own_data():
 def test_messages_that_take_no_time_are_one_event():
     """``sync`` is what ``upload``, ``answer`` and ``accept`` at one instant are."""
     cluster = Cluster(LogNormal(1.0, 0.5))
-    at_once, network = run(Federated(), cluster)
+    at_once, environment = run(Federated(), cluster)
     # a partition that lasts no time that anybody sees
     apart, _ = run(Federated(), Cluster(LogNormal(1.0, 0.5), faults=Faults(partitions=((90.0, 91.0, 2),))))
     assert at_once.counts["sync"] == apart.counts["answer"] == apart.counts["accept"] > 50
     assert at_once.counts["answer"] == apart.counts["sync"] == 0
-    one, other = (replay(trace, PROBLEM, ALGORITHM, network=network).final.x for trace in (at_once, apart))
+    one, other = (
+        replay(trace, PROBLEM, ALGORITHM, environment=environment).final.x for trace in (at_once, apart)
+    )
     np.testing.assert_allclose(one, other, rtol=1e-12)
 
 
@@ -360,10 +364,10 @@ def test_several_servers(tmp_path):
 )
 def test_a_log_of_it(protocol, cluster, tmp_path):
     """Written as CSV and read again it does the same; what was sent is received, lost or under way."""
-    trace, network = run(protocol, cluster)
+    trace, environment = run(protocol, cluster)
     again = import_trace(export_csv(trace, tmp_path / "log.csv"), N)
     np.testing.assert_array_equal(again.duration_s, trace.duration_s)
-    np.testing.assert_array_equal(*(servers_of(each, ALGORITHM, network)[1] for each in (again, trace)))
+    np.testing.assert_array_equal(*(servers_of(each, ALGORITHM, environment)[1] for each in (again, trace)))
     done = activity(trace).messages
     lost = trace.counts["upload_again"] + trace.counts["answer_again"]
     assert done.worker.size == trace.messages_of_events.sum()

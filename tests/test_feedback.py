@@ -11,13 +11,13 @@ from decentral.errors import InvalidInput, InvalidInputs
 from decentral.optical import OpticalUnit
 from decentral.optical.feedback import NOISE, REGION, Feedback, as_feedback
 from decentral.problem import PROBLEMS, Stage, from_stages
-from decentral.protocol import AllReduce, Gradients, Rounds
+from decentral.protocol import AllReduce, Rounds, StopAtGradients
 from decentral.spec.spec import load_spec
 
 pytestmark = pytest.mark.slow
 
 UNIT, OTHER = jax.random.key(1), jax.random.key(2)
-TANH = {"activation": "tanh", "initialisation": "lecun_normal"}
+TANH = {"activation": "tanh", "initialization": "lecun_normal"}
 OPTIMIZER = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 SMALL = {
     "mlp": {"hidden": (6, 5), "activation": "tanh", "batch_size": 8},
@@ -221,7 +221,7 @@ def trained(feedback, task=None, *, gradients=40, seeds=1, algorithm=SGD, **opti
     protocol = AllReduce() if algorithm is SGD else Rounds()
     return simulate(
         task, topology.named("complete", n=task.n_workers), algorithm(optimizer=OPTIMIZER, feedback=feedback),
-        protocol=protocol, stop=Gradients(gradients), seeds=seeds, record=Record(count=2, **options),
+        protocol=protocol, stop=StopAtGradients(gradients), seeds=seeds, record=Record(count=2, **options),
     )  # fmt: skip
 
 

@@ -11,7 +11,7 @@ from decentral.analysis.activity import throughput
 from decentral.cli import main as cli
 from decentral.errors import InvalidInput, RunFailed
 from decentral.plotting.canvas import canvas
-from decentral.protocol import AllReduce, Gradients, Pipeline, Time
+from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
 from decentral.runner import batch as merging
 from decentral.timing import Cluster
 from paper_figures._lib import runs as run_folders
@@ -269,11 +269,11 @@ def test_curves_are_those_of_a_run_and_refuse_other_names(root):
 
 def test_throughput_is_that_of_whole_cycles():
     """Two micro-batches of a second on each of 4 workers, then 0.5 s of all-reduce; a pipeline with a flush every 3 (4 + 2) s."""
-    trace = all_reduce_trace(AllReduce(accumulate=2, collective_s=0.5), 4, Time(26.0), Cluster())
+    trace = all_reduce_trace(AllReduce(accumulate=2, collective_s=0.5), 4, StopAtTime(26.0), Cluster())
     assert throughput(trace) == pytest.approx((8 / 2.5, 1 / 2.5))
     with pytest.raises(InvalidInput, match="later stop"):
         throughput(trace, cycle=10)
-    flushed = pipeline_trace(Pipeline("1f1b", micro_batches=4), 3, Gradients(23))
+    flushed = pipeline_trace(Pipeline("1f1b", micro_batches=4), 3, StopAtGradients(23))
     assert throughput(flushed, cycle=4).gradients_per_s == pytest.approx(4 / 18)
 
 

@@ -29,7 +29,7 @@ from decentral.results import folder as folders
 from decentral.runner import resume as resuming
 from decentral.runner import run as running
 from decentral.spec.spec import load_spec
-from decentral.timing.compute import Recorded as RecordedTimes
+from decentral.timing.compute import RecordedTimes
 from decentral.topology import load_network
 
 ORDERS = "\x1b]0;title\x07"

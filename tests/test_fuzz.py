@@ -72,13 +72,13 @@ NOWHERE = "/dev/null/run"
 def keys(spec: str) -> list[str]:
     """What a spec may set: the arguments of what it names, and of its cluster."""
     from decentral.config.overrides import read_tables
-    from decentral.spec.registry import DEFAULT_KINDS, ROOMS
+    from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
     from decentral.timing import Faults, Links
     from decentral.timing.compute import LogNormal
 
     tables = read_tables(spec, smoke=True)
     builds = {"cluster.compute": LogNormal, "cluster.links": Links, "cluster.faults": Faults}
-    for room, kinds in ROOMS.items():
+    for room, kinds in REGISTRIES.items():
         table = tables.get(room, {})
         table = table[0] if isinstance(table, list) else table
         if kind := table.get("kind", DEFAULT_KINDS.get(room)):

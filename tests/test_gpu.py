@@ -23,16 +23,19 @@ ROOT = Path(__file__).parents[1]
 
 def test_rows_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
     n, d = 32, 50_000
-    network = decentral.Poisson(gradients_per_s=0.0).network(
-        topology.named("ring", n=n), decentral.Gossip().demand(decentral.Network(topology.named("ring", n=n)))
+    environment = decentral.Poisson(gradients_per_s=0.0).environment(
+        topology.named("ring", n=n),
+        decentral.Gossip().requirements(decentral.Environment(topology.named("ring", n=n))),
     )
-    trace = decentral.Poisson(gradients_per_s=0.0).timeline(network, decentral.Time(20.0), 0)
+    trace = decentral.Poisson(gradients_per_s=0.0).timeline(environment, decentral.StopAtTime(20.0), 0)
     problem = Quadratic.of(np.ones(n), np.zeros((n, d)), dtype="float32")
 
     def rows():
         record = decentral.Record(events=(0, len(trace)), evaluate=False)
         algorithm = decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1})
-        return Simulation(replay_setup(trace, problem, algorithm, network=network, record=record)).plan
+        return Simulation(
+            replay_setup(trace, problem, algorithm, environment=environment, record=record)
+        ).plan
 
     on_cpu = rows()
     assert max(on_cpu.widths) == 5  # of two states of 200 kB each, in 2 MiB

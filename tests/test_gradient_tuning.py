@@ -12,7 +12,6 @@ from decentral import (
     Cluster,
     DiLoCo,
     Gossip,
-    Gradients,
     InvalidInput,
     Links,
     Overlapped,
@@ -20,10 +19,11 @@ from decentral import (
     Rendezvous,
     Rounds,
     RunFailed,
+    StopAtGradients,
     pytree,
 )
 from decentral.problem import from_loss, quadratic
-from decentral.protocol import Demand
+from decentral.protocol import Requirements
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
 
@@ -69,7 +69,7 @@ KINDS = {
 def test_gradients_of_other_kinds(case):
     """Slots, averages of all workers, and all-reduces under way: the same digits."""
     algorithm, tune, protocol, cluster = KINDS[case]
-    found = tuned(algorithm, tune, protocol, steps=1, stop=Gradients(240), cluster=cluster)
+    found = tuned(algorithm, tune, protocol, steps=1, stop=StopAtGradients(240), cluster=cluster)
     assert found.gradient_error < 1e-8
     assert found.events > 10
 
@@ -98,8 +98,8 @@ def test_a_root_at_0_has_no_slope():
 class Hasty(Gossip):
     """Gossip that wants to meet more often the larger its step is."""
 
-    def demand(self, network):
-        return Demand(exchanges_per_s=2.0 * self.alpha)
+    def requirements(self, environment):
+        return Requirements(exchanges_per_time_unit=2.0 * self.alpha)
 
 
 def test_what_cannot_be_tuned_is_named():

@@ -11,7 +11,7 @@ from decentral.engine.groups import Groups
 from decentral.engine.import_trace import export_csv, import_trace
 from decentral.engine.trace import Trace, merge
 from decentral.errors import InvalidInput
-from decentral.protocol import Demand, Time
+from decentral.protocol import Requirements, StopAtTime
 from decentral.simulation.api import prepare
 
 RATE = {"kind": "sgd", "learning_rate": 0.1}
@@ -158,17 +158,17 @@ def test_the_clock_of_a_log_does_not_matter(second, tmp_path):
     trace = read(tmp_path, text)
     np.testing.assert_allclose(trace.time_s, [0.5, 0.625000002, 0.750000003], rtol=1e-15)
     protocol = decentral.Recorded(str(tmp_path / "log.csv"))
-    assert protocol.network(PAIR, Demand()).time_unit_s == pytest.approx(0.75)  # one gradient each
+    assert protocol.environment(PAIR, Requirements()).time_unit_s == pytest.approx(0.75)  # one gradient each
     for stop, end_s, counts in (
         (0.7, 0.7, [1, 1]),
         (second + 0.7, 0.7, [1, 1]),
         (second + 0.750000003, 0.75, [2, 1]),
     ):
-        found = protocol.timeline(protocol.network(PAIR, Demand()), Time(stop), 0)
+        found = protocol.timeline(protocol.environment(PAIR, Requirements()), StopAtTime(stop), 0)
         assert list(found.counts.values()) == counts
         assert found.horizon_s == pytest.approx(end_s, abs=1e-6)
     with pytest.raises(InvalidInput, match=r"stop.time_s: got .* at most the 0.75 s"):
-        protocol.timeline(protocol.network(PAIR, Demand()), Time(second + 2.0), 0)
+        protocol.timeline(protocol.environment(PAIR, Requirements()), StopAtTime(second + 2.0), 0)
 
 
 def test_a_log_may_say_when_it_began(tmp_path):
@@ -294,6 +294,6 @@ def test_files_that_cannot_be_read(tmp_path):
 def test_a_log_of_one_sided_messages_is_refused_where_a_sum_has_to_stay(tmp_path):
     read(tmp_path, "time_s, op, worker, peer, id\n1, gradient, 0,,\n1, send, 0,, 7\n2, receive, 1,, 7")
     recorded = decentral.Recorded(str(tmp_path / "log.csv"))
-    recorded.network(PAIR, Demand(meetings=("push",)))
+    recorded.environment(PAIR, Requirements(patterns=("push",)))
     with pytest.raises(InvalidInput, match="A sum over the workers' states has to stay"):
-        recorded.network(PAIR, Demand(meetings=("push",), conserved_sum=True))
+        recorded.environment(PAIR, Requirements(patterns=("push",), conserved_sum=True))

@@ -14,7 +14,7 @@ import decentral
 from decentral.cli import main as cli
 from decentral.config import plugins as imports
 from decentral.errors import InvalidInput
-from decentral.spec.registry import ROOMS
+from decentral.spec.registry import REGISTRIES
 from decentral.spec.spec import load_spec
 
 MODULE = '''
@@ -87,7 +87,7 @@ def shell(folder: Path, *words: str) -> subprocess.CompletedProcess:
 @pytest.mark.slow
 def test_own_names_in_two_processes(folder):
     """A sweep on two processes; without the flag nothing of the module runs, and the message says which flag."""
-    sweep = "sweep", "spec.toml", "--set", "topology.n=6,7", "--out", "there", "--executor", "spawn:2"
+    sweep = "sweep", "spec.toml", "--set", "topology.n=6,7", "--out", "there", "--launcher", "spawn:2"
     done = shell(folder, *sweep, "--import", "my_module")
     assert done.returncode == 0, done.stderr
     assert "2 of 2 runs finished" in done.stdout
@@ -139,7 +139,7 @@ def own_adam(monkeypatch):
     monkeypatch.setattr(imports, "_registered", {})
     decentral.register("algorithm", "adam")(WithTable)
     yield
-    del ROOMS["algorithm"]["adam"]
+    del REGISTRIES["algorithm"]["adam"]
 
 
 @pytest.mark.usefixtures("own_adam")

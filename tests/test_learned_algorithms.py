@@ -10,7 +10,7 @@ import decentral
 from decentral import InvalidInput, Record, problem, topology
 from decentral.algorithm.optimizer import Optimizer
 from decentral.engine.trace import merge
-from decentral.protocol import PROTOCOLS, Gradients, rounds_of_counts
+from decentral.protocol import PROTOCOLS, StopAtGradients, rounds_of_counts
 
 N, STEPS, BATCH, SEEDS = 4, 200, 16, 3
 LEARNED = Optimizer("learned", meta_parameters="hand_made", step_multiplier=0.1, parametrization="mup")
@@ -61,7 +61,7 @@ def test_a_learned_optimizer_among_workers_is_as_good_as_on_one_copy_at_equal_sa
         return mean(
             decentral.simulate(
                 teacher(), topology.named("ring", n=N), algorithm, PROTOCOLS[protocol](**arguments), record=record,
-                stop=Gradients(N * STEPS), seeds=SEEDS,
+                stop=StopAtGradients(N * STEPS), seeds=SEEDS,
             )
         )  # fmt: skip
 
@@ -85,7 +85,7 @@ def test_stages_of_a_pipeline_have_learned_optimizers_of_their_own():
 
     def losses(window):
         pipeline = decentral.Pipeline(window=window)
-        path, stop = topology.named("path", n=3), Gradients(STEPS)
+        path, stop = topology.named("path", n=3), StopAtGradients(STEPS)
         result = decentral.simulate(model, path, petra, pipeline, stop=stop, record=Record(count=2), seeds=2)
         return result.metrics["loss"].mean(0)
 

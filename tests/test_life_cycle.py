@@ -14,10 +14,10 @@ import tomli_w
 from safetensors.numpy import load_file
 
 import decentral
-from decentral import Comparison, InvalidInput, Record, Time, problem, topology
+from decentral import Comparison, InvalidInput, Record, StopAtTime, problem, topology
 from decentral.cli.main import main
 from decentral.errors import NotHeld, RestartWarning
-from decentral.protocol import Gradients
+from decentral.protocol import StopAtGradients
 from decentral.spec.spec import load_spec
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}
@@ -72,8 +72,7 @@ def assert_same_result(actual, expected, rtol=0.0):
     # Runs that a sweep computes together share their batches of events.
     ignored = ("rows",) if rtol else ()
     infos = [
-        {key: value for key, value in one.constants.items() if key not in ignored}
-        for one in (actual, expected)
+        {key: value for key, value in one.info.items() if key not in ignored} for one in (actual, expected)
     ]
     assert_same_data(*infos, rtol)
     assert actual.trace.hash == expected.trace.hash
@@ -91,14 +90,14 @@ CLUSTERS = {
     "faults": {"compute": COMPUTE, "links": LINKS, "faults": {"crash_every_s": 30.0, "down_s": 2.0}},
     "network": {"kind": "network", "name": "jean_zay_a100", "compute": COMPUTE},
     "file": {"kind": "file", "path": "cluster.toml"},
-    "cost model": {"kind": "projection", "network": "jean_zay_a100", "model": "1b", "batch": 8, "workers": 4},
+    "cost model": {"kind": "cost_model", "network": "jean_zay_a100", "model": "1b", "batch": 8, "workers": 4},
 }
 
 
 def test_every_kind_of_cluster_is_compared():
-    from decentral.spec.registry import ROOMS
+    from decentral.spec.registry import REGISTRIES
 
-    assert {(table or {}).get("kind", "uniform") for table in CLUSTERS.values()} == set(ROOMS["cluster"])
+    assert {(table or {}).get("kind", "uniform") for table in CLUSTERS.values()} == set(REGISTRIES["cluster"])
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
@@ -107,7 +106,7 @@ def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, mon
     (tmp_path / "cluster.toml").write_text(tomli_w.dumps({"cluster": CLUSTERS["uniform"]}))
     spec = tables() if CLUSTERS[cluster] is None else tables(cluster=CLUSTERS[cluster])
     expected = simulated(spec)
-    assert {"to_target", "timeline", "hyper_parameters", "chi_1", "realised_chi_2"} <= set(expected.constants)
+    assert {"to_target", "timeline", "hyper_parameters", "chi_1", "realized_chi_2"} <= set(expected.constants)
 
     assert_same_result(decentral.run(spec, out=tmp_path / "run", plot=False)[0], expected)
     assert_same_result(decentral.load(tmp_path / "run")[0], expected)
@@ -123,7 +122,7 @@ def test_simulate_reports_the_time_to_a_given_target():
     result = decentral.simulate(
         QUADRATIC, RING, decentral.Gossip(SGD), stop=20.0, record=Record(count=4, target=1e9)
     )
-    assert result.constants["to_target"]["time_s"]["mean"] == 0.0
+    assert result.info["to_target"]["time_s"]["mean"] == 0.0
     assert "1e+09" in Comparison([result]).table(["time_s_to_target"])
 
 
@@ -276,7 +275,7 @@ def assert_extends(longer, shorter, uninterrupted):
         np.testing.assert_array_equal(values[:, -1], uninterrupted.metrics[key][:, -1], err_msg=key)
         np.testing.assert_array_equal(values[:, :records], shorter.metrics[key], err_msg=key)
     assert_same_data(all_models(longer), all_models(uninterrupted), 0.0)
-    assert longer.constants["trace_hash"] == uninterrupted.constants["trace_hash"]
+    assert longer.info["trace_hash"] == uninterrupted.info["trace_hash"]
 
 
 @pytest.mark.parametrize("method", METHODS)
@@ -295,11 +294,11 @@ def test_an_extended_run_continues_and_equals_an_uninterrupted_one(method):
 def test_a_stop_by_gradients_is_extended():
     arguments = QUADRATIC, RING, decentral.Gossip(SGD), decentral.Rendezvous()
     options = {"cluster": CLUSTER, "record": Record(count=4)}
-    shorter = decentral.simulate(*arguments, stop=Gradients(400), **options)
+    shorter = decentral.simulate(*arguments, stop=StopAtGradients(400), **options)
     assert_extends(
-        decentral.resume(shorter, stop=Gradients(600)),
+        decentral.resume(shorter, stop=StopAtGradients(600)),
         shorter,
-        decentral.simulate(*arguments, stop=Gradients(600), **options),
+        decentral.simulate(*arguments, stop=StopAtGradients(600), **options),
     )
 
 
@@ -342,7 +341,7 @@ def test_the_state_of_another_run_is_never_continued(change, tmp_path):
 def test_seeds_that_stop_at_different_times_are_computed_again(tmp_path):
     decentral.run(tables(stop={"kind": "gradients", "gradients": 100}), out=tmp_path, plot=False)
     with pytest.warns(RestartWarning):
-        decentral.resume(tmp_path, stop=Gradients(150), plot=False)
+        decentral.resume(tmp_path, stop=StopAtGradients(150), plot=False)
     assert_same_result(
         decentral.load(tmp_path)[0], simulated(tables(stop={"kind": "gradients", "gradients": 150}))
     )
@@ -383,7 +382,8 @@ def test_an_interrupted_extension_is_resumed(name, finished, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("stop", "name"), [(None, "DIR"), (200.0, "stop"), (Time(50.0), "stop"), (Gradients(10**4), "stop")]
+    ("stop", "name"),
+    [(None, "DIR"), (200.0, "stop"), (StopAtTime(50.0), "stop"), (StopAtGradients(10**4), "stop")],
 )
 def test_a_stop_that_is_not_later_changes_nothing(stop, name, finished):
     def contents():

@@ -11,18 +11,18 @@ from decentral.algorithm import DPSGD, EXTRA, MSDA, SGD, SGP, LocalSGD
 from decentral.problem import Quadratic
 from decentral.protocol import (
     AllReduce,
-    Demand,
-    Gradients,
     Mailbox,
     Overlapped,
     Poisson,
     Rendezvous,
+    Requirements,
     Rounds,
     Server,
-    Time,
+    StopAtGradients,
+    StopAtTime,
 )
 from decentral.simulation.api import prepare
-from decentral.simulation.environment import network_of
+from decentral.simulation.environment import environment_of
 from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Exponential, LogNormal
 
@@ -34,7 +34,7 @@ COMPLETE = topology.named("complete", n=4)
 
 def final(result):
     """Parameters of every worker, or of the one copy, ``(seeds, models, d)``."""
-    points = jax.vmap(result.algorithm.estimate)(jax.tree.map(jax.numpy.asarray, result.final))
+    points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jax.numpy.asarray, result.final))
     return np.asarray(points).reshape(len(result.seeds), -1, points.shape[-1])
 
 
@@ -119,8 +119,8 @@ SMALL = {"kind": "sgd", "learning_rate": 0.02}
     [
         (Gossip(optimizer=SMALL), 0.6),
         (A2CiD2(optimizer=SMALL), 0.6),
-        (Gossip(optimizer=SMALL, rescale="realised_rate"), 0.0),
-        (A2CiD2(optimizer=SMALL, rescale="realised_rate"), 0.0),
+        (Gossip(optimizer=SMALL, rescale="realized_rate"), 0.0),
+        (A2CiD2(optimizer=SMALL, rescale="realized_rate"), 0.0),
     ],
     ids=["gossip", "a2cid2", "gossip rescaled", "a2cid2 rescaled"],
 )
@@ -155,7 +155,7 @@ def test_int8_messages_take_a_quarter_of_the_time():
     for compressor, size in ((None, 2048), ("int8", 516)):
         algorithm = A2CiD2(optimizer=RATE, eta=0.3, alpha_tilde=0.9, compressor=compressor)
         result = decentral.simulate(task, COMPLETE, algorithm, Rendezvous(), cluster=cluster, stop=5.0)
-        assert result.constants["message_bytes"] == size
+        assert result.info["message_bytes"] == size
         assert result.metrics["bytes"][0, -1] == size * result.metrics["messages"][0, -1]
         commits = result.trace.op == [op.name for op in result.trace.ops].index("exchange_commit")
         took.append(result.trace.duration_s[commits])
@@ -171,21 +171,21 @@ def test_dadao_on_graphs_that_change():
     assert (
         result.metrics["distance_to_optimum"][:, -1] < 1e-2 * result.metrics["distance_to_optimum"][:, 0]
     ).all()
-    network = network_of(protocol, topology.named("ring", n=n), DADAO(), task)
-    assert network.chi_1 * network.chi_2 == pytest.approx(0.5)
-    expected = network.topology.total_rate
+    environment = environment_of(protocol, topology.named("ring", n=n), DADAO(), task)
+    assert environment.chi_1 * environment.chi_2 == pytest.approx(0.5)
+    expected = environment.topology.total_rate
     assert result.trace.counts["exchange"] / 300.0 == pytest.approx(expected, rel=5 / np.sqrt(300 * expected))
 
 
 def test_edges_tick_only_while_their_graph_is_there():
     graphs = topology.SCHEDULES["matchings"](topology.named("ring", n=6))
     protocol = Poisson(schedule="matchings", switch_s=0.5)
-    network = Poisson().network(topology.named("ring", n=6), Demand())
+    environment = Poisson().environment(topology.named("ring", n=6), Requirements())
     with pytest.raises(decentral.InvalidInput):
         # no single round connects the graph
-        protocol.network(topology.named("ring", n=6), decentral.protocol.Demand())
-    changing = type(network)(graphs.union().with_total_rate(3.0), worst=(1.0, 1.0))
-    trace = protocol.timeline(changing, decentral.Time(50.0), 0)
+        protocol.environment(topology.named("ring", n=6), decentral.protocol.Requirements())
+    changing = type(environment)(graphs.union().with_total_rate(3.0), worst=(1.0, 1.0))
+    trace = protocol.timeline(changing, decentral.StopAtTime(50.0), 0)
     exchanges = trace.op == 1
     rounds = (trace.time_s[exchanges] // 0.5).astype(int) % 2
     for k in (0, 1):
@@ -199,7 +199,7 @@ def test_a_slow_round_is_not_the_last_one():
     links = decentral.Links(latency_s=200.0)
     result = decentral.simulate(
         problem.quadratic(n=4, d=2), COMPLETE, DPSGD(optimizer=RATE), Rounds(), cluster=Cluster(links=links),
-        stop=decentral.Gradients(20),
+        stop=decentral.StopAtGradients(20),
     )  # fmt: skip
     assert result.metrics["gradients"][0, -1] == 20
 
@@ -233,8 +233,8 @@ def test_cancelled_exchanges_did_not_happen():
     ring = topology.named("ring", n=8)
     rates = [
         Rendezvous(messages=messages).timeline(
-            Rendezvous().network(ring, decentral.protocol.Demand(), cluster), decentral.Time(400.0), 0
-        ).realised_topology().rate
+            Rendezvous().environment(ring, decentral.protocol.Requirements(), cluster), decentral.StopAtTime(400.0), 0
+        ).realized_topology().rate
         for messages in ("paired", "atomic")
     ]  # fmt: skip
     # 1,600 exchanges, a quarter of which come about: four standard errors are 17 % (false alarms 1e-4)
@@ -298,7 +298,7 @@ def test_where_a_run_is_cut_into_chunks_does_not_matter(protocol, algorithm, mon
 def test_step_sizes_from_the_rates_that_happened():
     """Fast and slow workers in turn on a ring: exchanges wait for the slow ones, chi is 2.5 times what was assumed."""
     ring, task = topology.named("ring", n=16), problem.quadratic(n=16, d=2)
-    assumed, realised = (
+    assumed, realized = (
         decentral.simulate(
             task,
             ring,
@@ -308,24 +308,24 @@ def test_step_sizes_from_the_rates_that_happened():
             stop=2000.0,
             constants=constants,
         )
-        for constants, step_sizes in (("assumed", "paper"), ("realised", "cluster"))
+        for constants, step_sizes in (("assumed", "paper"), ("realized", "cluster"))
     )
-    ratio = assumed.algorithm.eta / realised.algorithm.eta
+    ratio = assumed.algorithm.eta / realized.algorithm.eta
     # An exchange of a pair for each gradient of the slow one, 0.25 per second, where 0.625 were assumed.
     assert ratio == pytest.approx(2.5, rel=0.1)
-    predicted = A2CiD2(optimizer=RATE).resolve(task, assumed.networks[0])
-    assert predicted.eta == pytest.approx(realised.algorithm.eta, rel=0.2)
-    happened = realised.trace.realised_topology(1.6)
-    assert realised.algorithm.eta == pytest.approx(0.5 / np.sqrt(happened.chi_1 * happened.chi_2))
-    assert realised.algorithm.alpha_tilde == pytest.approx(0.5 * np.sqrt(happened.chi_1 / happened.chi_2))
+    predicted = A2CiD2(optimizer=RATE).resolve(task, assumed.environments[0])
+    assert predicted.eta == pytest.approx(realized.algorithm.eta, rel=0.2)
+    happened = realized.trace.realized_topology(1.6)
+    assert realized.algorithm.eta == pytest.approx(0.5 / np.sqrt(happened.chi_1 * happened.chi_2))
+    assert realized.algorithm.alpha_tilde == pytest.approx(0.5 * np.sqrt(happened.chi_1 / happened.chi_2))
 
 
 # -- the same cluster is the same in every protocol --------------------------------------------------------------------
 
 
 def timeline(protocol, meeting, cluster, stop, graph=COMPLETE, **more):
-    demand = Demand(meetings=(meeting,), message_bytes=200, model_bytes=200, **more)
-    return protocol.timeline(protocol.network(graph, demand, cluster), stop, 0)
+    requirements = Requirements(patterns=(meeting,), message_bytes=200, model_bytes=200, **more)
+    return protocol.timeline(protocol.environment(graph, requirements, cluster), stop, 0)
 
 
 def took(trace, op):
@@ -352,9 +352,9 @@ def test_a_message_takes_as_long_in_every_protocol(links, exchange_s, all_reduce
         (Rounds(), "mix", "mix"),
         (Rounds("matchings"), "exchange", "exchange"),
     ):
-        trace = timeline(protocol, meeting, cluster, Time(4.0), topology.named("path", n=2))
+        trace = timeline(protocol, meeting, cluster, StopAtTime(4.0), topology.named("path", n=2))
         assert took(trace, op) == [exchange_s], protocol
-    averages = timeline(Rounds(), "average", cluster, Time(4.0), topology.named("path", n=2))
+    averages = timeline(Rounds(), "average", cluster, StopAtTime(4.0), topology.named("path", n=2))
     assert took(averages, "average") == [all_reduce_s]
 
 
@@ -363,7 +363,7 @@ def test_a_message_takes_as_long_in_every_protocol(links, exchange_s, all_reduce
 )
 def test_nobody_copies_across_a_partition(protocol, meeting):
     faults = Faults(down=((1, 1.5, 2.5),), partitions=((0.5, 100.0, 1),), on_return="copy")
-    trace = timeline(protocol, meeting, Cluster(faults=faults), Time(6.0), topology.named("path", n=3))
+    trace = timeline(protocol, meeting, Cluster(faults=faults), StopAtTime(6.0), topology.named("path", n=3))
     copies = trace.op == [op.name for op in trace.ops].index("copy")
     assert trace.operands[copies, :2].tolist() == [[1, 2]]
 
@@ -390,10 +390,10 @@ ALL_GO = Faults(down=tuple((worker, 5.0, FOREVER) for worker in range(4)))
 def test_what_fails_after_a_stop_does_not_matter(protocol, meeting, faults):
     """4 workers take 16 gradients in 4 s; from 5 s on nobody computes, or everybody waits."""
     cluster = Cluster(faults=faults)
-    assert timeline(protocol, meeting, cluster, Gradients(16)).gradients_of_events.sum() == 16
-    assert timeline(protocol, meeting, cluster, Time(5.0)).gradients_of_events.sum() >= 16
+    assert timeline(protocol, meeting, cluster, StopAtGradients(16)).gradients_of_events.sum() == 16
+    assert timeline(protocol, meeting, cluster, StopAtTime(5.0)).gradients_of_events.sum() >= 16
     with pytest.raises((decentral.InvalidInput, decentral.errors.RunFailed)):
-        timeline(protocol, meeting, cluster, Gradients(400))
+        timeline(protocol, meeting, cluster, StopAtGradients(400))
 
 
 def test_numbers_of_numpy_are_numbers():

@@ -22,7 +22,7 @@ def load_of(graph, method, protocol, links=None, stop=100.0):
     """Return the load of a run with a model of ten float64 parameters and gradients of one second, and its trace."""
     cluster = None if links is None else Cluster(links=links)
     run = prepare(problem.quadratic(n=graph.n, d=10), graph, method, protocol, cluster=cluster, stop=stop)
-    return link_load(run.trace, protocol, run.networks[0]), run.trace
+    return link_load(run.trace, protocol, run.environments[0]), run.trace
 
 
 def rates(load):
@@ -37,7 +37,7 @@ def rates(load):
 
 def test_an_exchange_loads_both_directions_of_its_edge():
     load, trace = load_of(topology.named("ring", n=6), decentral.Gossip(SGD), decentral.Poisson())
-    realized, found = trace.realised_topology(), rates(load)
+    realized, found = trace.realized_topology(), rates(load)
     assert len(found) == 12
     for (i, j), rate in zip(realized.edges.tolist(), realized.edge_rates, strict=True):
         assert found[i, j] == found[j, i] == pytest.approx(rate * MODEL_BYTES)
@@ -97,7 +97,10 @@ def test_the_links_of_a_pipeline_carry_activations_of_their_own_size():
     )
     protocol = decentral.Pipeline()
     run = prepare(task, topology.named("path", n=3), decentral.PETRA(optimizer=SGD), protocol, stop=200.0)
-    found, sizes = rates(link_load(run.trace, protocol, run.networks[0])), run.networks[0].demand.token_bytes
+    found, sizes = (
+        rates(link_load(run.trace, protocol, run.environments[0])),
+        run.environments[0].requirements.activation_bytes,
+    )
     batches_per_s = run.trace.gradients_of_workers.sum() / 200
     for stage, (forward_bytes, backward_bytes) in enumerate(sizes):
         assert found[stage, stage + 1] == pytest.approx(forward_bytes * batches_per_s, rel=0.05)

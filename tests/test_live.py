@@ -30,7 +30,7 @@ from decentral.analysis.fit_cluster import write_cluster
 from decentral.apps.live.process import Clock
 from decentral.apps.live.wire import Wire, new_key
 from decentral.cli.main import main
-from decentral.runner.executors import executor_from
+from decentral.runner.launchers import launcher_from
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Constant, Gamma
 from decentral.timing.links import TableLinks
@@ -40,7 +40,7 @@ RING = topology.named("ring", n=N)
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.02, "momentum": 0.5}
 ADAM = {"kind": "adam", "learning_rate": 0.02}
 CLUSTER = d.Cluster(Gamma(0.01, 4.0), d.Links(latency_s=0.002, nic_bytes_per_s=1e5), speeds=(1.0, 0.6))
-STOP = d.Gradients(90)
+STOP = d.StopAtGradients(90)
 WAYS = {
     "poisson": (d.A2CiD2, d.Poisson()),
     "rendezvous": (d.A2CiD2, d.Rendezvous()),
@@ -81,8 +81,8 @@ def noisy(dtype="float64", n=N):
 @pytest.fixture(scope="module")
 def pool():
     """Processes that have imported JAX already."""
-    with executor_from("spawn", Path()) as (executor, _):
-        yield executor
+    with launcher_from("spawn", Path()) as (launcher, _):
+        yield launcher
 
 
 def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RING, stop=STOP, **options):
@@ -97,7 +97,7 @@ def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RI
         processes=processes,
         record=d.Record(count=2),
     )
-    found = d.verify(result, executor=pool)
+    found = d.verify(result, launcher=pool)
     assert found, found
     # The simulator's own executor, which shares no compiled program with the processes.
     assert found.runs[0].rounding < (1e-9 if objective.dtype == np.float64 else 1e-3)
@@ -132,7 +132,11 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
     )
     faults = d.Faults(loss=0.1, down=down, partitions=((0.35, 0.45, 1),), on_return=how)
     trace = checked(
-        pool, kind(MOMENTUM), protocol, dataclasses.replace(CLUSTER, faults=faults), stop=d.Gradients(200)
+        pool,
+        kind(MOMENTUM),
+        protocol,
+        dataclasses.replace(CLUSTER, faults=faults),
+        stop=d.StopAtGradients(200),
     ).trace
     event, worker = trace.applied
     assert trace.time_s[event[worker == 2]].min() > 0.1
@@ -142,9 +146,9 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
 @slow
 def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
     cluster = d.Cluster(Constant(0.02), d.Links(latency_s=0.03, latency_sigma=0.5), speeds=(1.0, 0.5))
-    result = checked(pool, d.DADAO(), d.Poisson(), cluster, stop=d.Gradients(200))
+    result = checked(pool, d.DADAO(), d.Poisson(), cluster, stop=d.StopAtGradients(200))
     assert result.algorithm.time_unit > 1.5
-    assert result.networks[0].delayed.weights.max() < 0.7
+    assert result.environments[0].delayed.weights.max() < 0.7
 
 
 @slow
@@ -170,10 +174,10 @@ def test_a_reply_that_arrives_in_an_outage_crosses_the_link_again(pool):
 def test_the_server_takes_the_time_of_its_optimizer(pool):
     @dataclasses.dataclass(frozen=True)
     class SlowServer(d.Server):
-        def network(self, topology, demand, cluster=None):
-            return super().network(topology, dataclasses.replace(demand, optimizer_s=0.05), cluster)
+        def environment(self, topology, requirements, cluster=None):
+            return super().environment(topology, dataclasses.replace(requirements, optimizer_s=0.05), cluster)
 
-    trace = checked(pool, d.SGD(MOMENTUM), SlowServer(), stop=d.Gradients(30)).trace
+    trace = checked(pool, d.SGD(MOMENTUM), SlowServer(), stop=d.StopAtGradients(30)).trace
     assert trace.time_s[trace.applied[0]].max() >= 30 * 0.05
 
 
@@ -290,7 +294,9 @@ def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_p
         meanwhile(1, tmp_path, psutil.Process.kill),
         pytest.warns(UserWarning, match="worker 1 died") as told,
     ):
-        trace = checked(Patient(), kind(MOMENTUM), protocol, stop=d.Gradients(1000), folder=tmp_path).trace
+        trace = checked(
+            Patient(), kind(MOMENTUM), protocol, stop=d.StopAtGradients(1000), folder=tmp_path
+        ).trace
     died_s = float(re.search(r"at (\S+) s", str(told[0].message))[1])
     event, worker = trace.applied
     assert np.count_nonzero(trace.time_s[event[worker == 1]] > died_s) > 5
@@ -362,11 +368,11 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
     with distributed.LocalCluster(
         n_workers=2, threads_per_worker=1, dashboard_address="127.0.0.1:0"
     ) as cluster:
-        executor = f"dask:{cluster.scheduler_address}"
-        assert d.verify(run(2, executor=executor), executor=executor)
+        launcher = f"dask:{cluster.scheduler_address}"
+        assert d.verify(run(2, launcher=launcher), launcher=launcher)
         with pytest.raises(d.RunFailed, match="of 3 processes"):
-            run(3, executor=executor, wait_s=3.0)
-    assert d.verify(run(2, executor="submitit?cluster=local&timeout_min=5", folder=tmp_path))
+            run(3, launcher=launcher, wait_s=3.0)
+    assert d.verify(run(2, launcher="submitit?cluster=local&timeout_min=5", folder=tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -376,7 +382,7 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
         ({"protocol.kind": "spanning_tree", "algorithm.kind": "sgd", "algorithm.lr": 0.1}, "in a live run"),
         ({"protocol.messages": "atomic"}, "'paired' or 'stale'"),
         ({"protocol": {"kind": "rounds", "round_s": 1.0}}, "protocol.round_s"),
-        ({"algorithm.constants": "realised"}, "when a live run is over"),
+        ({"algorithm.constants": "realized"}, "when a live run is over"),
         ({"record.trace": False}, "record.trace"),
         (
             {"topology.n": 10_000, "algorithm.kind": "gossip", "algorithm.lr": 0.1},
@@ -434,8 +440,8 @@ def test_a_clock_is_later_than_all_it_has_heard_of_and_goes_on_from_there():
 @pytest.mark.parametrize("way", WAYS)
 def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
     def events(cluster):
-        demand = kind(MOMENTUM).demand(d.Network(RING))
-        return protocol.timeline(protocol.network(RING, demand, cluster), d.Time(20.0), 0)
+        requirements = kind(MOMENTUM).requirements(d.Environment(RING))
+        return protocol.timeline(protocol.environment(RING, requirements, cluster), d.StopAtTime(20.0), 0)
 
     kind, protocol = WAYS[way]
     links = TableLinks(((0, 0.01, 0.05), (0.02, 0, 0.01), (0.03, 0.01, 0)), same_latency_s=0.004)
@@ -454,8 +460,8 @@ def test_a_trace_knows_the_unit_of_its_time_or_a_replay_says_that_it_does_not(tm
     )
     result.trace.save(tmp_path / "trace.npz")
     trace = d.Trace.load(tmp_path / "trace.npz")
-    for network in (None, RING):
-        again = d.replay(trace, result.problems, result.algorithm, network=network)
+    for environment in (None, RING):
+        again = d.replay(trace, result.problems, result.algorithm, environment=environment)
         np.testing.assert_array_equal(again.metrics["loss"], result.metrics["loss"])
     unknown = dataclasses.replace(trace, replicas=(dataclasses.replace(trace.replicas[0], unit_s=None),))
     with pytest.warns(UserWarning, match="no unit of time"):

@@ -27,7 +27,7 @@ from decentral.cli.main import main
 from decentral.config import plugins as imports
 from decentral.engine import ops
 from decentral.engine.groups import Groups
-from decentral.runner.executors import carry_out, executor_from, submit
+from decentral.runner.launchers import launcher_from, run_tasks, submit
 from decentral.timing.compute import Constant
 
 slow = pytest.mark.slow
@@ -47,8 +47,8 @@ SUBMITIT = "submitit?cluster=local&timeout_min=5"
 
 @pytest.fixture(scope="module")
 def pool():
-    with executor_from("spawn", Path()) as (executor, _):
-        yield executor
+    with launcher_from("spawn", Path()) as (launcher, _):
+        yield launcher
 
 
 @pytest.fixture(scope="module")
@@ -103,14 +103,14 @@ def plant(path):
 
 
 @slow
-@pytest.mark.parametrize("executor", ["spawn", SUBMITIT])
-def test_verify_executes_nothing_from_the_run_folder(folder, tmp_path, executor):
+@pytest.mark.parametrize("launcher", ["spawn", SUBMITIT])
+def test_verify_executes_nothing_from_the_run_folder(folder, tmp_path, launcher):
     marker, script = plant(folder), tmp_path / "command.py"
     script.write_text(
         "from decentral.cli.main import main\nif __name__ == '__main__': raise SystemExit(main())"
     )
     before = set(folder.rglob("*"))
-    done = python(script, "verify", ".", "--executor", executor, "--import", "colorsys", cwd=folder)
+    done = python(script, "verify", ".", "--launcher", launcher, "--import", "colorsys", cwd=folder)
     assert not marker.exists(), marker.read_text()
     assert done.returncode == 0, done.stderr
     assert set(folder.rglob("*")) == before
@@ -124,9 +124,9 @@ def test_a_script_starts_workers_that_ignore_the_working_directory(tmp_path, fla
     script.write_text(f"""
 import os, pathlib, sys
 sys.path.insert(0, {str(Path(d.__file__).parents[1])!r})
-from decentral.runner.executors import carry_out, executor_from
-with executor_from("spawn:1", pathlib.Path()) as opened:
-    print(dict(carry_out(*opened, "operator:add", {{0: (1, 2)}}))[0].value, "PYTHONSAFEPATH" in os.environ)
+from decentral.runner.launchers import run_tasks, launcher_from
+with launcher_from("spawn:1", pathlib.Path()) as opened:
+    print(dict(run_tasks(*opened, "operator:add", {{0: (1, 2)}}))[0].value, "PYTHONSAFEPATH" in os.environ)
 """)
     done = python(*flags, script, cwd=foreign)
     assert not marker.exists(), marker.read_text()
@@ -146,8 +146,8 @@ def test_importing_an_installed_module_leaves_the_path_alone(tmp_path, monkeypat
 def test_submitit_does_not_load_a_planted_result(tmp_path):
     from submitit.core.utils import UncompletedJobError
 
-    with executor_from(SUBMITIT, tmp_path) as (executor, _):
-        job = submit(executor, "os:_exit", 1)  # A job that dies writes no result of its own.
+    with launcher_from(SUBMITIT, tmp_path) as (launcher, _):
+        job = submit(launcher, "os:_exit", 1)  # A job that dies writes no result of its own.
         # An attacker would guess the job's number, which is a process ID.
         (tmp_path / job.paths.result_pickle.name).write_bytes(pickle.dumps(("success", "planted")))
         with pytest.raises(UncompletedJobError):
@@ -158,7 +158,7 @@ def test_submitit_does_not_load_a_planted_result(tmp_path):
 
 OWN_CLASSES = """
 import dataclasses, pathlib, sys
-from decentral.runner.executors import carry_out, executor_from
+from decentral.runner.launchers import run_tasks, launcher_from
 from decentral.config.plugins import import_module
 import beside
 
@@ -175,35 +175,35 @@ import_module(sys.argv[2])
 cell = {"__name__": "cell"}
 exec("class Helper: value = 5\\nclass InCell:\\n def __call__(self): return Helper.value", cell)
 tasks = {0: (InScript(100),), 1: (cell["InCell"](),), 2: (sys.modules["plugin"].Imported(),)}
-with executor_from(sys.argv[1], pathlib.Path("jobs")) as opened:
-    answers = dict(carry_out(*opened, "operator:call", tasks))
+with launcher_from(sys.argv[1], pathlib.Path("jobs")) as opened:
+    answers = dict(run_tasks(*opened, "operator:call", tasks))
 print([answers[key].error or answers[key].value for key in range(3)])
 """
 
 
 @slow
 @pytest.mark.filterwarnings("default")
-@pytest.mark.parametrize("executor", ["spawn:1", "dask", SUBMITIT])
-def test_classes_from_a_script_a_cell_and_an_imported_file_reach_the_workers(tmp_path, executor):
+@pytest.mark.parametrize("launcher", ["spawn:1", "dask", SUBMITIT])
+def test_classes_from_a_script_a_cell_and_an_imported_file_reach_the_workers(tmp_path, launcher):
     (tmp_path / "script.py").write_text(OWN_CLASSES)
     (tmp_path / "beside.py").write_text("VALUE = 10")
     (plugin := tmp_path / "elsewhere" / "plugin.py").parent.mkdir()
     plugin.write_text("class Imported:\n def __call__(self): return 7")
     with contextlib.ExitStack() as stack:
-        if executor == "dask":
+        if launcher == "dask":
             import distributed
 
             cluster = distributed.LocalCluster(
                 n_workers=1, threads_per_worker=1, dashboard_address="127.0.0.1:0"
             )
-            executor = f"dask:{stack.enter_context(cluster).scheduler_address}"
-        done = python("script.py", executor, plugin, cwd=tmp_path)
+            launcher = f"dask:{stack.enter_context(cluster).scheduler_address}"
+        done = python("script.py", launcher, plugin, cwd=tmp_path)
     assert done.stdout.strip() == "[111, 5, 7]", done.stderr
 
 
 def test_an_argument_that_cannot_be_pickled_is_reported(pool):
     with pytest.raises(d.InvalidInput, match=r"cannot pickle '_thread\.lock'"):
-        list(carry_out(pool, 1, "operator:call", {0: ([threading.Lock()],)}))
+        list(run_tasks(pool, 1, "operator:call", {0: ([threading.Lock()],)}))
 
 
 # -- forged runs --------------------------------------------------------------------------------------------------------
@@ -305,7 +305,7 @@ FORGERIES = {
 def test_a_forged_folder_is_rejected(pool, folder, forgery):
     forge, message = FORGERIES[forgery]
     forge(folder)
-    found = d.verify(folder, executor=pool)
+    found = d.verify(folder, launcher=pool)
     assert not found
     assert re.search(message, repr(found)), found
 
@@ -320,10 +320,10 @@ def test_exit_status_of_verify(folder, capsys):
 
 @slow
 def test_a_result_in_memory_is_checked_too(pool):
-    result = live(pool, d.SGD(SGD), d.AllReduce(), stop=d.Gradients(20))
-    assert d.verify(result, executor=pool)
+    result = live(pool, d.SGD(SGD), d.AllReduce(), stop=d.StopAtGradients(20))
+    assert d.verify(result, launcher=pool)
     flattering = dataclasses.replace(result, metrics=result.metrics | {"loss": result.metrics["loss"] / 2})
-    assert "DIFFERS in the metric loss" in repr(d.verify(flattering, executor=pool))
+    assert "DIFFERS in the metric loss" in repr(d.verify(flattering, launcher=pool))
 
     # Both copies of the model after the first step are declared as interrupted.
     kept = result.session.kept[0]
@@ -331,7 +331,7 @@ def test_a_result_in_memory_is_checked_too(pool):
     result.session.kept[0] = kept._replace(
         event=kept.event[2:], node=kept.node[2:], checksums=kept.checksums[2:], unapplied=unapplied
     )
-    assert "worker 0 has no state" in repr(d.verify(result, executor=pool))
+    assert "worker 0 has no state" in repr(d.verify(result, launcher=pool))
 
 
 @slow
@@ -340,7 +340,7 @@ def test_a_run_that_diverged_still_verifies(pool, tmp_path):
     changes = {"algorithm.local.optimizer.learning_rate": 1e12, "seeds": 1}
     with pytest.raises(d.Diverged):
         d.run(SPEC, out=tmp_path, live=d.Processes(pool), **changes)
-    found = d.verify(tmp_path, executor=pool)
+    found = d.verify(tmp_path, launcher=pool)
     assert found, found
 
 
@@ -487,7 +487,7 @@ def test_a_frozen_worker_fails_the_run(pool, tmp_path, monkeypatch, freeze_at, r
     monkeypatch.setattr(coordinator.Coordinator, "beat", beat_and_signal)
     monkeypatch.setattr(coordinator.Coordinator, "_finish", signal_and_finish)
     # With a stop by time, worker 1 would end by itself before a freeze at the very end.
-    stop = d.Gradients(20) if freeze_at else 4.0
+    stop = d.StopAtGradients(20) if freeze_at else 4.0
     try:
         with pytest.raises(d.RunFailed, match=message):
             live(pool, cluster=d.Cluster(Constant(0.05)), stop=stop, folder=tmp_path)

@@ -8,10 +8,10 @@ from test_rendezvous import check, clusters, graphs, rows, same_as_start, timeli
 
 from decentral.analysis.activity import bytes_per_link
 from decentral.errors import InvalidInput
-from decentral.protocol.base import Demand, Gradients
+from decentral.protocol.base import Requirements, StopAtGradients
 from decentral.protocol.mailbox import Mailbox
 from decentral.timing import Cluster, Faults, Links, NodeLinks, Purpose, uniforms
-from decentral.timing.compute import Constant, Exponential, Recorded
+from decentral.timing.compute import Constant, Exponential, RecordedTimes
 from decentral.topology import named, named_directed
 
 SLOW = Links(latency_s=0.125, bandwidth_bytes_per_s=400.0)  # 100 bytes: 0.25 s
@@ -66,7 +66,7 @@ def test_three_workers_and_the_hubs_nic(duplex, arrivals):
 def test_the_messages_of_one_worker_share_only_its_nic(nic_bytes_per_s, arrival_s):
     links = Links(0.125, 400.0, nic_bytes_per_s)
     protocol = Mailbox(messages_per_gradient=3.0, peer="cyclic")
-    log = Recorded(values=((1.0, 9.0, 9.0, 9.0),))
+    log = RecordedTimes(values=((1.0, 9.0, 9.0, 9.0),))
     trace = timeline(
         protocol, named("complete", n=4), Cluster(compute=log, links=links), 1.99, message_bytes=100
     )
@@ -77,7 +77,7 @@ def test_the_messages_of_one_worker_share_only_its_nic(nic_bytes_per_s, arrival_
 
 
 def test_a_reply_is_what_the_receiver_had_before():
-    log = Recorded(values=((1.0, 9.0),))
+    log = RecordedTimes(values=((1.0, 9.0),))
     cluster = Cluster(compute=log, links=SLOW)
     trace = timeline(Mailbox(), named("path", n=2), cluster, 1.9, message_bytes=100, reply=True)
     assert meetings(trace) == [
@@ -123,9 +123,9 @@ def test_cards_of_a_node_are_shared_and_skipped_inside():
 def test_messages_accumulate(per_gradient, sent):
     trace = timeline(Mailbox(per_gradient), named("ring", n=4), Cluster(), 10)
     assert trace.counts["send"] == 4 * sent
-    network = Mailbox(per_gradient).network(named("ring", n=4), Demand(), Cluster())
-    assert Mailbox(per_gradient).events_per_gradient(network) == pytest.approx(2 + 2 * per_gradient)
-    assert network.topology.rate == pytest.approx(per_gradient)
+    environment = Mailbox(per_gradient).environment(named("ring", n=4), Requirements(), Cluster())
+    assert Mailbox(per_gradient).events_per_gradient(environment) == pytest.approx(2 + 2 * per_gradient)
+    assert environment.topology.rate == pytest.approx(per_gradient)
 
 
 def test_peers():
@@ -244,17 +244,19 @@ def test_bad_arguments():
         with pytest.raises(InvalidInput, match=next(iter(arguments))):
             Mailbox(**arguments)
     with pytest.raises(InvalidInput, match="a way back for replies"):
-        Mailbox(reply=True).network(named_directed("directed_ring", n=4), Demand())
+        Mailbox(reply=True).environment(named_directed("directed_ring", n=4), Requirements())
     with pytest.raises(InvalidInput, match="mailbox"):
-        Mailbox().network(named("ring", n=4), Demand(meetings=("exchange",)))
+        Mailbox().environment(named("ring", n=4), Requirements(patterns=("exchange",)))
 
 
 def test_the_networks_rates():
-    network = Mailbox(reply=True).network(named("star", n=5), Demand(), Cluster(compute=Constant(0.5)))
+    environment = Mailbox(reply=True).environment(
+        named("star", n=5), Requirements(), Cluster(compute=Constant(0.5))
+    )
     # 5 messages and their replies are 5 exchanges per unit of time, each edge alike in a star.
-    assert network.topology.edge_rates.tolist() == pytest.approx([1.25] * 4)
-    assert (network.gradients_per_s, network.time_unit_s) == (2.0, 0.5)
-    path = Mailbox().network(named("path", n=4), Demand()).topology
+    assert environment.topology.edge_rates.tolist() == pytest.approx([1.25] * 4)
+    assert (environment.gradients_per_s, environment.time_unit_s) == (2.0, 0.5)
+    path = Mailbox().environment(named("path", n=4), Requirements()).topology
     # The ends send to their one neighbour, those between to either of two.
     assert path.edge_rates.tolist() == pytest.approx([0.75, 0.5, 0.75])
 
@@ -300,7 +302,7 @@ def test_whatever_the_cluster(data):
 
 
 def test_a_stop_by_gradients():
-    trace = timeline(Mailbox(), named("ring", n=6), Cluster(links=SLOW), Gradients(50))
+    trace = timeline(Mailbox(), named("ring", n=6), Cluster(links=SLOW), StopAtGradients(50))
     assert trace.counts["gradient_commit"] == 50
     assert trace.ops[trace.op[-1]].name == "gradient_commit"
 
@@ -315,5 +317,5 @@ def test_what_push_sum_takes_back_is_told_as_lost():
 
 def test_a_stop_by_gradients_waits_for_the_first_who_is_back_for_good():
     down = ((0, 10.0, 20.0), (0, 15.0, 25.0), (1, 5.0, 40.0))
-    trace = timeline(Mailbox(), named("path", n=2), Cluster(faults=Faults(down=down)), Gradients(4))
+    trace = timeline(Mailbox(), named("path", n=2), Cluster(faults=Faults(down=down)), StopAtGradients(4))
     assert trace.gradients_of_events.sum() == 4

@@ -28,7 +28,7 @@ def run(bytes_per_s, *, trace=True):
 def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch):
     slow = MODEL_BYTES / 10  # A worker sends one message per second, and each takes ten seconds.
     result = run(slow)
-    peak = result.constants["slots_in_flight"]["message"]
+    peak = result.info["slots_in_flight"]["message"]
     assert peak > 0.8 * 100 * N
 
     # There is enough memory for 50 times the state, which is less than the queued messages take.

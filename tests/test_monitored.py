@@ -7,7 +7,7 @@ import pytest
 from chains import reversible_mlp
 
 import decentral
-from decentral import ADPSGD, DPSGD, Poisson, Record, Time
+from decentral import ADPSGD, DPSGD, Poisson, Record, StopAtTime
 from decentral.algorithm import PETRA, SGD, Faulty, Monitored
 from decentral.errors import InvalidInput, InvalidInputs
 from decentral.optical.maps import Direction, Features, as_features, median_distance
@@ -88,7 +88,7 @@ def test_codes_of_two_random_directions_are_as_far_apart_as_said():
 def watched(algorithm, problem, end=900.0, **how):
     how = {"record": Record(count=7, evaluate=False, states=True)} | how
     graph = named("ring", n=problem.n_workers)
-    return decentral.simulate(problem, graph, algorithm, Poisson(), stop=Time(end), **how)
+    return decentral.simulate(problem, graph, algorithm, Poisson(), stop=StopAtTime(end), **how)
 
 
 @pytest.fixture(scope="module")
@@ -160,17 +160,17 @@ def test_a_broken_sender_is_sound_itself_until_and_after(fault):
         message, state = algorithm.message(state, Local(), jax.random.key(sent))
         arrived = algorithm.decode(message)
         np.testing.assert_array_equal(arrived.meant.x, params)
-        off = arrived.said.x - params
+        off = arrived.received.x - params
         if sent < 2:
             np.testing.assert_array_equal(off, 0)
         elif fault == "noise":
             size = 0.5 * float(jnp.sqrt(jnp.mean(params**2)))
             assert float(off.std()) == pytest.approx(size, rel=0.06)  # five deviations of 4000 draws
         else:
-            np.testing.assert_allclose(arrived.said.x, 0 if fault == "zeros" else -params)
+            np.testing.assert_allclose(arrived.received.x, 0 if fault == "zeros" else -params)
     Local.worker = jnp.int32(0)
     message, _ = algorithm.message(state, Local(), jax.random.key(9))
-    np.testing.assert_array_equal(algorithm.decode(message).said.x, params)
+    np.testing.assert_array_equal(algorithm.decode(message).received.x, params)
 
 
 # -- drifts --------------------------------------------------------------------------------------------------------------
@@ -238,19 +238,19 @@ def test_a_model_in_a_pipeline_drifts_with_its_data():
 
 
 def test_gradients_of_a_whole_network_drift():
-    network = mlp(2, hidden=(4,), batch_size=4)
-    changed, params = drifting(network, worker=1, after=2), network.initial(KEY)
+    environment = mlp(2, hidden=(4,), batch_size=4)
+    changed, params = drifting(environment, worker=1, after=2), environment.initial(KEY)
     for count in (1, 2):
         one, other = (
             jax.jit(p.gradient)(params, p.shards, jnp.int32(1), KEY, jnp.uint32(count))[-1]["bias"]
-            for p in (network, changed)
+            for p in (environment, changed)
         )
         assert np.allclose(one, other) == (count < 2)
 
 
 def test_a_drifting_problem_has_what_its_problem_has():
-    network = mlp(2, hidden=(4,), batch_size=4, parametrization="mup")
-    assert drifting(network).roles is network.roles
+    environment = mlp(2, hidden=(4,), batch_size=4, parametrization="mup")
+    assert drifting(environment).roles is environment.roles
     convex = least_squares(3, d=2, samples_per_worker=5)
     changed, dual = drifting(convex, worker=1, after=3), jnp.ones(2)
     assert (changed.mu, changed.L) == (convex.mu, convex.L)

@@ -255,8 +255,8 @@ OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "d
     [
         (lambda: student(8, "mu"), "problem.parametrization: got 'mu'"),
         (lambda: mlp(1, hidden=(), parametrization="mup"), "at least one hidden layer in µP"),
-        (lambda: mlp(1, initialisation="he_normal", parametrization="mup"), "problem.initialisation: got 'he_normal'"),
-        (lambda: speaker(8, initialisation="he_normal"), "problem.initialisation: got 'he_normal'"),
+        (lambda: mlp(1, initialization="he_normal", parametrization="mup"), "problem.initialization: got 'he_normal'"),
+        (lambda: speaker(8, initialization="he_normal"), "problem.initialization: got 'he_normal'"),
         (lambda: Optimizer("lamb", **ADAM), "'standard' with lamb"),
         (lambda: Optimizer("adamw", **ADAM), "optimizer.weight_decay: got 0.0001"),
         (lambda: Optimizer("sgd", weight_decay=0.1, **ADAM), "optimizer.weight_decay: got 0.1"),

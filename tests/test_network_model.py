@@ -40,12 +40,12 @@ PROTOCOLS = {
     "mailbox": (Mailbox(messages_per_gradient=2.0, reply=True), COMPLETE, {}),
     "rendezvous": (Rendezvous(), RING, {}),
     "poisson": (Poisson(max_utilization=0.7), COMPLETE, {}),
-    "server": (Server(), COMPLETE, {"meetings": ("gradient",)}),
-    "federated": (Federated(local_steps=1), COMPLETE, {"meetings": ("sync",)}),
-    "regions": (Federated(local_steps=1, regions=3), COMPLETE, {"meetings": ("sync",)}),
-    "spanning tree": (SpanningTree(everyone=True), COMPLETE, {"meetings": ("gradient",)}),
-    "pipeline": (Pipeline("gpipe", micro_batches=8), PIPELINES, {"meetings": ("stages",), "stages": shapes(3), "local_steps": 8}),
-    "feedback": (Pipeline("dfa"), PIPELINES, {"meetings": ("feedback",), "stages": shapes(3)}),
+    "server": (Server(), COMPLETE, {"patterns": ("gradient",)}),
+    "federated": (Federated(local_steps=1), COMPLETE, {"patterns": ("sync",)}),
+    "regions": (Federated(local_steps=1, regions=3), COMPLETE, {"patterns": ("sync",)}),
+    "spanning tree": (SpanningTree(everyone=True), COMPLETE, {"patterns": ("gradient",)}),
+    "pipeline": (Pipeline("gpipe", micro_batches=8), PIPELINES, {"patterns": ("stages",), "stages": shapes(3), "local_steps": 8}),
+    "feedback": (Pipeline("dfa"), PIPELINES, {"patterns": ("feedback",), "stages": shapes(3)}),
 }  # fmt: skip
 """Every node protocol, with a topology of N workers and the algorithm's requirements."""
 ignores_saturation = pytest.mark.filterwarnings("ignore:.*is saturated")
@@ -60,13 +60,13 @@ class Transfer:
     arrived_ns: float = math.inf
 
 
-def observe(protocol, topology, cluster, stop_s, seed=0, **demand):
+def observe(protocol, topology, cluster, stop_s, seed=0, **requirements):
     """Simulate a protocol, and return the trace, the transfers in the order of sending, and the place of each rank."""
     transfers, places = {}, []
 
     def spy(create, ctx):
         transmit, node = ctx.transmit, create(ctx)
-        on_arrival, places[:] = node.on_arrival, ctx.environment.places
+        on_arrival, places[:] = node.on_arrival, ctx.shared.places
 
         def note_sending(link, *arguments, **options):
             message = transmit(link, *arguments, **options)
@@ -83,13 +83,17 @@ def observe(protocol, topology, cluster, stop_s, seed=0, **demand):
         return node
 
     class Observed(type(protocol)):
-        def nodes(self, network, seed):
-            return {rank: partial(spy, create) for rank, create in super().nodes(network, seed).items()}
+        def nodes(self, environment, seed):
+            return {rank: partial(spy, create) for rank, create in super().nodes(environment, seed).items()}
 
     observed = Observed(
         **{field.name: getattr(protocol, field.name) for field in dataclasses.fields(protocol)}
     )
-    return timeline(observed, topology, cluster, stop_s, seed, **demand), list(transfers.values()), places
+    return (
+        timeline(observed, topology, cluster, stop_s, seed, **requirements),
+        list(transfers.values()),
+        places,
+    )
 
 
 # -- every protocol follows the same rule ------------------------------------------------------------------------------
@@ -137,13 +141,13 @@ def capacities_used(links, places, link):
 @ignores_saturation
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
-    protocol, topology, demand = PROTOCOLS[name]
+    protocol, topology, requirements = PROTOCOLS[name]
     stop_s, slowed = 12.0, 0
     for seed in range(20):
         cluster = random_cluster(np.random.default_rng(seed))
         if isinstance(protocol, Pipeline):  # Pipelines do not support faults.
             cluster = dataclasses.replace(cluster, faults=Faults())
-        _, transfers, places = observe(protocol, topology, cluster, stop_s, seed, **SIZES, **demand)
+        _, transfers, places = observe(protocol, topology, cluster, stop_s, seed, **SIZES, **requirements)
         uses = [capacities_used(cluster.links, places, transfer.link) for transfer in transfers]
         transfers, uses = (
             [t for t, used in zip(transfers, uses, strict=True) if used],
@@ -181,11 +185,11 @@ def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
 @ignores_saturation
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_a_later_horizon_only_appends_events(name):
-    protocol, topology, demand = PROTOCOLS[name]
+    protocol, topology, requirements = PROTOCOLS[name]
     links = NodeLinks(2, 0.0, 500.0, 0.1, nic_bytes_per_s=300.0, duplex="half", jitter="exponential")
     cluster = Cluster(LogNormal(0.5, 0.5), links)
     short, longer = (
-        timeline(protocol, topology, cluster, stop_s, **SIZES, **demand) for stop_s in (17.3, 40.0)
+        timeline(protocol, topology, cluster, stop_s, **SIZES, **requirements) for stop_s in (17.3, 40.0)
     )
     same_as_start(longer, short, 17.3)
 
@@ -285,7 +289,7 @@ def test_a_queued_message_departs_when_its_predecessor_has_been_sent(links):
 
 def test_a_run_that_waits_only_for_a_shared_transmission_is_not_deadlocked():
     cluster = Cluster(links=Links(nic_bytes_per_s=1.0))
-    assert timeline(Server(), RING, cluster, 5.0, meetings=("gradient",), **SIZES).counts["pull"] == N
+    assert timeline(Server(), RING, cluster, 5.0, patterns=("gradient",), **SIZES).counts["pull"] == N
 
 
 # -- wide-area links ---------------------------------------------------------------------------------------------------
@@ -377,24 +381,24 @@ def test_a_gpu_of_a_packaged_node_sends_at_the_rate_of_its_port():
 
 
 def test_messages_between_workers_without_an_edge_warn_if_edges_have_a_bandwidth():
-    def run(protocol, graph, attribute, **demand):
+    def run(protocol, graph, attribute, **requirements):
         nx.set_edge_attributes(graph, 1000.0, attribute)
         topology = decentral.Topology.from_graph(graph)
-        timeline(protocol, topology, linked(None, topology), 5.0, **SIZES, **demand)
+        timeline(protocol, topology, linked(None, topology), 5.0, **SIZES, **requirements)
 
     with pytest.warns(UserWarning, match="workers that have no edge") as caught:
-        run(Server(), nx.path_graph(9), "bandwidth_bytes_per_s", meetings=("gradient",))
+        run(Server(), nx.path_graph(9), "bandwidth_bytes_per_s", patterns=("gradient",))
     assert len(caught) == 1
     with warnings.catch_warnings(action="error"):
-        run(Server(), nx.path_graph(9), "latency_s", meetings=("gradient",))
-        run(Server(), nx.star_graph(8), "bandwidth_bytes_per_s", meetings=("gradient",))
+        run(Server(), nx.path_graph(9), "latency_s", patterns=("gradient",))
+        run(Server(), nx.star_graph(8), "bandwidth_bytes_per_s", patterns=("gradient",))
         run(Mailbox(), nx.path_graph(9), "bandwidth_bytes_per_s")
 
 
 @pytest.mark.parametrize("links", [Links(nic_bytes_per_s=1e-9), Links(0.0, 1e-9), Links(1e12)])
 def test_a_server_names_a_network_that_is_too_slow(links):
     with pytest.raises(decentral.RunFailed, match="the network is so slow"):
-        timeline(Server(), RING, Cluster(links=links), 10.0, meetings=("gradient",), **SIZES)
+        timeline(Server(), RING, Cluster(links=links), 10.0, patterns=("gradient",), **SIZES)
 
 
 # -- saturation --------------------------------------------------------------------------------------------------------
@@ -440,18 +444,18 @@ def test_a_protocol_of_the_user_is_warned_too():
 @pytest.mark.parametrize("name", sorted(PROTOCOLS.keys() - {"mailbox"}))
 def test_bounded_queues_raise_no_alarm(name):
     """The network is the bottleneck of all these runs, but their senders wait for replies or limit their rates."""
-    protocol, topology, demand = PROTOCOLS[name]
+    protocol, topology, requirements = PROTOCOLS[name]
     cluster = Cluster(LogNormal(0.1, 0.5), NodeLinks(2, 0.0, 400.0, nic_bytes_per_s=100.0))
     with warnings.catch_warnings(action="error"):
         warnings.filterwarnings("ignore", ".*longer than the whole run")  # This is true of the shortest runs.
         for stop_s in np.geomspace(1, 500, 25).tolist():
-            timeline(protocol, topology, cluster, stop_s, **SIZES, **demand)
+            timeline(protocol, topology, cluster, stop_s, **SIZES, **requirements)
 
 
 def test_clients_that_pile_up_at_a_server_raise_no_alarm():
     cluster = Cluster(Exponential(100.0), Links(down_bytes_per_s=(150.0, *[1e9] * 299)))
     with warnings.catch_warnings(action="error"):
-        trace = timeline(Server(), named("ring", n=300), cluster, 50.0, meetings=("gradient",), **SIZES)
+        trace = timeline(Server(), named("ring", n=300), cluster, 50.0, patterns=("gradient",), **SIZES)
     assert trace.counts["evaluate"] - trace.counts["push"] > 50
 
 

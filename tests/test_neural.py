@@ -109,7 +109,7 @@ def test_sizes_are_the_documented_ones():
     assert size("moe") == 14_024
 
 
-@pytest.mark.parametrize("name", layers.INITIALISATIONS)
+@pytest.mark.parametrize("name", layers.INITIALIZATIONS)
 def test_initialisations_have_the_variance_of_their_name(name):
     fan_in, fan_out = 300, 200
     expected = {"pytorch": 1 / (3 * fan_in), "he": 2 / fan_in, "lecun": 1 / fan_in, "glorot": 2 / 500}
@@ -494,7 +494,7 @@ stop.time_s = 8.0
 """
 SPECS = {
     "mlp": 'data = "digits"\nhidden = [32]',
-    "cnn": 'data = "digits"\nchannels = [2, 3]\ninitialisation = "he_normal"',
+    "cnn": 'data = "digits"\nchannels = [2, 3]\ninitialization = "he_normal"',
     "transformer": 'data = "markov"\nwidth = 8\nblocks = 1\nlength = 8',
     "moe": "width = 8\nlength = 8\nexperts = 3\ntop_k = 1",
 }
@@ -530,7 +530,7 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
         ("mlp", {"data": "cifar10", "test_fraction": 0.1}, "problem.test_fraction"),
         ("mlp", {"partition": "share"}, "Did you mean 'shared'"),
         ("mlp", {"sampling": "shuffled"}, "Did you mean 'shuffle'"),
-        ("mlp", {"initialisation": "he"}, "problem.initialisation: got 'he'"),
+        ("mlp", {"initialization": "he"}, "problem.initialization: got 'he'"),
         ("mlp", {"initial": "zeros"}, "problem.initial: got 'zeros'"),
         ("mlp", {"hidden": (0,)}, "problem.hidden: got 0"),
         ("mlp", {"partition": "shared", "n": 0}, "got 0"),

@@ -8,7 +8,7 @@ import optax
 import pytest
 import scipy
 
-from decentral import InvalidInput, Network, Record, Trace, replay, simulate
+from decentral import Environment, InvalidInput, Record, Trace, replay, simulate
 from decentral.algorithm import (
     ADPSGD,
     ALGORITHMS,
@@ -31,7 +31,7 @@ from decentral.algorithm import (
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.engine.groups import Groups
 from decentral.problem import Problem, Quadratic
-from decentral.protocol import Demand, Mailbox, Rendezvous, Rounds
+from decentral.protocol import Mailbox, Rendezvous, Requirements, Rounds
 from decentral.timing import Cluster, Faults, Links
 from decentral.topology import named
 from decentral.topology.directed import named_directed
@@ -72,10 +72,10 @@ def table(matrix):
     return receiver, sender, matrix[receiver, sender]
 
 
-def final(events, n, problem, algorithm, *, tables=(), initial=None, network=None, seed=0):
+def final(events, n, problem, algorithm, *, tables=(), initial=None, environment=None, seed=0):
     trace = trace_of(events, n, tables, seed)
     record = Record(events=(len(trace),), evaluate=False)
-    return replay(trace, problem, algorithm, record=record, initial=initial, network=network).final
+    return replay(trace, problem, algorithm, record=record, initial=initial, environment=environment).final
 
 
 def average(n):
@@ -261,7 +261,7 @@ def test_momentum_of_the_mixing_matrix_speeds_up_consensus():
         distance[momentum] = result.metrics["consensus_distance"][0]
         if momentum is None:
             own = result.algorithm.momentum
-    gap = Rounds().network(graph, Demand(meetings=("mix",))).gossip_spectrum[0]
+    gap = Rounds().environment(graph, Requirements(patterns=("mix",))).gossip_spectrum[0]
     fast, slow = (np.sqrt(distance[m][2] / distance[m][1]) for m in (None, 0.0))
     assert slow == pytest.approx((1 - gap) ** 20, rel=0.05)
     # A double root: the power times a number that grows with the rounds, from 20 to 40 to about the double.
@@ -448,7 +448,7 @@ def test_a_mean_of_models_is_one_of_accumulators(algorithm):
 def test_accumulators_are_counted_as_bytes_of_a_message(accumulators, numbers):
     problem, *_ = quadratic(2)
     result = replay(trace_of([("exchange", 0, 1)], 2), problem, Gossip(ADAM, accumulators=accumulators))
-    assert result.constants["message_bytes"] == 8 * numbers
+    assert result.info["message_bytes"] == 8 * numbers
 
 
 def test_noloco_without_momentum_moves_a_pair_to_its_mean():
@@ -495,9 +495,9 @@ def test_push_sum_on_a_directed_ring_reaches_the_exact_mean():
     mixing = np.diag(keeps) + np.roll(np.diag(1 - keeps), 1, axis=0)
     np.testing.assert_allclose(mixing.sum(0), 1.0)
     assert np.abs(mixing.sum(1) - 1).max() > 0.1
-    directed = Network(named("ring", n=n), demand=Demand(meetings=("mix",)))
-    for network, share in ((directed, 1.0), (None, 0.5)):
-        algorithm = SGP(sgd()).resolve(problem, network)
+    directed = Environment(named("ring", n=n), requirements=Requirements(patterns=("mix",)))
+    for environment, share in ((directed, 1.0), (None, 0.5)):
+        algorithm = SGP(sgd()).resolve(problem, environment)
         assert algorithm.share == share
         state = final(
             [("mix", 0, 0)] * 300,
@@ -595,12 +595,12 @@ def test_choco_without_compression_at_full_step_is_dpsgd():
 
 def test_the_theorys_consensus_step():
     """Ring of 8 with weights 1/3: rho = (2 - sqrt 2)/3, beta = 4/3."""
-    problem, network = quadratic(8, d=10)[0], Network(named("ring", n=8))
+    problem, environment = quadratic(8, d=10)[0], Environment(named("ring", n=8))
     rho, beta, delta = (2 - np.sqrt(2)) / 3, 4 / 3, 0.2
     gamma = rho**2 * delta / (16 * rho + rho**2 + 4 * beta**2 + 2 * rho * beta**2 - 8 * rho * delta)
     for cls in (CHOCO, EventTriggered):
         algorithm = cls(sgd(), {"kind": "top_k", "fraction": 0.2})
-        assert algorithm.resolve(problem, network).gamma == pytest.approx(gamma, rel=1e-12)
+        assert algorithm.resolve(problem, environment).gamma == pytest.approx(gamma, rel=1e-12)
         with pytest.raises(InvalidInput, match="gamma: got None"):
             algorithm.resolve(None, None)
 
@@ -608,7 +608,7 @@ def test_the_theorys_consensus_step():
 def test_symmetric_weights_need_an_undirected_graph():
     for cls in (CHOCO, EventTriggered):
         with pytest.raises(InvalidInput, match=r"topology: .*an undirected graph.*sgp"):
-            cls(sgd(), None, 0.1).resolve(quadratic(4)[0], Network(named_directed("directed_ring", n=4)))
+            cls(sgd(), None, 0.1).resolve(quadratic(4)[0], Environment(named_directed("directed_ring", n=4)))
 
 
 @pytest.mark.parametrize("compressor", [None, "random_k", "int8"])
@@ -618,7 +618,7 @@ def test_event_triggered_without_threshold_is_choco(compressor):
     events, tables = round_of(n, "mix", 0, 0) * 30, [table(ring(n))]
     trace = trace_of(events, n, tables)
     choco, triggered = (
-        replay(trace, problem, algorithm, record=Record(events=(len(trace),)), network=named("ring", n=n))
+        replay(trace, problem, algorithm, record=Record(events=(len(trace),)), environment=named("ring", n=n))
         for algorithm in (CHOCO(sgd(), compressor, 0.3), EventTriggered(sgd(), compressor, 0.3))
     )
     np.testing.assert_array_equal(triggered.final.x, choco.final.x)
@@ -641,7 +641,7 @@ def test_event_triggered_sends_less_and_counts_what_it_sent():
             algorithm,
             record=record,
             initial=start,
-            network=named("ring", n=n),
+            environment=named("ring", n=n),
         )
         x, sent = result.final.x, int(result.metrics["messages"][0, -1])
         assert sent == 2 * result.final.broadcasts.sum()
@@ -666,7 +666,7 @@ THEORY = {"gossip", "a2cid2", "dadao", "msda", "adom", "continuized", "extra", "
 def test_a_learning_rate_without_a_theory_is_asked_for(kind):
     algorithm = ALGORITHMS[kind](**({"gamma": 0.1} if kind in ("choco", "event_triggered") else {}))
     with pytest.raises(InvalidInput, match=r"optimizer.learning_rate: got None.*set one"):
-        algorithm.resolve(quadratic(4)[0], Network(named("ring", n=4)))
+        algorithm.resolve(quadratic(4)[0], Environment(named("ring", n=4)))
 
 
 @pytest.mark.parametrize(
@@ -702,26 +702,26 @@ def test_bad_arguments_are_refused(build, message):
 
 
 def test_what_the_engine_and_the_protocols_are_told():
-    ring_of_4 = Network(named("ring", n=4))
-    assert (A2CiD2().rescale, A2CiD2(rescale="realised_rate").rescale) == ("none", "realised_rate")
+    ring_of_4 = Environment(named("ring", n=4))
+    assert (A2CiD2().rescale, A2CiD2(rescale="realized_rate").rescale) == ("none", "realized_rate")
     assert SGD().rescale == "none"
-    meetings = {kind: cls().demand(ring_of_4).meetings for kind, cls in ALGORITHMS.items()}
+    meetings = {kind: cls().requirements(ring_of_4).patterns for kind, cls in ALGORITHMS.items()}
     assert meetings["sgd"] == ("gradient",)
     assert meetings["dpsgd"] == meetings["choco"] == meetings["event_triggered"] == ("mix",)
     assert meetings["local_sgd"] == meetings["diloco"] == ("average",)
     assert meetings["noloco"] == ("pairs", "exchange")
     assert meetings["sgp"] == ("push", "push_sum", "mix")
     assert meetings["adpsgd"] == ("push", "exchange")
-    assert ADPSGD().demand(ring_of_4).reply
-    assert not ADPSGD(reply=False).demand(ring_of_4).reply
-    assert DiLoCo(local_steps=7).demand(ring_of_4).local_steps == 7
+    assert ADPSGD().requirements(ring_of_4).reply
+    assert not ADPSGD(reply=False).requirements(ring_of_4).reply
+    assert DiLoCo(local_steps=7).requirements(ring_of_4).local_steps == 7
 
 
 @pytest.mark.parametrize("cls", [Gossip, ADPSGD, LocalSGD])
 def test_rescaled_gradients_undo_unequal_rates(cls):
     """Worker 0 takes three gradients and worker 1 one, of slope -1 where they are: with the mean rate 2, both move by 2."""
     problem = Quadratic.of(np.array([1e-9, 1e-9]), np.array([[1e9], [1e9]]))
-    for rescale, moved in (("none", [3, 1]), ("realised_rate", [2, 2])):
+    for rescale, moved in (("none", [3, 1]), ("realized_rate", [2, 2])):
         state = final([("gradient", 0)] * 3 + [("gradient", 1)], 2, problem, cls(sgd(1.0), rescale=rescale))
         np.testing.assert_allclose(state.x[:, 0], moved, rtol=1e-7)
 
@@ -781,6 +781,6 @@ def test_the_weights_of_push_sum_do_not_dwindle():
     ],
 )
 def test_dadao_refuses_what_would_change_its_sum_for_ever(protocol, faults, message):
-    demand, ring = DADAO().demand(Network(named("ring", n=4))), named("ring", n=4)
+    requirements, ring = DADAO().requirements(Environment(named("ring", n=4))), named("ring", n=4)
     with pytest.raises(InvalidInput, match=message):
-        protocol.network(ring, demand, Cluster(faults=Faults(**faults)))
+        protocol.environment(ring, requirements, Cluster(faults=Faults(**faults)))

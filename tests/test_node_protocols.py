@@ -11,7 +11,7 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.protocol import Demand, simulator
+from decentral.protocol import Requirements, simulator
 from decentral.simulation.api import prepare
 from decentral.timing.compute import Constant, LogNormal
 
@@ -26,9 +26,11 @@ def protocol_of(**handlers):
     return type("Custom", (d.NodeProtocol,), {"Worker": type("Worker", (d.Node,), handlers)})()
 
 
-def trace_of(protocol, cluster=None, graph=RING, stop_s=10.0, seed=0, **demand):
-    network = protocol.network(graph, Demand(meetings=("push",), message_bytes=500, **demand), cluster)
-    return protocol.timeline(network, d.Time(stop_s), seed)
+def trace_of(protocol, cluster=None, graph=RING, stop_s=10.0, seed=0, **requirements):
+    environment = protocol.environment(
+        graph, Requirements(patterns=("push",), message_bytes=500, **requirements), cluster
+    )
+    return protocol.timeline(environment, d.StopAtTime(stop_s), seed)
 
 
 def times_of(trace, op, worker):
@@ -238,23 +240,23 @@ def test_retries_keep_a_protocol_going_under_all_faults_and_the_model_learns():
 
 def test_a_stream_has_the_events_of_the_timeline():
     cluster = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), d.Faults(loss=0.2))
-    network = Pull().network(RING, Demand(meetings=("push",)), cluster)
-    pieces = list(Pull().stream(network, d.Time(100.0), 3).pieces(50))
+    environment = Pull().environment(RING, Requirements(patterns=("push",)), cluster)
+    pieces = list(Pull().stream(environment, d.StopAtTime(100.0), 3).pieces(50))
     assert len(pieces) > 10
     np.testing.assert_array_equal(
         np.concatenate([piece.operands for piece in pieces]),
-        Pull().timeline(network, d.Time(100.0), 3).operands,
+        Pull().timeline(environment, d.StopAtTime(100.0), 3).operands,
     )
 
 
 @pytest.mark.slow
 def test_the_memory_of_a_stream_does_not_grow_with_its_length():
     cluster = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), d.Faults(loss=0.2))
-    network = Pull().network(PAIR, Demand(meetings=("push",)), cluster)
+    environment = Pull().environment(PAIR, Requirements(patterns=("push",)), cluster)
 
     def peak_bytes(stop_s):
         tracemalloc.start()
-        for _ in Pull().stream(network, d.Time(stop_s), 3).pieces(500):
+        for _ in Pull().stream(environment, d.StopAtTime(stop_s), 3).pieces(500):
             pass
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
@@ -359,7 +361,7 @@ def test_randomness_that_does_not_come_from_the_seed_is_detected_in_a_stream():
         self.ctx.compute()
 
     protocol = protocol_of(on_gradient_done=on_gradient_done)
-    source = protocol.stream(protocol.network(RING, Demand()), d.Time(20.0), 0)
+    source = protocol.stream(protocol.environment(RING, Requirements()), d.StopAtTime(20.0), 0)
     list(source.pieces(50))
     with pytest.raises(d.ProtocolError, match=r"only from ctx\.random"):
         list(source.pieces(50))
@@ -456,7 +458,13 @@ def run_live(protocol, faults=d.Faults()):  # noqa: B008  frozen
     cluster = d.Cluster(Constant(0.01), d.Links(latency_s=0.002), faults)
     objective, graph = problem.quadratic(n=3, d=3, noise=0.1), topology.named("ring", n=3)
     return d.live(
-        objective, graph, d.Gossip(SGD), protocol, cluster, stop=d.Gradients(300), record=d.Record(count=2)
+        objective,
+        graph,
+        d.Gossip(SGD),
+        protocol,
+        cluster,
+        stop=d.StopAtGradients(300),
+        record=d.Record(count=2),
     )
 
 

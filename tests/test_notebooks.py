@@ -24,7 +24,7 @@ def public_modules() -> set[str]:
     (rooms,) = (
         ast.literal_eval(node.value)
         for node in tree.body
-        if isinstance(node, ast.Assign) and getattr(node.targets[0], "id", "") == "ROOMS"
+        if isinstance(node, ast.Assign) and getattr(node.targets[0], "id", "") == "PACKAGES"
     )
     inner = {f"decentral.{room}.{name}" for room, (_, names) in rooms.items() for name in names}
     return inner | {f"decentral.{room}" for room in rooms} | {"decentral"}

@@ -14,7 +14,7 @@ import pytest
 
 from decentral import A2CiD2, Gossip, Record, Trace, problem, replay, simulate
 from decentral.algorithm import DiLoCo
-from decentral.algorithm.optimizer import Optimizer, Schedule, as_optimizer, optimizers
+from decentral.algorithm.optimizer import LearningRateSchedule, Optimizer, as_optimizer, optimizers
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
 from decentral.problem import moe
@@ -125,7 +125,7 @@ def test_optimizers_with_a_decay_of_their_own_keep_it(kind, mask):
     ],
 )
 def test_schedules_are_their_formulas(table, expected):
-    schedule = Schedule(**table)
+    schedule = LearningRateSchedule(**table)
     np.testing.assert_allclose(
         [float(schedule(k)) for k in range(12)], [expected(k) for k in range(12)], rtol=1e-14
     )
@@ -170,7 +170,7 @@ def test_the_schedule_multiplies_the_theorys_step():
     )
     found = result.algorithms[0].optimizer
     assert found.arguments["learning_rate"] > 0
-    assert found.arguments["schedule"] == Schedule("step", milestones=[5])
+    assert found.arguments["schedule"] == LearningRateSchedule("step", milestones=[5])
 
 
 # -- in files ----------------------------------------------------------------------------------------------------------

@@ -14,9 +14,9 @@ from decentral.algorithm.optimizer import Optimizer
 from decentral.cost import optimizers as cost
 from decentral.learned.meta_parameters import initial_meta_parameters
 from decentral.problem.workload import parameters_of, product_flops
-from decentral.protocol import PROTOCOLS, Gradients
-from decentral.simulation.environment import network_of
-from decentral.timing.compute import Constant, Device
+from decentral.protocol import PROTOCOLS, StopAtGradients
+from decentral.simulation.environment import environment_of
+from decentral.timing.compute import Constant, DeviceTime
 
 pytestmark = pytest.mark.slow
 
@@ -40,8 +40,8 @@ def rounds_of(algorithm, digits, protocol, cluster=None, **options):
     """The network, and the first replica's trace of 5 gradients of each worker."""
     graph = options.pop("graph", None) or topology.named("ring", n=N)
     protocol = PROTOCOLS[protocol](**options)
-    network = network_of(protocol, graph, algorithm, digits, cluster)
-    return network, protocol.timeline(network, Gradients(5 * N), 0)
+    environment = environment_of(protocol, graph, algorithm, digits, cluster)
+    return environment, protocol.timeline(environment, StopAtGradients(5 * N), 0)
 
 
 def test_flops_of_a_step_are_those_that_xla_counts():
@@ -81,21 +81,21 @@ def test_gradients_take_as_much_longer_as_a_learned_step_has_flops(digits, share
     cluster = Cluster(compute=Constant(0.5))
     before, plain = rounds_of(decentral.Gossip(SGD), digits, "rendezvous", cluster)
     after, slowed = rounds_of(decentral.Gossip(LEARNED), digits, "rendezvous", cluster)
-    assert after.demand.optimizer_share == pytest.approx(share)
+    assert after.requirements.optimizer_share == pytest.approx(share)
     assert before.gradients_per_s / after.gradients_per_s == pytest.approx(1 + share)
     assert slowed.horizon_s / plain.horizon_s == pytest.approx(1 + share, rel=1e-6)
     ideal, _ = rounds_of(decentral.Gossip(LEARNED), digits, "poisson")
     assert ideal.gradients_per_s == 1.0
-    assert ideal.demand.optimizer_share == 0.0
+    assert ideal.requirements.optimizer_share == 0.0
 
 
 def test_on_a_known_device_a_step_takes_its_roofline(digits):
-    device = Device("H100-SXM5-80GB", flops=1e9, efficiency=0.5)
-    network, _ = rounds_of(decentral.LocalSGD(LEARNED), digits, "rounds", Cluster(compute=device))
+    device = DeviceTime("H100-SXM5-80GB", flops=1e9, efficiency=0.5)
+    environment, _ = rounds_of(decentral.LocalSGD(LEARNED), digits, "rounds", Cluster(compute=device))
     moved_s = parameters_of(digits) * cost.learned(4).bytes / (0.8 * 3.35e12)
     computed_s = parameters_of(digits) * cost.learned(4).flops / (0.5 * 989e12)
     assert moved_s > computed_s
-    assert network.demand.optimizer_share == pytest.approx(moved_s / device.mean_s, rel=0.01)
+    assert environment.requirements.optimizer_share == pytest.approx(moved_s / device.mean_s, rel=0.01)
 
 
 def ends_of(trace, op):
@@ -115,10 +115,10 @@ def test_one_copy_is_stepped_at_the_end_of_an_all_reduce(digits, share):
     _, trace = rounds_of(decentral.SGD(LEARNED), digits, "all_reduce")
     np.testing.assert_allclose(ends_of(trace, "step"), np.arange(1, 6) * (1 + share), rtol=1e-6)
     for algorithm, steps in ((decentral.ACCO, 1), (decentral.WP, 2)):
-        network, trace = rounds_of(algorithm(LEARNED), digits, "overlapped")
-        assert network.demand.optimizer_s == pytest.approx(steps * share / N)  # a shard each
+        environment, trace = rounds_of(algorithm(LEARNED), digits, "overlapped")
+        assert environment.requirements.optimizer_s == pytest.approx(steps * share / N)  # a shard each
         assert ends_of(trace, "reduce")[0] == pytest.approx(1 + steps * share / N)
-        assert network.demand.optimizer_share == 0.0
+        assert environment.requirements.optimizer_share == 0.0
 
 
 def test_a_server_steps_for_one_gradient_at_a_time(digits, share):
@@ -135,14 +135,14 @@ def test_stages_of_a_pipeline_take_longer_backward_passes():
     chain = reversible_mlp(n=3, stages=3, batch_size=4)
     graph = topology.named("path", n=3)
 
-    def network(optimizer, accumulate):
+    def environment(optimizer, accumulate):
         algorithm = decentral.PETRA(optimizer, accumulate=accumulate)
         pipeline = PROTOCOLS["pipeline"](window=1)  # a batch at a time
-        return network_of(pipeline, graph, algorithm, chain)
+        return environment_of(pipeline, graph, algorithm, chain)
 
-    plain, each, half = (network(*given) for given in ((SGD, 1), (LEARNED, 1), (LEARNED, 2)))
+    plain, each, half = (environment(*given) for given in ((SGD, 1), (LEARNED, 1), (LEARNED, 2)))
     own = parameters_of(chain) * cost.learned(4).flops / product_flops(chain)
-    assert each.demand.optimizer_share == pytest.approx(own)
+    assert each.requirements.optimizer_share == pytest.approx(own)
     batch_s = [1 / (one.gradients_per_s * 3) for one in (plain, each, half)]
     # of three stages; a gradient takes three forward passes
     assert batch_s[1] - batch_s[0] == pytest.approx(3 * 3 * own)
@@ -154,7 +154,9 @@ def test_a_result_says_what_was_charged():
 
     def charged(algorithm, protocol):
         record = decentral.Record(count=1, evaluate=False)
-        result = decentral.simulate(quadratic, ring, algorithm, protocol, stop=Gradients(N), record=record)
+        result = decentral.simulate(
+            quadratic, ring, algorithm, protocol, stop=StopAtGradients(N), record=record
+        )
         return result.summary()["optimizer"]["share_of_gradient"]
 
     share = 2 * cost.learned(4).flops / product_flops(quadratic)

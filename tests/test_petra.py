@@ -12,9 +12,9 @@ import decentral
 from decentral import PETRA, Pipeline, Record, problem, replay, simulate, topology
 from decentral.algorithm.pipeline import VARIANTS
 from decentral.errors import InvalidInput
-from decentral.protocol import Gradients, Time
-from decentral.simulation.environment import network_of
-from decentral.simulation.outcome import Outcome
+from decentral.protocol import StopAtGradients, StopAtTime
+from decentral.simulation.environment import environment_of
+from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 
@@ -44,7 +44,7 @@ def float64():
 def timeline(task, protocol, stop, *, algorithm=None, graph=None, seed=0, cluster=None):
     algorithm = PETRA(optimizer=SGD) if algorithm is None else algorithm
     graph = topology.named("path", n=task.n_workers) if graph is None else graph
-    return protocol.timeline(network_of(protocol, graph, algorithm, task, cluster), stop, seed)
+    return protocol.timeline(environment_of(protocol, graph, algorithm, task, cluster), stop, seed)
 
 
 def model(state, index=0):
@@ -57,7 +57,7 @@ def parameters(result):
 
 def every_tick(protocol, algorithm):
     task = problem_of(RECORDED)
-    trace = timeline(task, protocol, Time(float(TICKS)), algorithm=algorithm)
+    trace = timeline(task, protocol, StopAtTime(float(TICKS)), algorithm=algorithm)
     record = Record(times_s=tuple(map(float, range(TICKS + 1))), states=True, evaluate=False)
     return replay(trace, task, algorithm, record=record)
 
@@ -77,7 +77,7 @@ def test_one_batch_at_a_time_is_the_authors_backpropagation(variant, accumulate)
     """Nothing is late then, whatever is kept."""
     task = problem_of(RECORDED)
     algorithm = PETRA(optimizer=NESTEROV, accumulate=accumulate, variant=variant)
-    trace = timeline(task, ONE_BY_ONE, Gradients(TICKS), algorithm=algorithm)
+    trace = timeline(task, ONE_BY_ONE, StopAtGradients(TICKS), algorithm=algorithm)
     # A batch is done when it has come back to the first stage.
     first = [op.name for op in trace.ops].index("backward:stem")
     done = 1 + np.flatnonzero(trace.op == first)
@@ -119,7 +119,7 @@ def test_gradients_of_a_small_step_are_those_of_backpropagation_up_to_the_step()
 
     def moved(rate, protocol):
         algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": rate})
-        trace = timeline(task, protocol, Gradients(12), algorithm=algorithm)
+        trace = timeline(task, protocol, StopAtGradients(12), algorithm=algorithm)
         # Twelve batches have passed every stage: nothing is left on the way but what never came back.
         final = replay(trace, task, algorithm, record=Record(count=1, evaluate=False)).final
         return pack(model(final), RECORDED)
@@ -145,8 +145,8 @@ def test_a_flush_is_one_step_of_the_mean_gradient(schedule):
     task = small(4)
     algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": 0.1}, accumulate=3)
     protocol = Pipeline(schedule=schedule, micro_batches=3)
-    trace = timeline(task, protocol, Gradients(9), algorithm=algorithm, seed=5)
-    trace = timeline(task, protocol, Time(1.001 * trace.horizon_s * 4 / 3), algorithm=algorithm, seed=5)
+    trace = timeline(task, protocol, StopAtGradients(9), algorithm=algorithm, seed=5)
+    trace = timeline(task, protocol, StopAtTime(1.001 * trace.horizon_s * 4 / 3), algorithm=algorithm, seed=5)
     last = np.flatnonzero(trace.op == [op.name for op in trace.ops].index("backward:stem"))[[2, 5, 8]]
     record = Record(events=(0, *(1 + last).tolist()), states=True, evaluate=False)
     states = replay(trace, task, algorithm, record=record).states
@@ -170,7 +170,7 @@ def test_two_pipelines_that_gossip():
     start = jax.tree.map(lambda leaf: rng.standard_normal((8, *leaf.shape)), task.initial(jax.random.key(0)))
     record = Record(count=4, states=True, evaluate=False)
     run = simulate(
-        task, graph, still, Pipeline(gossip_every=2), stop=Gradients(40), record=record, initial=start
+        task, graph, still, Pipeline(gossip_every=2), stop=StopAtGradients(40), record=record, initial=start
     )
     first, *_, last = (jax.tree.leaves({k: s.x for k, s in state.items()}) for state in run.states)
     for before, after in zip(first, last, strict=True):
@@ -178,7 +178,7 @@ def test_two_pipelines_that_gossip():
     assert run.metrics["consensus_distance"][0, 0] > 1
     assert run.metrics["consensus_distance"][0, -1] < 1e-12
     assert run.metrics["exchanges"][0, -1] > 0
-    alone = simulate(task, graph, still, Pipeline(), stop=Gradients(40), record=record, initial=start)
+    alone = simulate(task, graph, still, Pipeline(), stop=StopAtGradients(40), record=record, initial=start)
     assert alone.metrics["consensus_distance"][0, -1] == alone.metrics["consensus_distance"][0, 0]
 
 
@@ -186,7 +186,7 @@ def test_each_pipeline_has_data_of_its_own():
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
     algorithm = PETRA(optimizer=SGD)
     record = Record(count=2, states=True)
-    both = simulate(task, graph, algorithm, Pipeline(), stop=Gradients(30), seeds=2, record=record)
+    both = simulate(task, graph, algorithm, Pipeline(), stop=StopAtGradients(30), seeds=2, record=record)
     weights = both.states[-1]["block"].x["weight"]  # (seeds x pipelines, blocks, ...)
     assert weights.shape[:2] == (4, 2)
     assert len(np.unique(weights[:, 0, 0, 0])) == 4
@@ -196,7 +196,7 @@ def test_axes_of_a_pipeline():
     """Samples, updates, messages and bytes, as counted by hand: two pipelines, J = 4, k = 2, five batches each."""
     task = small(8, dtype="float32")
     algorithm = PETRA(optimizer=SGD, accumulate=2)
-    trace = timeline(task, LOCK_STEP, Gradients(10), algorithm=algorithm)
+    trace = timeline(task, LOCK_STEP, StopAtGradients(10), algorithm=algorithm)
     run = replay(trace, task, algorithm, record=Record(count=1))
     assert run.metrics["gradients"][0, -1] == 10
     assert run.metrics["samples"][0, -1] == 80
@@ -212,8 +212,8 @@ def test_axes_of_a_pipeline():
 def test_memory_of_each_stage():
     """J = 4 in lock-step: parameters and momentum twice, the samples of the stem not at all, what lies between two stages."""
     task = small(4, dtype="float32")
-    trace = timeline(task, LOCK_STEP, Gradients(20))
-    constants = Outcome(Simulation(replay_setup(trace, task, PETRA(optimizer=SGD)))).result().constants
+    trace = timeline(task, LOCK_STEP, StopAtGradients(20))
+    constants = RunOutcome(Simulation(replay_setup(trace, task, PETRA(optimizer=SGD)))).result().info
     (held,) = constants["memory_bytes"]["stages"]
     parameters = [(16 + 1) * 8, (4 + 1) * 4, (4 + 1) * 4, (8 + 1) * 10]
     token = 2 * 8 * 4 * 4
@@ -226,7 +226,7 @@ def test_memory_of_each_stage():
 def test_what_a_variant_keeps(variant):
     """Memory is what lies in the stashes: nothing for PETRA's reversible stages."""
     task = small(4)
-    trace = timeline(task, LOCK_STEP, Gradients(20))
+    trace = timeline(task, LOCK_STEP, StopAtGradients(20))
     simulation = Simulation(replay_setup(trace, task, PETRA(optimizer=SGD, variant=variant)))
     kept = {
         kind: sum(leaf.nbytes for leaf in jax.tree.leaves(simulation.banks[f"stash:{kind}"]))
@@ -249,11 +249,11 @@ def test_other_models(name):
     task = getattr(problem, name)(stages, pipeline=True, batch_size=4, dtype="float64", **arguments)
     # Not Adam: it divides by how large a gradient is, and a bias before a batch norm has one that is rounding alone.
     algorithm = PETRA(optimizer=SGD)
-    trace = timeline(task, Pipeline(), Gradients(25), algorithm=algorithm)
+    trace = timeline(task, Pipeline(), StopAtGradients(25), algorithm=algorithm)
     record = Record(count=1, evaluate=False)
     rows, eager = (
         replay(trace, task, algorithm, record=record, executor=executor).final
-        for executor in ("rows", "eager")
+        for executor in ("batched", "eager")
     )
     for a, b in zip(jax.tree.leaves(rows), jax.tree.leaves(eager), strict=True):
         np.testing.assert_allclose(a, b, rtol=0, atol=1e-10)
@@ -289,7 +289,7 @@ def test_what_does_not_fit_together():
         simulate(small(4), graph, algorithm, Pipeline(schedule="1f1b", micro_batches=4), stop=20.0)
     with pytest.raises(InvalidInput, match="learning_rate"):
         simulate(small(4), graph, PETRA(), Pipeline(), stop=20.0)
-    trace = timeline(small(4), Pipeline(), Gradients(4))
+    trace = timeline(small(4), Pipeline(), StopAtGradients(4))
     wider = reversible_mlp(4, stages=4, hidden=8, batch_size=8)
     for other in (wider, problem.mlp(4, hidden=(4,), pipeline=True, batch_size=4)):
         with pytest.raises(InvalidInput, match=r"trace: got .a trace of forward:stem"):

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from decentral import InvalidInput
 from decentral.analysis import pipeline as says
-from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilisation
+from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
 from decentral.cost.pipeline import bubble_s
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure
-from decentral.protocol import PROTOCOLS, Demand, Gradients, Pipeline, Poisson, Time
+from decentral.protocol import PROTOCOLS, Pipeline, Poisson, Requirements, StopAtGradients, StopAtTime
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import LogNormal
 from decentral.topology import DirectedTopology, Topology, named
@@ -30,15 +30,15 @@ def shapes(stages):
     return (StageShape("stem", "", "x"), *blocks, StageShape("head", "x", ""))
 
 
-def demand(stages, **sizes):
-    return Demand(meetings=("stages",), stages=shapes(stages), **sizes)
+def requirements(stages, **sizes):
+    return Requirements(patterns=("stages",), stages=shapes(stages), **sizes)
 
 
 def run(protocol, stages, stop, pipelines=1, cluster=None, seed=0, **sizes):
     topology = named("pipelines", n=stages * pipelines, stages=stages)
-    wanted = demand(stages, local_steps=protocol.micro_batches or 1, **sizes)
-    network = protocol.network(topology, wanted, cluster)
-    trace = protocol.timeline(network, Time(stop) if isinstance(stop, float) else stop, seed)
+    wanted = requirements(stages, local_steps=protocol.micro_batches or 1, **sizes)
+    environment = protocol.environment(topology, wanted, cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return trace
 
@@ -87,7 +87,7 @@ def test_p3_p5_updates_between_the_passes_of_a_batch_and_batches_in_flight(stage
 
 @pytest.mark.parametrize("stages", DEPTHS)
 def test_p4_rate_against_backprop(stages):
-    stop = Gradients(12 * stages)
+    stop = StopAtGradients(12 * stages)
     rate = steady_rate(run(Pipeline(), stages, stop))
     one_by_one = steady_rate(run(Pipeline(schedule="backprop"), stages, stop))
     reversible = steady_rate(run(Pipeline(schedule="backprop", reconstruct=1.0), stages, stop))
@@ -100,7 +100,7 @@ def test_p4_rate_against_backprop(stages):
 
 @pytest.mark.parametrize("stages", DEPTHS)
 def test_p4_one_stream_and_a_window_of_j(stages):
-    stop = Gradients(12 * stages)
+    stop = StopAtGradients(12 * stages)
     shared = steady_rate(run(Pipeline(streams=1), stages, stop))
     # measured over a run: .250-.254
     assert shared == pytest.approx(1 / 4, rel=1e-12)  # forward, backward and reconstruction
@@ -113,7 +113,7 @@ def test_p4_one_stream_and_a_window_of_j(stages):
 
 @pytest.mark.parametrize(("stages", "delay"), list(zip(DEPTHS, (41, 84, 169, 340, 681), strict=True)))
 def test_p4_without_a_window_delays_grow_and_the_rate_does_not(stages, delay):
-    trace = run(Pipeline(window="unlimited"), stages, Gradients(65 * stages))
+    trace = run(Pipeline(window="unlimited"), stages, StopAtGradients(65 * stages))
     assert steady_rate(trace) == pytest.approx(1 / 3, rel=1e-12)
     late = says.delays(trace)
 
@@ -129,17 +129,19 @@ def test_p4_without_a_window_delays_grow_and_the_rate_does_not(stages, delay):
 def test_p4_latency(latency_s, rate):
     """Beyond 45 = 31 + 14 c units of a batch's way the window of 15 is what limits: 15 / (31 + 14 c)."""
     cluster = Cluster(links=Links(latency_s=latency_s))
-    trace = run(Pipeline(), 8, Gradients(480), cluster=cluster)
+    trace = run(Pipeline(), 8, StopAtGradients(480), cluster=cluster)
     assert steady_rate(trace, 15) == pytest.approx(min(1 / 3, 15 / (31 + 14 * latency_s)), rel=1e-12)
     turns = trace.time_s[rows(trace, "turn")]
     assert 320 / (turns[-1] - turns[160]) == pytest.approx(rate, abs=2e-3)
-    assert steady_rate(run(Pipeline(window=40), 8, Gradients(480), cluster=cluster)) == pytest.approx(1 / 3)
+    assert steady_rate(run(Pipeline(window=40), 8, StopAtGradients(480), cluster=cluster)) == pytest.approx(
+        1 / 3
+    )
 
 
 @pytest.mark.parametrize("slow", [0, 3, 7])
 def test_p4_the_slowest_stage_sets_the_rate(slow):
     speeds = tuple(0.5 if j == slow else 1.0 for j in range(8))
-    trace = run(Pipeline(), 8, Gradients(240), cluster=Cluster(speeds=speeds))
+    trace = run(Pipeline(), 8, StopAtGradients(240), cluster=Cluster(speeds=speeds))
     assert steady_rate(trace) == pytest.approx(1 / 6, rel=1e-12)
 
 
@@ -152,7 +154,7 @@ def test_flushes_have_the_bubble_of_the_papers(schedule, stages, micro_batches):
     assert len(rows(trace, "turn")) == 4 * micro_batches
     assert trace.time_s[rows(trace, "backward")[-1]] == 4 * flush_s
     idle_s = bubble_s(schedule, micro_batches, stages, 1.0, 2.0)
-    assert utilisation(trace).idle_share == pytest.approx(idle_s / flush_s, rel=1e-9)
+    assert utilization(trace).idle_share == pytest.approx(idle_s / flush_s, rel=1e-9)
     assert (says.delays(trace, k=micro_batches).updates == 0).all()
     most = says.in_flight(trace).batches[0]
     j = np.arange(stages - 1)
@@ -166,7 +168,7 @@ def test_gpipe_goes_forward_with_a_whole_flush_first():
     """Also where stages wait for a slow first one, which in 1f1b they would spend going backward."""
     cluster = Cluster(speeds=(0.1, 1.0, 1.0, 1.0))
     for schedule, most in (("gpipe", [5, 5, 5, 1]), ("1f1b", [4, 1, 1, 1])):
-        trace = run(Pipeline(schedule=schedule, micro_batches=5), 4, Gradients(20), cluster=cluster)
+        trace = run(Pipeline(schedule=schedule, micro_batches=5), 4, StopAtGradients(20), cluster=cluster)
         assert says.in_flight(trace).batches[0].tolist() == most
 
 
@@ -180,15 +182,15 @@ def test_expected_rate_is_what_comes_about():
         (Pipeline(schedule="gpipe", micro_batches=4), 4),
         (Pipeline(schedule="1f1b", micro_batches=6), 6),
     ):
-        trace = run(protocol, 5, Gradients(240), pipelines=2)
+        trace = run(protocol, 5, StopAtGradients(240), pipelines=2)
         for worker in (4, 9):
             mine = rows(trace, "turn")[trace.operands[rows(trace, "turn"), 0] == worker]
             assert trace.time_s[mine[60 + cycle]] - trace.time_s[mine[60]] == pytest.approx(
                 cycle / protocol.batches_per_unit(5)
             )
-        wanted = demand(5, local_steps=protocol.micro_batches or 1)
-        network = protocol.network(named("pipelines", n=10, stages=5), wanted)
-        assert network.gradients_per_s * 5 == pytest.approx(protocol.batches_per_unit(5))
+        wanted = requirements(5, local_steps=protocol.micro_batches or 1)
+        environment = protocol.environment(named("pipelines", n=10, stages=5), wanted)
+        assert environment.gradients_per_s * 5 == pytest.approx(protocol.batches_per_unit(5))
 
 
 # -- what every timeline keeps to --------------------------------------------------------------------------------------
@@ -235,7 +237,7 @@ def occupied(trace, stages, worker):
 def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
     """Slots open once and close once; batches keep their order; no stream does two things; nothing comes before it was sent."""
     cluster = Cluster(LogNormal(1.0, 0.5), links, speed_sigma=0.3)
-    trace = run(protocol, stages, 60.0, pipelines, cluster, seed, token_bytes=((20, 40),) * (stages - 1))
+    trace = run(protocol, stages, 60.0, pipelines, cluster, seed, activation_bytes=((20, 40),) * (stages - 1))
     open_slots = set()
     for code, operands in zip(trace.op, trace.operands, strict=True):
         for operand, number in zip(trace.ops[code].operands, operands, strict=False):
@@ -289,7 +291,7 @@ def test_a_longer_run_begins_like_a_shorter_one():
     cluster = Cluster(LogNormal(1.0, 0.5))
     short, long = (run(Pipeline(gossip_every=2), 4, stop, 2, cluster) for stop in (50.0, 200.0))
     np.testing.assert_array_equal(short.operands, long.operands[: len(short)])
-    counted = run(Pipeline(gossip_every=2), 4, Gradients(30), 2, cluster)
+    counted = run(Pipeline(gossip_every=2), 4, StopAtGradients(30), 2, cluster)
     assert counted.gradients_of_events.sum() == 30
     assert counted.ops[counted.op[-1]].instruction == "turn"
     np.testing.assert_array_equal(counted.operands, long.operands[: len(counted)])
@@ -317,7 +319,7 @@ def test_two_pipelines_are_two_of_one_and_gossip_joins_equal_stages():
     assert first_stages[:4].tolist() == [1, 3, 1, 3]  # in turn: the same kind's element of pipelines 1 and 3
     assert len(events) == sum((gossip.operands[back, 0] == w).sum() // 5 for w in range(16))
     assert Pipeline(gossip_every=5).events_per_gradient(
-        Pipeline().network(named("pipelines", n=16, stages=4), demand(4))
+        Pipeline().environment(named("pipelines", n=16, stages=4), requirements(4))
     ) == pytest.approx(len(gossip) / len(rows(gossip, "turn")), rel=0.05)
 
 
@@ -339,8 +341,8 @@ def test_who_met_is_read_off_the_trace():
             ends = trace.ends_of_exchanges(np.flatnonzero(trace.op == code))
             assert (ends[:, 0] != ends[:, 1]).all()
             np.testing.assert_array_equal(ends[:, 0] % 4, ends[:, 1] % 4)
-    assert trace.realised_rates()["exchange"] == pytest.approx(2 * len(events) / 12 / trace.horizon_s)
-    assert run(Pipeline(), 4, 200.0, 3).realised_rates()["exchange"] == 0
+    assert trace.realized_rates()["exchange"] == pytest.approx(2 * len(events) / 12 / trace.horizon_s)
+    assert run(Pipeline(), 4, 200.0, 3).realized_rates()["exchange"] == 0
 
 
 def test_a_slow_link_sets_the_rate():
@@ -348,7 +350,7 @@ def test_a_slow_link_sets_the_rate():
     cluster = Cluster(links=Links(nic_bytes_per_s=10.0))
     for down, each_s in ((0, 4.0), (1, 4.2)):
         tokens = ((10, down), (40, down), (10, down))
-        trace = run(Pipeline(window=20), 4, Gradients(100), cluster=cluster, token_bytes=tokens)
+        trace = run(Pipeline(window=20), 4, StopAtGradients(100), cluster=cluster, activation_bytes=tokens)
         assert steady_rate(trace) == pytest.approx(1 / each_s, rel=1e-6)
 
 
@@ -383,17 +385,19 @@ def test_bad_arguments(arguments, words):
 def test_networks_that_hold_no_pipeline():
     def refused(words, topology, wanted=None, cluster=None):
         with pytest.raises(InvalidInput, match=words):
-            Pipeline().network(topology, wanted or demand(4), cluster)
+            Pipeline().environment(topology, wanted or requirements(4), cluster)
 
     refused("topology.n: got 6; allowed: a multiple of the 4 stages", named("path", n=6))
     refused("no edge between 1 and 2, which hold stages 1 and 2", named("star", n=4))
     refused("undirected", DirectedTopology("ring", 4, np.array([[0, 1], [1, 2], [2, 3], [3, 0]])))
     refused("cluster.faults", named("path", n=4), cluster=Cluster(faults=Faults(loss=0.1)))
-    refused("protocol: got 'pipeline'", named("path", n=4), Demand())
+    refused("protocol: got 'pipeline'", named("path", n=4), Requirements())
     with pytest.raises(
         InvalidInput, match="micro_batches: got 4; allowed: 2, the algorithm's batches to an update"
     ):
-        Pipeline(schedule="1f1b", micro_batches=4).network(named("path", n=4), demand(4, local_steps=2))
+        Pipeline(schedule="1f1b", micro_batches=4).environment(
+            named("path", n=4), requirements(4, local_steps=2)
+        )
     for stages, words in (
         ((("a", "", ""),), "1 stages"),
         ((("a", "", "x"), ("b", "y", "")), r"stages\[1\].takes: got 'y'"),
@@ -404,7 +408,7 @@ def test_networks_that_hold_no_pipeline():
         refused(
             words,
             named("path", n=4),
-            Demand(meetings=("stages",), stages=tuple(StageShape(*s) for s in stages)),
+            Requirements(patterns=("stages",), stages=tuple(StageShape(*s) for s in stages)),
         )
 
 
@@ -450,7 +454,7 @@ def test_what_people_see_of_a_pipeline():
     """In lock-step: staleness as the delays, the middle stages always busy, a message along each link per batch."""
     trace = run(LOCKSTEP, 4, 40.0)
     assert sorted(set(staleness(trace).updates.tolist())) == [0, 1, 2, 3, 4, 5, 6]
-    busy_s = utilisation(trace).compute_s
+    busy_s = utilization(trace).compute_s
     # each begins a tick after the one before, and then never stops
     assert busy_s.tolist() == [
         40,
@@ -480,13 +484,13 @@ def test_two_seeds_in_one_trace():
     for index, trace in enumerate(traces):
         one = both.replica(index)
         assert (says.delays(one).steady() == says.delays(trace).steady()).all()
-        assert (says.in_flight(one).tokens == says.in_flight(trace).tokens).all()
+        assert (says.in_flight(one).activations == says.in_flight(trace).activations).all()
     with pytest.raises(InvalidInput, match="2 replicas"):
         says.delays(both)
     early = run(Pipeline(), 8, 5.0)  # no batch has come to the last stage
-    assert not says.in_flight(early).cotokens.any()
+    assert not says.in_flight(early).activation_gradients.any()
     assert trace_table({"early": early}).splitlines()[-1].split()[:3] == ["8", "-", "-"]
-    gossip = Poisson().timeline(Poisson().network(named("ring", n=4), Demand()), Time(5.0), 0)
+    gossip = Poisson().timeline(Poisson().environment(named("ring", n=4), Requirements()), StopAtTime(5.0), 0)
     with pytest.raises(InvalidInput, match="no turn"):
         says.in_flight(gossip)
 
@@ -495,9 +499,11 @@ def test_errors_go_to_forty_stages_at_once():
     """The last stage sends more messages at one instant than a node of most protocols does."""
     pipeline = named("pipelines", n=40, stages=40, broadcast=True)
     kinds = StageShape("stem", "", "x"), *[StageShape("block", "x", "x")] * 38, StageShape("head", "x", "")
-    demand = Demand(meetings=("feedback",), stages=kinds, token_bytes=((8, 8),) * 39, error_bytes=8)
+    requirements = Requirements(
+        patterns=("feedback",), stages=kinds, activation_bytes=((8, 8),) * 39, error_bytes=8
+    )
     protocol = Pipeline("dfa")
-    trace = protocol.timeline(protocol.network(pipeline, demand), Time(200.0), 0)
+    trace = protocol.timeline(protocol.environment(pipeline, requirements), StopAtTime(200.0), 0)
     trace.validate()
     updates = [code for code, op in enumerate(trace.ops) if op.name.startswith("update")]
     done = np.bincount(trace.operands[np.isin(trace.op, updates), 0], minlength=40)

@@ -6,22 +6,24 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import AllReduce, Cluster, Faults, Federated, InvalidInput, Links, Server, Time
-from decentral.protocol import Demand
+from decentral import AllReduce, Cluster, Faults, Federated, InvalidInput, Links, Server, StopAtTime
+from decentral.protocol import Requirements
 from decentral.timing import NodeLinks, TableLinks, cluster_from
 from decentral.topology import named
 
 TABLE = ((0.0, 0.1, 0.4), (0.1, 0.0, 0.2), (0.4, 0.2, 0.0))
 
 
-def network_of(protocol, cluster, n):
-    demand = Demand(meetings=(protocol.meets,), message_bytes=100, reply_bytes=100, model_bytes=100)
-    return protocol.network(named("complete", n=n), demand, cluster)
+def environment_of(protocol, cluster, n):
+    requirements = Requirements(
+        patterns=(protocol.pattern,), message_bytes=100, reply_bytes=100, model_bytes=100
+    )
+    return protocol.environment(named("complete", n=n), requirements, cluster)
 
 
 def events(protocol, cluster, n, op, stop_s=5.0):
     """Return the times, operands and durations of the events of one op."""
-    trace = protocol.timeline(network_of(protocol, cluster, n), Time(stop_s), 0)
+    trace = protocol.timeline(environment_of(protocol, cluster, n), StopAtTime(stop_s), 0)
     mine = trace.op == [each.name for each in trace.ops].index(op)
     return trace.time_s[mine], trace.operands[mine], trace.duration_s[mine]
 
@@ -53,7 +55,10 @@ def regions_of(links, n, regions):
     ],
 )
 def test_sites(links, n, sites):
-    assert network_of(Server(), Cluster(links=links), n).cluster.links.site_of(np.arange(n)).tolist() == sites
+    assert (
+        environment_of(Server(), Cluster(links=links), n).cluster.links.site_of(np.arange(n)).tolist()
+        == sites
+    )
 
 
 @pytest.mark.parametrize(
@@ -151,11 +156,14 @@ class TestServers:
         ),
         (lambda: Cluster(server_nic_bytes_per_s=0.0), "server_nic_bytes_per_s"),
         (
-            lambda: network_of(Server(), Cluster(links=NodeLinks(placement=(0, 1))), 3),
+            lambda: environment_of(Server(), Cluster(links=NodeLinks(placement=(0, 1))), 3),
             "length 2.*each of the 3 workers",
         ),
-        (lambda: network_of(Server(), Cluster(server_site=1), 3), "server_site.*from 0 to 0"),
-        (lambda: network_of(Federated(), Cluster(links=TableLinks(TABLE), server_site=3), 3), "from 0 to 2"),
+        (lambda: environment_of(Server(), Cluster(server_site=1), 3), "server_site.*from 0 to 0"),
+        (
+            lambda: environment_of(Federated(), Cluster(links=TableLinks(TABLE), server_site=3), 3),
+            "from 0 to 2",
+        ),
         (lambda: regions_of(NodeLinks(2), 6, 4), "protocol.regions.*at 3 sites"),
         (lambda: regions_of(NodeLinks(placement=(0, 1, 1, 1)), 4, 4), "protocol.regions.*at 2 sites"),
     ],

@@ -14,10 +14,10 @@ from decentral.apps.planner.question import SMALL, ask
 from decentral.apps.planner.race import Finalist, Race, leaders
 from decentral.apps.planner.trials import Trial
 from decentral.cli.main import main
-from decentral.cost.cluster_config import projected
-from decentral.cost.config import load_plan, model_from
+from decentral.cost.cluster_config import cost_model_cluster
+from decentral.cost.config import load_scenario, model_from
 from decentral.problem import Quadratic
-from decentral.runner.executors import executor_from
+from decentral.runner.launchers import launcher_from
 from decentral.runner.run import checked_setups
 from decentral.spec.spec import validate
 from decentral.timing.compute import Constant
@@ -39,17 +39,17 @@ def test_a_gradient_takes_what_a_projection_of_one_worker_says():
         "cluster": machine,
         "parallelism": layout | {"dp": 8, "global_batch": 64},
     }
-    cluster = projected("jean_zay_a100", "1b", 64, parallelism=layout)
+    cluster = cost_model_cluster("jean_zay_a100", "1b", 64, parallelism=layout)
     assert (cluster.workers, cluster.devices) == (4, 8)
-    assert cluster.compute.mean_s == pytest.approx(load_plan(tables).projections()[0].step_s, rel=1e-3)
-    assert projected("jean_zay_a100", "1b", 64).compute.mean_s <= cluster.compute.mean_s
+    assert cluster.compute.mean_s == pytest.approx(load_scenario(tables).estimates()[0].step_s, rel=1e-3)
+    assert cost_model_cluster("jean_zay_a100", "1b", 64).compute.mean_s <= cluster.compute.mean_s
 
 
 @pytest.mark.parametrize(
     ("compressor", "bytes_each", "passes"), [(None, 2, 2 * 7 / 8), ("int8", 1, 2 * 7 / 8)]
 )
 def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, bytes_each, passes):
-    cluster = projected("a40_25gbe", "1b", 64, step_sigma=0.0)
+    cluster = cost_model_cluster("a40_25gbe", "1b", 64, step_sigma=0.0)
     algorithm, size = d.DiLoCo(ADAM, local_steps=5, compressor=compressor), bytes_each * cluster.parameters
     round_s = 5 * cluster.compute.mean_s + passes * size / 3.125e9
     result = d.simulate(
@@ -63,7 +63,7 @@ def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, byt
     assert result.trace.time_s[-1] == pytest.approx(10 * round_s, rel=1e-4)
     assert result.metrics["bytes"][0, -1] == pytest.approx(10 * 8 * passes * size, rel=1e-4)
     assert result.metrics["loss"][0, -1] < result.metrics["loss"][0, 0] / 2
-    cost = result.constants["cost"]
+    cost = result.info["cost"]
     assert cost["tokens"] == 50 * 8 * 64 * 2048
     assert cost["waiting"] == pytest.approx(1 - 5 * cluster.compute.mean_s / round_s, abs=1e-3)
     assert cost["device_hours"] == pytest.approx(32 * 10.001 * round_s / 3600)
@@ -120,7 +120,7 @@ def test_with_a_slow_worker_a_method_that_dropped_out_overtakes_those_that_wait(
     both = {
         one: estimate(question, one) for one in candidates(4, ["all_reduce", "gossip:1:ring:plain"], [1.0])
     }
-    with executor_from("inline", Path()) as where:
+    with launcher_from("inline", Path()) as where:
         race = Race(question, where, print, progress=False)
         worse = race.what_if([one for one in race.run(both, named=True) if one.candidate.waits])
     (waiting,), others_s = worse["one worker half as fast"]
@@ -178,7 +178,7 @@ def test_on_a_slow_network_diloco_beats_all_reduce_and_its_spec_runs(tmp_path, c
     assert all_reduce["what_if_s"]["half the bandwidth"] / all_reduce["seconds"] == pytest.approx(
         1 + all_reduce["waiting"], rel=0.05
     )
-    cost = d.run(tmp_path / "winner.toml", out=tmp_path / "winner")["diloco"].constants["cost"]
+    cost = d.run(tmp_path / "winner.toml", out=tmp_path / "winner")["diloco"].info["cost"]
     assert cost["device_hours"] == pytest.approx(diloco["device_hours"], rel=0.01)
     assert cost["tokens"] == pytest.approx(diloco["tokens"], rel=0.05)
     assert main(words.split()) == 2  # nothing is overwritten

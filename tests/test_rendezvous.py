@@ -10,12 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import decentral
-from decentral.engine.plan import make_plan
+from decentral.engine.batching import make_plan
 from decentral.errors import InvalidInput, RunFailed
-from decentral.protocol.base import Demand, Gradients, Time
+from decentral.protocol.base import Requirements, StopAtGradients, StopAtTime
 from decentral.protocol.rendezvous import Rendezvous, poisson_counts
 from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, Exponential, LogNormal, Recorded
+from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.topology import Topology, named, named_directed
 
 QUARTER = Links(latency_s=0.25)
@@ -24,9 +24,11 @@ QUARTER = Links(latency_s=0.25)
 # -- helpers, for test_mailbox too -------------------------------------------------------------------------------------
 
 
-def timeline(protocol, topology, cluster, stop, seed=0, **demand):
-    stop = Time(float(stop)) if isinstance(stop, int | float) else stop
-    return protocol.timeline(protocol.network(topology, Demand(**demand), cluster), stop, seed)
+def timeline(protocol, topology, cluster, stop, seed=0, **requirements):
+    stop = StopAtTime(float(stop)) if isinstance(stop, int | float) else stop
+    return protocol.timeline(
+        protocol.environment(topology, Requirements(**requirements), cluster), stop, seed
+    )
 
 
 def rows(trace, *names):
@@ -262,8 +264,8 @@ def test_workers_of_a_node_share_its_nic():
 def test_every_worker_meets_so_often(count, rate):
     cluster = Cluster(compute=LogNormal(1.0, 0.2), links=Links(latency_s=0.02))
     trace = timeline(Rendezvous(rate, count), named("ring", n=32), cluster, 500)
-    realised = trace.realised_rates()
-    assert realised["exchange"] / realised["gradient"] == pytest.approx(rate, rel=0.04)
+    realized = trace.realized_rates()
+    assert realized["exchange"] / realized["gradient"] == pytest.approx(rate, rel=0.04)
     # Poisson(0.5) and so on: the number owed after each gradient is what a tape says, whatever else happens
     assert trace.gradients_of_workers.min() > 450
 
@@ -276,14 +278,16 @@ def test_large_poisson_numbers():
 
 def test_the_algorithm_may_ask_for_its_rate():
     protocol, topology = Rendezvous(None), named("ring", n=8)
-    network = protocol.network(topology, Demand(exchanges_per_s=2.5), Cluster(compute=Constant(0.1)))
-    assert network.topology.rate == pytest.approx(2.5)
-    assert (network.gradients_per_s, network.time_unit_s) == (pytest.approx(10), pytest.approx(0.1))
-    trace = protocol.timeline(network, Time(50.0), 1)
-    rates = trace.realised_rates()
+    environment = protocol.environment(
+        topology, Requirements(exchanges_per_time_unit=2.5), Cluster(compute=Constant(0.1))
+    )
+    assert environment.topology.rate == pytest.approx(2.5)
+    assert (environment.gradients_per_s, environment.time_unit_s) == (pytest.approx(10), pytest.approx(0.1))
+    trace = protocol.timeline(environment, StopAtTime(50.0), 1)
+    rates = trace.realized_rates()
     assert rates["exchange"] == pytest.approx(25, rel=0.04)
     per_gradient = len(trace) / trace.counts["gradient_commit"]
-    assert per_gradient == pytest.approx(protocol.events_per_gradient(network), rel=0.04)
+    assert per_gradient == pytest.approx(protocol.events_per_gradient(environment), rel=0.04)
 
 
 @pytest.mark.parametrize(("kind", "at_once"), [("star", 1), ("ring", 5), ("complete", 5)])
@@ -387,9 +391,9 @@ def test_bad_arguments():
         with pytest.raises(InvalidInput, match=next(iter(arguments))):
             Rendezvous(**arguments)
     with pytest.raises(InvalidInput, match="undirected"):
-        Rendezvous().network(named_directed("directed_ring", n=4), Demand())
+        Rendezvous().environment(named_directed("directed_ring", n=4), Requirements())
     with pytest.raises(InvalidInput, match="rendezvous"):
-        Rendezvous().network(named("ring", n=4), Demand(meetings=("average",)))
+        Rendezvous().environment(named("ring", n=4), Requirements(patterns=("average",)))
 
 
 # -- properties --------------------------------------------------------------------------------------------------------
@@ -463,7 +467,7 @@ def test_whatever_the_cluster(data):
 
 def test_a_stop_by_gradients():
     protocol, topology, cluster = Rendezvous(), named("ring", n=6), Cluster(links=QUARTER)
-    trace = timeline(protocol, topology, cluster, Gradients(100))
+    trace = timeline(protocol, topology, cluster, StopAtGradients(100))
     assert trace.counts["gradient_commit"] == 100
     assert trace.ops[trace.op[-1]].name == "gradient_commit"
     longer = timeline(protocol, topology, cluster, 60)
@@ -522,7 +526,7 @@ def in_quarters(topology, compute, latency, owes, until):
 def test_first_come_first_served(kind, n, owes):
     """Against the rules written down plainly, with many ties; dense graphs are searched another way than sparse ones."""
     log = tuple(tuple(float((3 * k * k + 5 * w) % 7 + 1) / 4 for w in range(n)) for k in range(11))
-    cluster = Cluster(compute=Recorded(values=log), links=QUARTER)
+    cluster = Cluster(compute=RecordedTimes(values=log), links=QUARTER)
     topology = named(kind, n=n)
     trace = timeline(Rendezvous(float(owes), "fixed", pairing="released"), topology, cluster, 30)
     starts = [(4 * row[0], *row[2:4]) for row in rows(trace, "exchange_start")]

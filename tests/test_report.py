@@ -17,15 +17,15 @@ from decentral.apps.report.document import report
 from decentral.cli.main import main
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
-from decentral.protocol import Network, Poisson, Time
+from decentral.protocol import Environment, Poisson, StopAtTime
 from decentral.results.folder import write_arrays, write_json
 
 NASTY = "</script><script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>\"'&"
 
 
 def trace_of(n=6, seeds=(0, 1, 2), horizon_s=20.0):
-    network = Network(topology.named("ring", n=n))
-    return merge([Poisson().timeline(network, Time(horizon_s), seed) for seed in seeds])
+    environment = Environment(topology.named("ring", n=n))
+    return merge([Poisson().timeline(environment, StopAtTime(horizon_s), seed) for seed in seeds])
 
 
 def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a run", seeds=3, records=12):

@@ -28,25 +28,34 @@ from decentral import (
     simulate,
 )
 from decentral.algorithm import ALGORITHMS
-from decentral.engine.plan import make_plan
+from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
 from decentral.problem import Quadratic
-from decentral.protocol import Demand, Federated, Gradients, Mailbox, Network, Overlapped, Pipeline, Time
+from decentral.protocol import (
+    Environment,
+    Federated,
+    Mailbox,
+    Overlapped,
+    Pipeline,
+    Requirements,
+    StopAtGradients,
+    StopAtTime,
+)
 from decentral.protocol.rounds import Rounds
 from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, Exponential, LogNormal, Recorded
+from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.topology import SCHEDULES, Schedule, Topology, named, named_directed
 
-MEETINGS = ("mix", "average", "exchange", "pairs")
+COMMUNICATION_PATTERNS = ("mix", "average", "exchange", "pairs")
 
 
-def demand(meeting="mix", **more):
-    return Demand(meetings=(meeting,), message_bytes=1000, model_bytes=1000, **more)
+def requirements(meeting="mix", **more):
+    return Requirements(patterns=(meeting,), message_bytes=1000, model_bytes=1000, **more)
 
 
 def run(protocol, wish=None, cluster=None, n=8, stop=10.0, seed=1, topology=None):
-    network = protocol.network(topology or named("ring", n=n), wish or demand(), cluster)
-    trace = protocol.timeline(network, Time(stop) if isinstance(stop, float) else stop, seed)
+    environment = protocol.environment(topology or named("ring", n=n), wish or requirements(), cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     make_plan(trace)
     return trace
@@ -79,14 +88,14 @@ def rows(trace):
     return rows
 
 
-def check_timeline(protocol, network, seed, horizon_s):
+def check_timeline(protocol, environment, seed, horizon_s):
     """What every timeline must hold: a pure function, longer ones only append, no worker computes twice at once."""
-    trace = protocol.timeline(network, Time(horizon_s), seed)
-    assert trace.hash == protocol.timeline(network, Time(horizon_s), seed).hash
+    trace = protocol.timeline(environment, StopAtTime(horizon_s), seed)
+    assert trace.hash == protocol.timeline(environment, StopAtTime(horizon_s), seed).hash
     trace.validate()
     make_plan(trace)
     assert trace.time_s.max(initial=0) <= horizon_s
-    longer = rows(protocol.timeline(network, Time(1.7 * horizon_s), seed))
+    longer = rows(protocol.timeline(environment, StopAtTime(1.7 * horizon_s), seed))
     assert rows(trace) == longer[: len(trace)]
     assert all(row[0] > horizon_s for row in longer[len(trace) :])
     computing = [
@@ -129,7 +138,7 @@ BLOCKING = {(0.1, 8): 1.149, (0.1, 64): 1.258, (0.3, 8): 1.498, (0.3, 64): 1.953
 
 @pytest.mark.parametrize(("sigma", "n"), BLOCKING)
 def test_blocking_gossip_costs_what_is_published(sigma, n):
-    trace = run(Rounds("metropolis"), demand(), Cluster(LogNormal(1.0, sigma)), n, 2500.0)
+    trace = run(Rounds("metropolis"), requirements(), Cluster(LogNormal(1.0, sigma)), n, 2500.0)
     assert 2500.0 * n / trace.counts["gradient"] == pytest.approx(BLOCKING[sigma, n], rel=0.02)
 
 
@@ -145,8 +154,11 @@ def test_a_round_is_gradients_then_a_meeting():
 
 
 def test_local_steps_come_from_the_algorithm_or_the_protocol():
-    assert run(Rounds(), demand(local_steps=3), stop=6.0).counts == {"gradient": 48, "mix": 2}
-    assert run(Rounds(local_steps=2), demand(local_steps=3), stop=6.0).counts == {"gradient": 48, "mix": 3}
+    assert run(Rounds(), requirements(local_steps=3), stop=6.0).counts == {"gradient": 48, "mix": 2}
+    assert run(Rounds(local_steps=2), requirements(local_steps=3), stop=6.0).counts == {
+        "gradient": 48,
+        "mix": 3,
+    }
 
 
 def test_some_clients_take_part_and_all_have_their_mean():
@@ -172,7 +184,7 @@ def test_equal_times_take_as_many_gradients_as_fit():
     """2 s each: speeds 1, 2 and 0.4 take 2, 4 and no gradients; the last one's is thrown away each time."""
     cluster = Cluster(speeds=(1.0, 2.0, 0.4))
     trace = run(
-        Rounds(round_s=2.0), demand("average"), cluster, n=3, stop=8.0, topology=named("complete", n=3)
+        Rounds(round_s=2.0), requirements("average"), cluster, n=3, stop=8.0, topology=named("complete", n=3)
     )
     assert trace.gradients_of_workers.tolist() == [8, 16, 0]
     assert ticks(trace, "average")[0].tolist() == [2.0, 4.0, 6.0, 8.0]
@@ -206,7 +218,7 @@ def test_workers_of_a_node_share_its_nic():
     """Pairs i, i + 2 between two nodes of 2: both messages of 1,000 bytes leave by one card of 10 kB/s: 0.2 s."""
     links = NodeLinks(node_size=2, inter_latency_s=0.01, nic_bytes_per_s=1e4)
     across = Rounds(mixing="list", graphs=(((0, 2), (1, 3)), ((0, 1), (2, 3))))
-    trace = run(across, demand("exchange"), Cluster(links=links), stop=5.0, topology=named("ring", n=4))
+    trace = run(across, requirements("exchange"), Cluster(links=links), stop=5.0, topology=named("ring", n=4))
     np.testing.assert_allclose(ticks(trace, "exchange")[0], [1.21, 1.21, 2.21, 2.21, 3.42, 3.42, 4.42, 4.42])
 
 
@@ -225,9 +237,9 @@ def test_overlap_hides_the_shorter_of_computing_and_sending():
 
 def test_random_pairs_are_perfect_matchings_that_change():
     for protocol, wish, n in (
-        (Rounds("random_pairs"), demand("exchange"), 8),
-        (Rounds(), demand("pairs"), 9),
-        (Rounds("random_pairs"), demand("pairs"), 8),
+        (Rounds("random_pairs"), requirements("exchange"), 8),
+        (Rounds(), requirements("pairs"), 9),
+        (Rounds("random_pairs"), requirements("pairs"), 8),
     ):
         trace = run(protocol, wish, n=n, stop=50.0)
         times, pairs = ticks(trace, "exchange")
@@ -255,7 +267,7 @@ def test_schedules_are_mixed_in_turn(mixing):
 
 def test_a_schedule_of_your_own_and_a_directed_topology():
     ring, directed = named("ring", n=8), named_directed("directed_exponential", n=8)
-    own = SCHEDULES["uniform_neighbours"](ring)
+    own = SCHEDULES["uniform_neighbors"](ring)
     np.testing.assert_allclose(table(run(Rounds(own), stop=2.0), 0, 8), own[0].toarray())
     trace = run(Rounds(), stop=2.0, topology=directed)
     np.testing.assert_allclose(table(trace, 0, 8), directed.column_stochastic().toarray())
@@ -264,12 +276,12 @@ def test_a_schedule_of_your_own_and_a_directed_topology():
 def test_stops_and_clocks():
     cluster = Cluster(LogNormal(2.0, 0.3))
     protocol = Rounds("matchings", local_steps=2)
-    network = protocol.network(named("ring", n=8), demand("exchange"), cluster)
-    assert (network.gradients_per_s, network.time_unit_s) == (0.5, 2.0)
-    assert network.topology.rate == pytest.approx(0.5)  # every worker exchanges once per two gradients
-    trace = protocol.timeline(network, Gradients(100), 0)
+    environment = protocol.environment(named("ring", n=8), requirements("exchange"), cluster)
+    assert (environment.gradients_per_s, environment.time_unit_s) == (0.5, 2.0)
+    assert environment.topology.rate == pytest.approx(0.5)  # every worker exchanges once per two gradients
+    trace = protocol.timeline(environment, StopAtGradients(100), 0)
     assert trace.gradients_of_events.sum() == 100
-    assert len(trace) == pytest.approx(100 * protocol.events_per_gradient(network), rel=0.15)
+    assert len(trace) == pytest.approx(100 * protocol.events_per_gradient(environment), rel=0.15)
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
@@ -291,21 +303,21 @@ def test_who_is_down_or_crashes_is_left_out():
             np.testing.assert_allclose(dense.sum(axis=1), [1, 1, 0, 1])
     np.testing.assert_allclose(without[1], [1 / 3, 2 / 3, 0, 0])
     assert trace.gradients_of_workers.tolist() == [5, 5, 2, 5]
-    trace = run(Rounds(), demand("average"), Cluster(faults=faults), stop=2.0, n=4)
+    trace = run(Rounds(), requirements("average"), Cluster(faults=faults), stop=2.0, n=4)
     np.testing.assert_allclose(np.diag(table(trace, 1, 4)), [1 / 3, 1 / 3, 0, 1 / 3])
 
 
 def test_the_others_wait_until_a_crash_is_seen():
     """Worker 1 takes 4 s and crashes at 2.5 s: the others' round ends then. It is back at 2.6, in time for the third."""
-    cluster = Cluster(Recorded(values=((1.0, 4.0, 1.0),)), faults=Faults(down=((1, 2.5, 2.6),)))
-    trace = run(Rounds(), demand("average"), cluster, stop=9.0, topology=named("complete", n=3))
+    cluster = Cluster(RecordedTimes(values=((1.0, 4.0, 1.0),)), faults=Faults(down=((1, 2.5, 2.6),)))
+    trace = run(Rounds(), requirements("average"), cluster, stop=9.0, topology=named("complete", n=3))
     assert ticks(trace, "average")[0].tolist() == [2.5, 3.5, 7.5]
     assert table(trace, 0, 3)[1, 1] == 0
 
 
 def test_all_down_begin_again_with_the_first_to_return():
     down = tuple((i, 1.5, 4.0 + i) for i in range(3))
-    trace = run(Rounds(), demand("average"), Cluster(faults=Faults(down=down)), stop=9.0, n=3)
+    trace = run(Rounds(), requirements("average"), Cluster(faults=Faults(down=down)), stop=9.0, n=3)
     assert ticks(trace, "average")[0].tolist() == [1.0, 5.0, 6.0, 7.0, 8.0, 9.0]
 
 
@@ -319,14 +331,14 @@ def test_all_down_begin_again_with_the_first_to_return():
     ],
 )
 def test_who_goes_down_when_its_gradient_is_done_has_done_its_part(protocol, meeting):
-    trace = run(protocol, demand(meeting), Cluster(faults=Faults(down=((1, 1.0, 2.0),))), n=3, stop=3.0)
+    trace = run(protocol, requirements(meeting), Cluster(faults=Faults(down=((1, 1.0, 2.0),))), n=3, stop=3.0)
     assert trace.groups.sender[: trace.groups.start[1]].tolist() == [0, 1, 2]
 
 
 def test_waiting_takes_no_gradients():
     """A stop that would be too late for workers that never wait."""
     trace = run(
-        AllReduce(collective_s=10.0), demand("gradient"), Cluster(Constant(1e-3)), n=1000, stop=1000.0
+        AllReduce(collective_s=10.0), requirements("gradient"), Cluster(Constant(1e-3)), n=1000, stop=1000.0
     )
     assert trace.counts == {"step": 99}
 
@@ -346,7 +358,7 @@ def test_a_returning_workers_state(way):
 
 def test_a_common_state_is_copied_from_who_has_it_on_the_same_side():
     """Worker 2, back at 2.5 s, cannot reach the others until 10 s; worker 0, back later, copies from the first that is there."""
-    wish, faults = demand("average", common_state=True), Faults(
+    wish, faults = requirements("average", common_state=True), Faults(
         down=((2, 1.5, 2.5), (0, 11.5, 12.5)), partitions=((1.2, 10.0, 2),), on_return="reset"
     )  # fmt: skip
     trace = run(Rounds(), wish, Cluster(faults=faults), stop=14.0, n=3)
@@ -367,7 +379,7 @@ def test_lost_messages_leave_means_means():
     trace = run(Rounds(), cluster=cluster, stop=50.0, topology=named_directed("directed_ring", n=6))
     for g in ticks(trace, "mix")[1][:, 1]:
         np.testing.assert_allclose(table(trace, g, 6).sum(axis=0), 1)
-    trace = run(Rounds("matchings"), demand("exchange"), cluster, stop=400.0)
+    trace = run(Rounds("matchings"), requirements("exchange"), cluster, stop=400.0)
     assert abs(trace.counts["exchange"] / 1600 - 0.49) < 4 * np.sqrt(0.25 / 1600)  # both messages must come
 
 
@@ -378,17 +390,17 @@ def test_a_partition_lets_nothing_across():
     assert not first[:4, 4:].any()
     assert not first[4:, :4].any()
     assert last[:4, 4:].any()
-    trace = run(Rounds(), demand("average"), Cluster(faults=faults), stop=5.0)
+    trace = run(Rounds(), requirements("average"), Cluster(faults=faults), stop=5.0)
     assert ticks(trace, "average")[0].tolist() == [3.5, 4.5]  # an all-reduce waits
     forever = Cluster(faults=Faults(partitions=((0.5, float("inf"), 4),)))
     with pytest.raises(RunFailed, match=r"workers below 4 wait for workers 4 \.\.\. 7 since 1 s"):
-        run(Rounds(), demand("average"), forever)
+        run(Rounds(), requirements("average"), forever)
 
 
 @settings(max_examples=60, deadline=None)
 @given(
     cluster=CLUSTERS,
-    meeting=st.sampled_from(MEETINGS),
+    meeting=st.sampled_from(COMMUNICATION_PATTERNS),
     mixing=st.sampled_from(["matchings", "one_peer_exponential"]),
     way=st.sampled_from(["local", "round_s", "overlap"]),
     seed=st.integers(0, 5),
@@ -402,8 +414,8 @@ def test_every_timeline_of_rounds(cluster, meeting, mixing, way, seed):
         "round_s": Rounds(mixing, round_s=1.5),
         "overlap": Rounds(mixing, overlap=True),
     }[way]
-    network = protocol.network(named("ring", n=4), demand(meeting), cluster)
-    trace = check_timeline(protocol, network, seed, 9.0)
+    environment = protocol.environment(named("ring", n=4), requirements(meeting), cluster)
+    trace = check_timeline(protocol, environment, seed, 9.0)
     if meeting == "mix":
         for g in range(len(trace.groups)):
             sums = table(trace, g, 4).sum(axis=1)
@@ -436,15 +448,20 @@ def test_bad_arguments_are_refused(arguments, message):
 @pytest.mark.parametrize(
     ("protocol", "wish", "cluster", "message"),
     [
-        (Rounds(), demand("push"), None, "workers meet as the algorithm needs"),
-        (Rounds(), demand("exchange"), None, "workers meet as the algorithm needs"),  # no schedule of pairs
-        (Rounds(overlap=True), demand("average"), None, "protocol.overlap"),
-        (Rounds(overlap=True), demand(local_steps=4), None, "mix after 4 gradients"),
-        (Rounds("list", graphs=(((0, 1), (2, 3)),)), demand(), None, "never connects the graph"),
-        (Rounds(Schedule("own", 2, (np.full((2, 2), 0.5),))), demand(), None, "a schedule of 8"),
+        (Rounds(), requirements("push"), None, "workers meet as the algorithm needs"),
         (
             Rounds(),
-            demand("pairs"),
+            requirements("exchange"),
+            None,
+            "workers meet as the algorithm needs",
+        ),  # no schedule of pairs
+        (Rounds(overlap=True), requirements("average"), None, "protocol.overlap"),
+        (Rounds(overlap=True), requirements(local_steps=4), None, "mix after 4 gradients"),
+        (Rounds("list", graphs=(((0, 1), (2, 3)),)), requirements(), None, "never connects the graph"),
+        (Rounds(Schedule("own", 2, (np.full((2, 2), 0.5),))), requirements(), None, "a schedule of 8"),
+        (
+            Rounds(),
+            requirements("pairs"),
             Cluster(faults=Faults(burst_start=0.1, burst_loss=1.0)),
             "remember no bursts",
         ),
@@ -516,8 +533,8 @@ def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
         simulate(
             targets(3), topology, DPSGD(optimizer=STEP), Rounds(), cluster=Cluster(links=Links(1.0)), stop=1.0
         )
-    network = simulate(targets(3), topology, Gossip(optimizer=STEP), stop=3.0).networks[0]
-    np.testing.assert_array_less([0.2, 0.6], network.delayed.delays)
+    environment = simulate(targets(3), topology, Gossip(optimizer=STEP), stop=3.0).environments[0]
+    np.testing.assert_array_less([0.2, 0.6], environment.delayed.delays)
 
 
 def test_errors_say_what_the_user_calls_a_worker():
@@ -602,8 +619,8 @@ def test_senders_in_rows_are_told_on_a_directed_graph():
     with pytest.raises(
         InvalidInput, match=r"worker 0 hears from worker 1.*Give its transpose: rows are receivers"
     ):
-        run(Rounds(mixing=shares), demand("push_sum"), topology=ring)
-    assert run(Rounds(mixing=shares.T), demand("push_sum"), topology=ring).counts["mix"] == 10
+        run(Rounds(mixing=shares), requirements("push_sum"), topology=ring)
+    assert run(Rounds(mixing=shares.T), requirements("push_sum"), topology=ring).counts["mix"] == 10
 
 
 # -- one worker, and the protocol that an algorithm needs --------------------------------------------------------------
@@ -639,9 +656,9 @@ def test_constants_of_one_worker_are_asked_for():
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_protocol_that_does_not_fit_names_those_that_do(name):
     """What the message says can be typed, and serves the algorithm."""
-    demand = ALGORITHMS[name]().demand(Network(named("ring", n=4)))
+    requirements = ALGORITHMS[name]().requirements(Environment(named("ring", n=4)))
     with pytest.raises(InvalidInput) as caught:
-        demand.choose("none", ())
+        requirements.choose("none", ())
     typed = caught.value.advice.removeprefix("Use ").partition(";")[0].split(" or ")
     rooms = {
         kind.__name__: kind
@@ -650,24 +667,26 @@ def test_a_protocol_that_does_not_fit_names_those_that_do(name):
     for words in typed:
         protocol = eval(words, rooms)
         if not isinstance(protocol, Pipeline):  # which asks for the stages of a model first
-            assert protocol.network(named("ring", n=4), demand).demand
+            assert protocol.environment(named("ring", n=4), requirements).requirements
 
 
 def test_a_sum_that_has_to_stay_needs_columns_that_sum_to_one():
     rows = np.array([[0.5, 0.5, 0.0], [0.25, 0.5, 0.25], [0.0, 0.5, 0.5]])
     rounds = Rounds(mixing=rows)
     with pytest.warns(UserWarning, match="weighted mean"):
-        rounds.network(named("path", n=3), Demand(meetings=("mix",)))
+        rounds.environment(named("path", n=3), Requirements(patterns=("mix",)))
     with pytest.raises(InvalidInput, match="rows and columns that sum to one"):
-        rounds.network(named("path", n=3), Demand(meetings=("mix",), conserved_sum=True))
+        rounds.environment(named("path", n=3), Requirements(patterns=("mix",), conserved_sum=True))
 
 
 def test_clients_that_sit_out_do_not_hear_a_mean_through_a_partition():
-    protocol, asked = Rounds(participants=1), Demand(meetings=("average",))
+    protocol, asked = Rounds(participants=1), Requirements(patterns=("average",))
     apart = Cluster(faults=Faults(partitions=((2.5, 99.0, 2),)))
     assert (
-        protocol.timeline(protocol.network(named("ring", n=4), asked, apart), Time(9.0), 0).counts["average"]
+        protocol.timeline(protocol.environment(named("ring", n=4), asked, apart), StopAtTime(9.0), 0).counts[
+            "average"
+        ]
         == 2
     )
     with pytest.raises(InvalidInput, match="where workers crash"):
-        protocol.network(named("ring", n=4), asked, Cluster(faults=Faults(crash_every_s=9.0, down_s=1.0)))
+        protocol.environment(named("ring", n=4), asked, Cluster(faults=Faults(crash_every_s=9.0, down_s=1.0)))

@@ -21,25 +21,25 @@ from decentral import (
     A2CiD2,
     Cluster,
     Diverged,
+    Environment,
     Gossip,
     InvalidInput,
     Links,
     Mailbox,
-    Network,
     Poisson,
     Record,
     Rendezvous,
     Rounds,
     Server,
     Simulation,
-    Time,
+    StopAtTime,
 )
+from decentral.engine.batching import make_plan
 from decentral.engine.execute import executor, scan_rows
-from decentral.engine.plan import make_plan
 from decentral.engine.trace import Trace, merge
 from decentral.problem import Quadratic, quadratic
 from decentral.simulation.driver import run_to_end
-from decentral.simulation.environment import network_of
+from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.timing.compute import Exponential
 from decentral.topology import named
@@ -51,11 +51,11 @@ MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 def clocks(algorithm, n=N, **rates):
     topology = named("ring", n=n)
-    return Poisson(**rates).network(topology, algorithm.demand(Network(topology)))
+    return Poisson(**rates).environment(topology, algorithm.requirements(Environment(topology)))
 
 
 def timeline(algorithm, seeds=(0,), stop=30.0, n=N):
-    return merge([Poisson().timeline(clocks(algorithm, n), Time(stop), seed) for seed in seeds])
+    return merge([Poisson().timeline(clocks(algorithm, n), StopAtTime(stop), seed) for seed in seeds])
 
 
 @functools.cache
@@ -104,7 +104,9 @@ def test_row_widths_do_not_matter():
     algorithm = A2CiD2(optimizer=MOMENTUM)
     trace = timeline(algorithm)
     record = Record(events=(len(trace),), evaluate=False)
-    simulation = Simulation(replay_setup(trace, noisy(), algorithm, network=clocks(algorithm), record=record))
+    simulation = Simulation(
+        replay_setup(trace, noisy(), algorithm, environment=clocks(algorithm), record=record)
+    )
     start = jax.tree.map(jnp.copy, simulation.banks)
     expected = run_to_end(simulation).final
     for widths in ((1, 1), (16, 9)):
@@ -121,7 +123,11 @@ def test_recording_changes_nothing():
     trace = timeline(algorithm)
     often, once = (
         decentral.replay(
-            trace, noisy(), algorithm, network=clocks(algorithm), record=Record(count=count, evaluate=False)
+            trace,
+            noisy(),
+            algorithm,
+            environment=clocks(algorithm),
+            record=Record(count=count, evaluate=False),
         )
         for count in (40, 1)
     )
@@ -151,7 +157,7 @@ def test_a_seed_has_its_own_data_among_many():
 
 def test_a_seed_that_stops_by_gradients_ends_at_its_own_time():
     """Events, record times and metrics are those of the seed alone, though each seed needs another time."""
-    options = {"stop": decentral.Gradients(500), "record": Record(count=5)}
+    options = {"stop": decentral.StopAtGradients(500), "record": Record(count=5)}
     arguments = noisy(), named("ring", n=N), Gossip()
     many = decentral.simulate(*arguments, seeds=[3, 7], **options)
     alone = decentral.simulate(*arguments, seeds=[7], **options)
@@ -178,10 +184,10 @@ def test_replicas_with_other_learning_rates_are_other_runs():
     single = timeline(variants[0])
     record = Record(count=2, evaluate=False)
     together = decentral.replay(
-        merge([single] * 3), problem, variants, network=clocks(variants[0]), record=record
+        merge([single] * 3), problem, variants, environment=clocks(variants[0]), record=record
     )
     for index, variant in enumerate(variants):
-        alone = decentral.replay(single, problem, variant, network=clocks(variant), record=record)
+        alone = decentral.replay(single, problem, variant, environment=clocks(variant), record=record)
         mine = {name: values[index : index + 1] for name, values in together.metrics.items()}
         assert_metrics_close(mine, alone.metrics, 1e-12)
     assert len(set(together.metrics["consensus_distance"][:, -1])) == 3
@@ -202,7 +208,7 @@ def test_compiled_once_per_shape(small_chunks):
     trace, record = timeline(algorithm), Record(events=(100, 300), evaluate=False)
     for _ in range(2):
         simulation = Simulation(
-            replay_setup(trace, problem, algorithm, network=clocks(algorithm), record=record)
+            replay_setup(trace, problem, algorithm, environment=clocks(algorithm), record=record)
         )
         chunks = [last - first for first, last, *_ in simulation.pieces]
         assert len(chunks) > 5
@@ -210,7 +216,7 @@ def test_compiled_once_per_shape(small_chunks):
         run_to_end(simulation)
     assert executor(simulation.program).run_rows._cache_size() == 1
     other = dataclasses.replace(algorithm, optimizer=MOMENTUM | {"learning_rate": 0.01})
-    simulation = Simulation(replay_setup(trace, problem, other, network=clocks(algorithm), record=record))
+    simulation = Simulation(replay_setup(trace, problem, other, environment=clocks(algorithm), record=record))
     run_to_end(simulation)
     assert executor(simulation.program).run_rows._cache_size() == 1, "another step size is no other program"
 
@@ -222,7 +228,7 @@ def test_chunks_do_not_matter(small_chunks, monkeypatch):
     for events in (64, 2**16):
         monkeypatch.setattr(inspect.getmodule(Simulation), "CHUNK_EVENTS", events)
         simulation = Simulation(
-            replay_setup(trace, problem, algorithm, network=clocks(algorithm), record=Record(count=3))
+            replay_setup(trace, problem, algorithm, environment=clocks(algorithm), record=Record(count=3))
         )
         runs.append((len(simulation.pieces), run_to_end(simulation)))
     assert runs[0][0] > runs[1][0]
@@ -234,7 +240,7 @@ def test_a_restored_run_is_the_same_run(small_chunks):
     """Stopped after any piece, taken up by a new object: metrics and states bit for bit."""
     algorithm = A2CiD2(optimizer=MOMENTUM)
     arguments = timeline(algorithm), noisy(), algorithm
-    options = {"network": clocks(algorithm), "record": Record(count=3)}
+    options = {"environment": clocks(algorithm), "record": Record(count=3)}
     whole = Simulation(replay_setup(*arguments, **options))
     snapshots = [whole.snapshot()]
     uninterrupted = run_to_end(whole, after_step=lambda: snapshots.append(whole.snapshot()))
@@ -265,7 +271,7 @@ def test_snapshots_of_another_run_are_refused():
 
 def core(algorithm, problem, trace):
     """``(loss(algorithm), numbers)``: mean squared distance to the optimum after all rows of a trace."""
-    simulation = Simulation(replay_setup(trace, problem, algorithm, network=clocks(algorithm)))
+    simulation = Simulation(replay_setup(trace, problem, algorithm, environment=clocks(algorithm)))
     plan = make_plan(trace)
     rows = plan.rows(0, plan.n_rows, plan.n_rows, simulation.dtype)
 
@@ -305,7 +311,7 @@ def test_the_core_vmaps_over_learning_rates():
     alone = [float(jax.jit(at)(rate)) for rate in rates]
     np.testing.assert_allclose(together, alone, rtol=1e-12)
     assert len(set(alone)) == 3
-    final = decentral.replay(trace, problem, algorithm, network=clocks(algorithm)).final.x
+    final = decentral.replay(trace, problem, algorithm, environment=clocks(algorithm)).final.x
     assert alone[1] == pytest.approx(np.mean((final - problem.optimum) ** 2), rel=1e-12)
 
 
@@ -332,7 +338,7 @@ def first_bad(trace, curvature, rate, start):
     return None
 
 
-@pytest.mark.parametrize("which", ["rows", "eager"])
+@pytest.mark.parametrize("which", ["batched", "eager"])
 def test_divergence_names_the_worker_and_the_records_around_it(which):
     """Against a brute-force search; the bad replica is the second: its rate is too large."""
     rates, start = (0.1, 12.0), 1.0
@@ -437,10 +443,12 @@ def test_a_row_copies_no_bank(protocol, algorithm, d):
     n, seeds = 23, 2
     problem = quadratic(n, d=d, dtype="float32", structure="diagonal")
     cluster = None if isinstance(protocol, Poisson) else Cluster(Exponential(), Links(latency_s=0.3))
-    network = network_of(protocol, named("ring", n=n), algorithm, problem, cluster)
-    trace = merge([protocol.timeline(network, Time(10.0), seed) for seed in range(seeds)])
+    environment = environment_of(protocol, named("ring", n=n), algorithm, problem, cluster)
+    trace = merge([protocol.timeline(environment, StopAtTime(10.0), seed) for seed in range(seeds)])
     run = Simulation(
-        replay_setup(trace, problem, algorithm, network=network, record=Record(count=1, evaluate=False))
+        replay_setup(
+            trace, problem, algorithm, environment=environment, record=Record(count=1, evaluate=False)
+        )
     )
     rows, compiled = run.plan.rows(0, 0, run.capacity, run.dtype), executor(run.program)
     if run.program.active_groups():

@@ -128,7 +128,7 @@ def test_metrics_and_manifest(three):
     assert manifest["device"]["platform"] == "cpu"
     assert manifest["flags"]["x64"] is True
     assert manifest["trace"] == {"plain": "plain", "a2cid2": "plain", "dadao": "dadao"}
-    assert manifest["paired"] == "tape"
+    assert manifest["paired"] == "random_streams"
     assert set(manifest["wall_s"]["dadao"]) == {"timeline", "plan", "compile", "run", "record"}
     for name, expected in manifest["trace_hash"].items():
         trace = Trace.load(three / f"trace_{name}.npz")
@@ -146,7 +146,7 @@ def test_summary(three):
             assert final["half_width"] == pytest.approx(12.7062 * last.std(ddof=1) / np.sqrt(2), rel=1e-4)
             trace = Trace.load(three / f"trace_{entry['trace']}.npz")
             assert (entry["counts"], entry["events"]) == (trace.counts, len(trace))
-            assert entry["realised_per_worker_and_s"] == trace.realised_rates()
+            assert entry["realized_per_worker_and_s"] == trace.realized_rates()
             target = entry["to_target"]
             assert target["time_s"]["reached"] == target["time_s"]["seeds"] == 2
             assert 0 < target["time_s"]["mean"] <= 16
@@ -176,7 +176,7 @@ def test_targets(tmp_path):
         problem={"kind": "breast_cancer", "seed": 0}, record={"count": 4, "target_metric": "test_accuracy"}
     )
     for name, result in run(source, out=tmp_path / "accuracy").results.items():
-        target = result.constants["to_target"]  # reached from below
+        target = result.info["to_target"]  # reached from below
         assert target["target"] > 0.9 > result.metrics["test_accuracy"][:, 0].max(), name
         assert target["time_s"]["reached"] == 2
     # The step is beyond 2 / L: the loss only rises, and everybody would have reached its best at 0 s.
@@ -186,14 +186,14 @@ def test_targets(tmp_path):
             tables(algorithm=[wild], seeds=1, stop={"kind": "time", "time_s": 5.0}), out=tmp_path / "run"
         )
     assert done["gossip"].metrics["loss"][0].argmin() == 0
-    assert "to_target" not in done["gossip"].constants
+    assert "to_target" not in done["gossip"].info
     # Adam may not scale gradients by the workers' shares; with a mean of all gradients it need not, whatever the target.
     mean = tables(
         problem={"kind": "digits", "weights": "samples"}, protocol={"kind": "all_reduce"},
         algorithm=[{"kind": "sgd", "optimizer": {"kind": "adam", "learning_rate": 0.01}}],
         record={"count": 3, "target_metric": "loss"}, stop={"kind": "time", "time_s": 3.0}, seeds=1,
     )  # fmt: skip
-    assert run(mean, out=tmp_path / "mean")["sgd"].constants["to_target"]["target"] > 0
+    assert run(mean, out=tmp_path / "mean")["sgd"].info["to_target"]["target"] > 0
 
 
 @pytest.mark.slow
@@ -214,8 +214,8 @@ def test_a_shell_gives_the_same_and_draws(whole, tmp_path):
 def test_a_trace_is_shared_where_the_clocks_agree():
     dadao, acid = {"kind": "dadao"}, {"kind": "a2cid2"}
     for algorithms, changes, paired, traces in (
-        ([dadao, GOSSIP, acid], {}, "tape", {"dadao": "dadao", "gossip": "gossip", "a2cid2": "gossip"}),
-        ([GOSSIP, dadao], {"protocol": {"exchanges_per_s": 50}}, "trace", {"gossip": "gossip", "dadao": "gossip"}),
+        ([dadao, GOSSIP, acid], {}, "random_streams", {"dadao": "dadao", "gossip": "gossip", "a2cid2": "gossip"}),
+        ([GOSSIP, dadao], {"protocol": {"exchanges_per_time_unit": 50}}, "trace", {"gossip": "gossip", "dadao": "gossip"}),
         ([GOSSIP], {}, None, {"gossip": "gossip"}),
     ):  # fmt: skip
         pairing = manifest_events(checked_setups(load_spec(tables(algorithm=algorithms, **changes))))
@@ -659,7 +659,7 @@ def test_files_appear_whole_and_json_has_no_nan(tmp_path):
 
 def test_bad_input_leaves_nothing_behind(tmp_path):
     momentum = GOSSIP | {"optimizer": {"learning_rate": 0.1, "momentum": "much"}}
-    rare = {"gradients_per_s": 1e-9, "exchanges_per_s": 1e-9}
+    rare = {"gradients_per_s": 1e-9, "exchanges_per_time_unit": 1e-9}
     for changes, words in (
         ({"record": {"times_s": [1.0, 17.0]}}, "record.times_s: got 17.0; allowed: at most the horizon, 16.0 s"),
         ({"record": {"events": [10**9]}}, "record.events: got 1000000000; allowed: at most the"),

@@ -14,7 +14,7 @@ import tomli_w
 
 import decentral
 from decentral import Cluster, Faults, Gossip, Record, Rendezvous, RunWarning, problem, simulate, topology
-from decentral.apps.leaderboard.run import league
+from decentral.apps.leaderboard.run import leaderboard
 from decentral.apps.report.document import report
 from decentral.cli.main import main
 from decentral.engine import stream
@@ -173,7 +173,7 @@ def test_starved_edges_are_named(monkeypatch):
     run, message = warning_of(lambda: events(*arguments))
     realized, assumed = map(float, re.findall(r"chi_1 is (\S+) instead of ([\d.]+)", message)[0])
     assert assumed == pytest.approx(1 / (1 - np.cos(2 * np.pi / 16)), rel=0.01)
-    assert realized == pytest.approx(run.trace.realised_topology().chi_1, rel=0.02)
+    assert realized == pytest.approx(run.trace.realized_topology().chi_1, rel=0.02)
     named = [(int(i), int(j)) for i, j in re.findall(r"(\d+)-(\d+) \(", message)]
     assert len(named) == 4
     assert all(i % 2 == 0 and j == i + 1 for i, j in named)
@@ -219,7 +219,7 @@ def test_heavy_losses_in_synchronous_rounds():
 def test_edges_that_are_unused_by_chance_are_not_reported(kind, n, stop):
     graph = topology.named(kind, n=n)
     run = events(graph, decentral.Poisson(), stop=stop, seeds=5)
-    realized = run.trace.realised_topology()
+    realized = run.trace.realized_topology()
     assert realized is None or len(realized.edges) < len(graph.edges) / 2
 
 
@@ -324,11 +324,11 @@ def test_a_figure_may_diverge_on_purpose_without_a_warning(tmp_path):
     assert experiment.open(tmp_path).results["gossip"].diverged_seeds == (0, 1)
 
 
-def test_the_league_counts_a_diverged_run_as_failed(tmp_path):
+def test_the_leaderboard_counts_a_diverged_run_as_failed(tmp_path):
     algorithms = [
         {"kind": "gossip", "name": name, "optimizer": sgd(rate)}
         for name, rate in (("calm", 0.1), ("wild", 4.0))
     ]
-    tables = spec(algorithm=algorithms, league={"size": {"eight": {"topology": {"n": 8}}}})
-    result, _ = league(tables, only=["calm", "wild"], out=tmp_path / "league")
+    tables = spec(algorithm=algorithms, leaderboard={"size": {"eight": {"topology": {"n": 8}}}})
+    result, _ = leaderboard(tables, only=["calm", "wild"], out=tmp_path / "leaderboard")
     assert [row["eight",] is None for row in result.scores.values()] == [False, True]

@@ -19,7 +19,7 @@ from decentral.topology import (
     Topology,
     named,
     named_directed,
-    neighbours,
+    neighbors,
 )
 
 
@@ -77,9 +77,9 @@ def test_undirected_rounds_have_pairs_and_clocks(kind):
 def test_one_graph_all_the_time():
     ring = named("ring", n=6)
     np.testing.assert_array_equal(SCHEDULES["metropolis"](ring)[7].toarray(), ring.metropolis().toarray())
-    weights = SCHEDULES["uniform_neighbours"](named("star", n=4))[0].toarray()
+    weights = SCHEDULES["uniform_neighbors"](named("star", n=4))[0].toarray()
     assert weights[1, 1] == pytest.approx(3 / 4)
-    np.testing.assert_allclose(SCHEDULES["uniform_neighbours"](ring)[0].toarray()[0, [0, 1, 5]], 1 / 3)
+    np.testing.assert_allclose(SCHEDULES["uniform_neighbors"](ring)[0].toarray()[0, [0, 1, 5]], 1 / 3)
 
 
 # -- matchings ---------------------------------------------------------------------------------------------------------
@@ -206,7 +206,7 @@ def test_graphs_of_your_own():
 def test_directed_graphs_by_name(kind, n):
     topology = named_directed(kind, n=n, **({"degree": min(3, n - 1)} if kind == "random_digraph" else {}))
     assert nx.is_strongly_connected(nx.DiGraph(topology.arcs.tolist()))
-    start, targets = neighbours(topology)
+    start, targets = neighbors(topology)
     assert (start.dtype, targets.dtype) == (np.int64, np.int32)
     for i in range(n):
         expected = topology.arcs[topology.arcs[:, 0] == i, 1]
@@ -220,7 +220,7 @@ def test_directed_graphs_by_name(kind, n):
 
 def test_directed_graphs_have_the_arcs_of_their_definition():
     np.testing.assert_array_equal(named_directed("directed_ring", n=3).arcs, [[0, 1], [1, 2], [2, 0]])
-    assert neighbours(named_directed("directed_exponential", n=6))[1][:3].tolist() == [1, 2, 4]
+    assert neighbors(named_directed("directed_exponential", n=6))[1][:3].tolist() == [1, 2, 4]
     drawn = [named_directed("random_digraph", n=30, degree=4, seed=seed) for seed in (0, 1)]
     assert set(drawn[0].out_degrees) == {4}
     assert not drawn[0].summary()["balanced"]
@@ -249,14 +249,14 @@ def test_edges_of_a_round_name_the_users_nodes():
 
 
 def test_neighbours_of_an_undirected_topology_are_those_of_edges_in_use():
-    start, targets = neighbours(named("path", n=4))
+    start, targets = neighbors(named("path", n=4))
     assert (start.tolist(), targets.tolist()) == ([0, 1, 3, 5, 6], [1, 0, 2, 1, 3, 2])
     assert (start.dtype, targets.dtype) == (np.int64, np.int32)
     broken = named("ring", n=4).with_edge_rates([0, 1, 1, 1])  # without (0, 1)
-    start, targets = neighbours(broken)
+    start, targets = neighbors(broken)
     assert targets[start[0] : start[1]].tolist() == [3]
     ring = named_directed("directed_ring", n=3)
-    assert neighbours(ring)[1].tolist() == [1, 2, 0]
+    assert neighbors(ring)[1].tolist() == [1, 2, 0]
 
 
 # -- refusals ----------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""What a trace shows: activity, utilisation, staleness, traffic, their tables, charts and the export for viewers."""
+"""What a trace shows: activity, utilization, staleness, traffic, their tables, charts and the export for viewers."""
 
 import base64
 import json
@@ -19,7 +19,7 @@ from decentral.analysis.activity import (
     staleness,
     summary_of,
     trace_table,
-    utilisation,
+    utilization,
 )
 from decentral.analysis.perfetto import write_perfetto
 from decentral.apps.report.timeline import timeline_view
@@ -28,7 +28,7 @@ from decentral.engine.ops import OPS, SERVER, UNKNOWN, Op, Operand
 from decentral.engine.trace import Trace, merge
 from decentral.errors import InvalidInput
 from decentral.plotting import gantt_figure, save_figure
-from decentral.protocol import Demand, Poisson, Time
+from decentral.protocol import Poisson, Requirements, StopAtTime
 from decentral.topology import named
 
 pytestmark = pytest.mark.slow
@@ -222,7 +222,7 @@ def test_who_did_what_when():
     assert rows(activity(GROUPED).communication) == sorted(
         (worker, *span, DONE) for worker in range(3) for span in everyone + two * (worker < 2)
     )
-    busy = utilisation(PAIRED)
+    busy = utilization(PAIRED)
     np.testing.assert_allclose(busy.compute_s, [2, 1.5, 1])
     np.testing.assert_allclose(busy.communication_s, [2.5, 2.5, 3.0])
     np.testing.assert_allclose(busy.idle_share, [2.5 / 6, 2.5 / 6, 2 / 6])
@@ -326,7 +326,7 @@ def test_whatever_the_trace(tmp_path_factory, trace, luck):
     collectives = sum(each["messages"] for each in traffic.collectives.values())
     under_way = (done.messages.receiver == UNKNOWN).sum()
     assert traffic.messages.sum() + under_way + collectives == trace.messages_of_events.sum()
-    busy, stale = utilisation(trace), staleness(trace)
+    busy, stale = utilization(trace), staleness(trace)
     assert ((busy.idle_share >= 0) & (busy.idle_share <= 1)).all()
     assert np.bincount(stale.worker, minlength=4).tolist() == trace.gradients_of_workers.tolist()
     assert sorted(stale.updates.tolist()) == sorted(naive_staleness(trace))
@@ -398,13 +398,13 @@ def test_ops_of_ones_own():
 def test_summary():
     numbers = summary_of(ONE_SIDED)
     assert json.loads(json.dumps(numbers)) == numbers
-    assert numbers["utilisation_mean"] == pytest.approx(0.25)
-    assert (numbers["utilisation_min"], numbers["idle_max"]) == (0, pytest.approx(3.5 / 4))
+    assert numbers["utilization_mean"] == pytest.approx(0.25)
+    assert (numbers["utilization_min"], numbers["idle_max"]) == (0, pytest.approx(3.5 / 4))
     assert (numbers["staleness_s_mean"], numbers["messages"], numbers["messages_lost"]) == (1, 3, 1)
-    assert (summary_of(IDEAL)["utilisation_mean"], summary_of(IDEAL)["staleness_max"]) == (None, 0)
+    assert (summary_of(IDEAL)["utilization_mean"], summary_of(IDEAL)["staleness_max"]) == (None, 0)
     copies = [trace_of((1.0, x, "gradient", 0), n=2, horizon_s=2.0, seed=s) for s, x in enumerate((0.5, 1.0))]
     numbers = summary_of(merge(copies))  # over all replicas
-    assert (numbers["utilisation_mean"], numbers["staleness_s_max"]) == (pytest.approx((0.25 + 0.5) / 4), 1.0)
+    assert (numbers["utilization_mean"], numbers["staleness_s_max"]) == (pytest.approx((0.25 + 0.5) / 4), 1.0)
 
 
 def test_tables():
@@ -490,7 +490,9 @@ def shares(view):
 
 
 def ideal(n, horizon_s):
-    return Poisson().timeline(Poisson().network(named("ring", n=n), Demand()), Time(horizon_s), 0)
+    return Poisson().timeline(
+        Poisson().environment(named("ring", n=n), Requirements()), StopAtTime(horizon_s), 0
+    )
 
 
 def test_every_event_of_a_small_trace_is_on_the_page():

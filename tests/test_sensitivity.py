@@ -18,7 +18,7 @@ import pytest
 
 from decentral import InvalidInput
 from decentral.algorithm import ALGORITHMS
-from decentral.algorithm.optimizer import Optimizer, Schedule, as_optimizer
+from decentral.algorithm.optimizer import LearningRateSchedule, Optimizer, as_optimizer
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -31,7 +31,7 @@ SINGLE_VALUED = {("ringleader", ("workers",))}
 
 def children(node: Any) -> dict[str, Any]:
     """Return the fields of a dataclass, or the arguments of an optimizer or schedule."""
-    if isinstance(node, Optimizer | Schedule):
+    if isinstance(node, Optimizer | LearningRateSchedule):
         return node.arguments
     if dataclasses.is_dataclass(node):
         return {field.name: getattr(node, field.name) for field in dataclasses.fields(node)}
@@ -54,7 +54,7 @@ def overrides(node: Any, path: Path, value: Any) -> dict[str, Any]:
     child = children(node)[name]
     child = as_optimizer(child) if name.endswith("optimizer") else child
     changes = overrides(child, rest, value)
-    if isinstance(child, Optimizer | Schedule):
+    if isinstance(child, Optimizer | LearningRateSchedule):
         return {name: type(child)(child.kind, **child.arguments | changes)}
     return {name: dataclasses.replace(child, **changes)}
 

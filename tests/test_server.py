@@ -8,24 +8,24 @@ from hypothesis import strategies as st
 from test_rounds import CLUSTERS, check_timeline
 
 from decentral import InvalidInput
-from decentral.analysis.activity import bytes_per_link, utilisation
-from decentral.engine.plan import make_plan
+from decentral.analysis.activity import bytes_per_link, utilization
+from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
-from decentral.protocol import Demand, Gradients, Time
+from decentral.protocol import Requirements, StopAtGradients, StopAtTime
 from decentral.protocol.all_reduce import AllReduce
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.rendezvous import Rendezvous
 from decentral.protocol.server import Server
 from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, Exponential, LogNormal, Recorded
+from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.topology import named
 
-DEMAND = Demand(meetings=("gradient",), model_bytes=1000)
+REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=1000)
 
 
 def run(protocol, cluster=None, n=8, stop=10.0, seed=1):
-    network = protocol.network(named("complete", n=n), DEMAND, cluster)
-    trace = protocol.timeline(network, Time(stop) if isinstance(stop, float) else stop, seed)
+    environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     make_plan(trace)
     return trace
@@ -88,7 +88,7 @@ def test_rennala_takes_gradients_at_the_current_parameters_only():
     np.testing.assert_allclose(trace.time_s[sent & (trace.operands[:, 0] == 1)], np.arange(1, 4) / 0.3)
     assert (sent & (trace.operands[:, 0] == 0)).sum() == 12
     assert not trace.groups.duration_s.any()
-    np.testing.assert_allclose(utilisation(trace).compute_s, [12, 10])
+    np.testing.assert_allclose(utilization(trace).compute_s, [12, 10])
     assert not trace.groups.sender.any()
     trace = run(Server(batch=3), Cluster(LogNormal(1.0, 0.3)), 4, 50.0)
     # a step's gradients were all begun after the step before
@@ -171,10 +171,10 @@ ASYNCHRONOUS = pytest.mark.parametrize(
 @ASYNCHRONOUS
 def test_a_crash_takes_the_draw(protocol, needs):
     """Worker 0 has 0.25, 4 and 0.5 s in turn: the crash at 1 loses the 4 s, and the return begins with 0.5."""
-    compute = Recorded(values=((0.25, 9.0), (4.0, 9.0), (0.5, 9.0)))
+    compute = RecordedTimes(values=((0.25, 9.0), (4.0, 9.0), (0.5, 9.0)))
     cluster = Cluster(compute, faults=Faults(down=((0, 1.0, 2.0),)))
-    network = protocol.network(named("path", n=2), Demand(meetings=(needs,)), cluster)
-    trace = protocol.timeline(network, Time(3.0), 0)
+    environment = protocol.environment(named("path", n=2), Requirements(patterns=(needs,)), cluster)
+    trace = protocol.timeline(environment, StopAtTime(3.0), 0)
     assert trace.time_s[trace.gradients_of_events > 0].tolist() == [0.25, 2.5, 2.75]
 
 
@@ -188,8 +188,8 @@ def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
     once in a million runs. With the lost draw done anew it was far below.
     """
     cluster = Cluster(Exponential(1.0), faults=Faults(crash_every_s=1.0, down_s=2.0))
-    network = protocol.network(named("ring", n=64), Demand(meetings=(needs,)), cluster)
-    trace = protocol.timeline(network, Time(2000.0), 3)
+    environment = protocol.environment(named("ring", n=64), Requirements(patterns=(needs,)), cluster)
+    trace = protocol.timeline(environment, StopAtTime(2000.0), 3)
     assert trace.gradients_of_events.sum() / (64 * 2000) == pytest.approx(1 / 3, abs=0.012)
 
 
@@ -197,8 +197,8 @@ def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
 def test_more_draws_than_the_time_has_room_for(protocol, needs):
     """Crashes every 0.25 s lose long gradients, which fill the horizon by themselves; the run goes on with the next ones."""
     cluster = Cluster(LogNormal(1.0, 2.0), faults=Faults(crash_every_s=0.25, down_s=0.01))
-    network = protocol.network(named("ring", n=4), Demand(meetings=(needs,)), cluster)
-    long, short = (protocol.timeline(network, Time(stop), 3) for stop in (100.0, 60.0))
+    environment = protocol.environment(named("ring", n=4), Requirements(patterns=(needs,)), cluster)
+    long, short = (protocol.timeline(environment, StopAtTime(stop), 3) for stop in (100.0, 60.0))
     begun = next(long.counts[name] for name in ("pull", "gradient_start") if name in long.counts)
     assert begun > durations_ns(cluster, 4, 3, 100.0)[0][-1], "more are begun than fill the time"
     first = len(short)
@@ -257,7 +257,9 @@ def test_losses_and_partitions():
 )
 def test_every_timeline(cluster, protocol, seed):
     """Pure, in order, prefixes of longer ones, one gradient at a time, one thing under way per worker."""
-    trace = check_timeline(protocol, protocol.network(named("ring", n=4), DEMAND, cluster), seed, 9.0)
+    trace = check_timeline(
+        protocol, protocol.environment(named("ring", n=4), REQUIREMENTS, cluster), seed, 9.0
+    )
     if protocol.batch is None:
         names, worker, _ = columns(trace)
         opened = (names == "pull").astype(int) - np.isin(names, ("push", "abandon"))
@@ -267,14 +269,18 @@ def test_every_timeline(cluster, protocol, seed):
 
 def test_stops_and_clocks():
     protocol = Server()
-    network = protocol.network(named("ring", n=8), DEMAND, Cluster(LogNormal(2.0, 0.3)))
-    assert (network.gradients_per_s, network.time_unit_s, protocol.events_per_gradient(network)) == (
+    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)))
+    assert (
+        environment.gradients_per_s,
+        environment.time_unit_s,
+        protocol.events_per_gradient(environment),
+    ) == (
         0.5,
         2.0,
         3.0,
     )
-    assert protocol.timeline(network, Gradients(100), 0).gradients_of_events.sum() == 100
-    assert run(Server(batch=5), stop=Gradients(98)).gradients_of_events.sum() == 100
+    assert protocol.timeline(environment, StopAtGradients(100), 0).gradients_of_events.sum() == 100
+    assert run(Server(batch=5), stop=StopAtGradients(98)).gradients_of_events.sum() == 100
 
 
 @pytest.mark.parametrize(
@@ -287,4 +293,4 @@ def test_bad_arguments_are_refused(arguments):
 
 def test_gossip_is_refused():
     with pytest.raises(InvalidInput, match="workers meet as the algorithm needs"):
-        Server().network(named("ring", n=8), Demand())
+        Server().environment(named("ring", n=8), Requirements())

@@ -15,13 +15,13 @@ from decentral import (
     Links,
     Record,
     SpanningTree,
-    Time,
+    StopAtTime,
     problem,
     simulate,
 )
-from decentral.analysis.activity import bytes_per_link, utilisation
+from decentral.analysis.activity import bytes_per_link, utilization
 from decentral.engine.trace import joined
-from decentral.protocol import Demand
+from decentral.protocol import Requirements
 from decentral.timing.bounds import batch_times, link_seconds
 from decentral.timing.compute import LogNormal
 from decentral.topology import named, named_directed
@@ -30,12 +30,12 @@ from paper_figures.methods._lower_bounds import bounds_of
 N = 6
 FAULTS = Faults(loss=0.2, crash_every_s=30.0, down_s=2.0, partitions=((20.0, 25.0, 2),))
 ROUGH = Cluster(LogNormal(1.0, 0.5), Links(0.2, 1e3, latency_sigma=0.5), FAULTS, speeds=(1.0, 0.3, 3.0))
-DEMAND = Demand(meetings=("gradient",), model_bytes=100)
+REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=100)
 PLAIN = SGD({"kind": "sgd", "learning_rate": 0.1})
 
 
 def timeline(protocol, graph, cluster, stop):
-    trace = protocol.timeline(protocol.network(graph, DEMAND, cluster), Time(stop), 0)
+    trace = protocol.timeline(protocol.environment(graph, REQUIREMENTS, cluster), StopAtTime(stop), 0)
     trace.validate()
     return trace
 
@@ -57,7 +57,7 @@ def test_sums_come_up_hop_by_hop():
     traffic = bytes_per_link(trace, 100)
     assert set(zip(traffic.sender, traffic.receiver, strict=True)) == {(0, 1), (1, 0), (1, 2), (2, 1)}
     assert traffic.messages.sum() == trace.messages_of_events.sum()
-    assert (utilisation(trace).compute_s > 5).all()
+    assert (utilization(trace).compute_s > 5).all()
 
 
 def test_everyone_is_waited_for_until_the_harmonic_mean_is_enough():
@@ -98,10 +98,10 @@ def test_the_papers_steps_whatever_goes_wrong(everyone):
 @pytest.mark.parametrize("everyone", [False, True])
 def test_a_batch_larger_than_a_piece(everyone):
     protocol = SpanningTree(batch=200, everyone=everyone)
-    network = protocol.network(named("ring", n=N), DEMAND, ROUGH)
-    whole = protocol.timeline(network, Time(300.0), 0)
+    environment = protocol.environment(named("ring", n=N), REQUIREMENTS, ROUGH)
+    whole = protocol.timeline(environment, StopAtTime(300.0), 0)
     assert len(steps(whole)) > 2
-    assert steps(joined(list(protocol.stream(network, Time(300.0), 0).pieces(7)))) == steps(whole)
+    assert steps(joined(list(protocol.stream(environment, StopAtTime(300.0), 0).pieces(7)))) == steps(whole)
 
 
 def test_one_worker_is_its_own_root():
@@ -118,7 +118,7 @@ def test_one_worker_is_its_own_root():
 )
 def test_refused(protocol, graph, words):
     with pytest.raises(InvalidInput, match=words):
-        protocol.network(graph, DEMAND)
+        protocol.environment(graph, REQUIREMENTS)
 
 
 def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
@@ -149,7 +149,7 @@ def test_bounds_of_a_run(heterogeneity, per_s):
     )  # fmt: skip
     metrics = {name: values[0] for name, values in result.metrics.items()}
     np.testing.assert_allclose(metrics["squared_gradient_norm"], 2 * metrics["suboptimality"], rtol=1e-9)
-    bounds = bounds_of(objective, AllReduce().network(ring, DEMAND, cluster), seed=0)
+    bounds = bounds_of(objective, AllReduce().environment(ring, REQUIREMENTS, cluster), seed=0)
     metrics |= bounds.at(metrics["time_s"], metrics["suboptimality"][0])
     any_method = 50 / (1000 * per_s)
     assert metrics["bound_any"][-1] == pytest.approx(any_method, rel=0.05)
@@ -168,5 +168,5 @@ def test_no_bounds_where_the_theorems_say_nothing():
     )
     for objective, cluster in cases:
         with pytest.raises(InvalidInput) as refused:
-            bounds_of(objective, SpanningTree().network(ring, DEMAND, cluster), seed=0)
+            bounds_of(objective, SpanningTree().environment(ring, REQUIREMENTS, cluster), seed=0)
         assert refused.value.name == "lower bounds"

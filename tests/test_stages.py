@@ -446,7 +446,7 @@ def test_an_ordinary_algorithm_runs_on_stages():
         problem,
         decentral.topology.named("ring", n=4),
         A2CiD2(optimizer=optax.sgd(0.1)),
-        stop=decentral.Gradients(1200),
+        stop=decentral.StopAtGradients(1200),
         record=Record(count=2),
     )
     assert result.metrics["loss"][0, -1] < 0.8 * result.metrics["loss"][0, 0]

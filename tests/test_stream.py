@@ -21,17 +21,17 @@ import decentral
 from decentral import problem, topology
 from decentral.cost.optical import RandomProjection
 from decentral.engine import stream as streams
-from decentral.engine.plan import Carry, make_plan
+from decentral.engine.batching import Carry, make_plan
 from decentral.engine.stream import Stream
 from decentral.engine.trace import ColumnHash, Replica, joined, merge
 from decentral.errors import Interrupted, InvalidInput, RunFailed
 from decentral.protocol import (
-    Demand,
-    Gradients,
     Mailbox,
     Poisson,
     Rendezvous,
-    Time,
+    Requirements,
+    StopAtGradients,
+    StopAtTime,
     cluster_protocol,
     synchronous,
 )
@@ -43,7 +43,7 @@ from decentral.simulation.record import Record
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate
 from decentral.timing import Cluster, Faults, Links, NodeLinks, durations
-from decentral.timing.compute import Constant, Exponential, LogNormal, Markov, Pareto, Recorded
+from decentral.timing.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
 
 RING = topology.named("ring", n=8)
 DOWN = Faults(loss=0.1, crash_every_s=12.0, down_s=1.5)
@@ -52,7 +52,7 @@ CLUSTERS = {
     "late": Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.4), speeds=(1.0, 0.3)),
     "heavy": Cluster(Pareto(1.0, 1.3), Links(latency_s=0.1, bandwidth_bytes_per_s=1e3, jitter="exponential")),
     "half duplex": Cluster(Markov(0.5, 4.0, 0.1, 0.2), Links(nic_bytes_per_s=900.0, duplex="half")),
-    "shared": Cluster(Recorded(values=(1.0, 0.5, 2.0)), NodeLinks(node_size=2, inter_latency_s=0.2, nic_bytes_per_s=900.0)),
+    "shared": Cluster(RecordedTimes(values=(1.0, 0.5, 2.0)), NodeLinks(node_size=2, inter_latency_s=0.2, nic_bytes_per_s=900.0)),
     "keep": Cluster(Exponential(1.0), Links(latency_s=0.4), DOWN),
     "reset": Cluster(Exponential(1.0), Links(latency_s=0.4), dataclasses.replace(DOWN, on_return="reset")),
     "copy": Cluster(
@@ -82,10 +82,10 @@ def stream_of(sources, record=Record(count=3)):  # noqa: B008
     return Stream(sources, replicas, record.marks)
 
 
-def clocks(protocol, cluster, graph=RING, message_bytes=100, **demand):
-    network = protocol.network(graph, Demand(**demand), cluster)
+def clocks(protocol, cluster, graph=RING, message_bytes=100, **requirements):
+    environment = protocol.environment(graph, Requirements(**requirements), cluster)
     return dataclasses.replace(
-        network, demand=dataclasses.replace(network.demand, message_bytes=message_bytes)
+        environment, requirements=dataclasses.replace(environment.requirements, message_bytes=message_bytes)
     )
 
 
@@ -104,22 +104,24 @@ def few_drawn(monkeypatch):
 @pytest.mark.parametrize("name", mostly_slow(golden.PROTOCOLS, QUICK))
 def test_pieces_are_the_timeline(name, monkeypatch):
     """Wherever logs and rings of durations end."""
-    networks = []
+    environments = []
     for cluster in (None, *CLUSTERS.values()):
         with contextlib.suppress(InvalidInput):  # a protocol that has no use for such a cluster
-            networks.append(golden.asked(name, cluster))
-    assert networks
-    for (protocol, network), stop in itertools.product(networks, (Time(40 / 3), Gradients(15), Gradients(6))):
-        if network.gradients_per_s or isinstance(stop, Time):
-            same_in_pieces(protocol, network, stop, monkeypatch)
+            environments.append(golden.asked(name, cluster))
+    assert environments
+    for (protocol, environment), stop in itertools.product(
+        environments, (StopAtTime(40 / 3), StopAtGradients(15), StopAtGradients(6))
+    ):
+        if environment.gradients_per_s or isinstance(stop, StopAtTime):
+            same_in_pieces(protocol, environment, stop, monkeypatch)
 
 
-def same_in_pieces(protocol, network, stop, monkeypatch):
-    whole = protocol.timeline(network, stop, 3)
+def same_in_pieces(protocol, environment, stop, monkeypatch):
+    whole = protocol.timeline(environment, stop, 3)
     with monkeypatch.context() as patch:
         draw_few(patch)
         patch.setattr(cluster_protocol, "PIECE_EVENTS", 50)
-        source = protocol.stream(network, stop, 3)
+        source = protocol.stream(environment, stop, 3)
         for events in (5, 40):
             parts, digest = list(source.pieces(events)), ColumnHash()
             for part in parts:
@@ -130,7 +132,7 @@ def same_in_pieces(protocol, network, stop, monkeypatch):
                 np.testing.assert_array_equal(getattr(again, name), getattr(whole, name), err_msg=name)
             np.testing.assert_array_equal(again.groups.duration_s, whole.groups.duration_s)
             # Edge clocks are cut by time, into pieces whose mean size is at least the number of workers and edges.
-            size = max(events, 4 * golden.N) if network.exchanges_overlap else events
+            size = max(events, 4 * golden.N) if environment.exchanges_overlap else events
             assert max(map(len, parts)) <= 3 * size + golden.N or protocol == golden.LOG
     assert source.horizon_s == whole.horizon_s
     assert sum(map(len, source.pieces(10**6))) == len(whole)  # as often as asked
@@ -138,11 +140,11 @@ def same_in_pieces(protocol, network, stop, monkeypatch):
 
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 @pytest.mark.parametrize(
-    "compute", [LogNormal(1.0, 0.5), Markov(0.5, 4.0, 0.1, 0.2), Recorded(values=(1.0, 0.5))]
+    "compute", [LogNormal(1.0, 0.5), Markov(0.5, 4.0, 0.1, 0.2), RecordedTimes(values=(1.0, 0.5))]
 )
 def test_durations_are_the_tapes_however_few_are_drawn_at_once(protocol, compute, few_drawn):
     cluster = Cluster(compute, speeds=(1.0, 0.3))
-    trace = protocol.timeline(clocks(protocol, cluster), Time(200.0), 5)
+    trace = protocol.timeline(clocks(protocol, cluster), StopAtTime(200.0), 5)
     start, expected_ns = durations_ns(cluster, 8, 5, 200.0)
     done = trace.op == [op.name for op in trace.ops].index("gradient_commit")
     for worker in range(8):
@@ -153,11 +155,13 @@ def test_durations_are_the_tapes_however_few_are_drawn_at_once(protocol, compute
 
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, windows):
-    graph = topology.named("ring", n=8, units={"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.01})
+    graph = topology.named(
+        "ring", n=8, optical_units={"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.01}
+    )
     service = Service(RandomProjection(10, 64, 4), 0.5, 0.3)
-    network = clocks(protocol, CLUSTERS["keep"], graph, service=service)
-    whole = protocol.timeline(network, Gradients(400), 1)
-    source = protocol.stream(network, Gradients(400), 1)
+    environment = clocks(protocol, CLUSTERS["keep"], graph, service=service)
+    whole = protocol.timeline(environment, StopAtGradients(400), 1)
+    source = protocol.stream(environment, StopAtGradients(400), 1)
     parts = list(source.pieces(30))
     for name in COLUMNS:
         np.testing.assert_array_equal(getattr(joined(parts), name), getattr(whole, name), err_msg=name)
@@ -169,11 +173,11 @@ def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, wind
 def test_messages_that_have_arrived_take_no_room(monkeypatch):
     """A stream ten times as long needs the memory of a short one."""
     draw_few(monkeypatch)
-    network, peaks = clocks(Mailbox(), Cluster(Exponential(1.0), Links(latency_s=0.4))), []
+    environment, peaks = clocks(Mailbox(), Cluster(Exponential(1.0), Links(latency_s=0.4))), []
     for time_s in (2e3, 2e3, 2e4):
         tracemalloc.start()
         messages = sum(
-            part.counts["send"] for part in Mailbox().stream(network, Time(time_s), 0).pieces(1000)
+            part.counts["send"] for part in Mailbox().stream(environment, StopAtTime(time_s), 0).pieces(1000)
         )
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
@@ -193,39 +197,49 @@ def test_what_is_said_of_a_stream_is_said_once(windows):
     path, away = topology.named("path", n=4), Cluster(faults=Faults(down=((1, 1.5, np.inf),)))
     links = Links(nic_bytes_per_s=50.0)
     cases = [
-        (waits, clocks(waits, away, path), Time(100.0), "1 of 4 workers .* worker 0 waits for 1"),
-        (Mailbox(), clocks(Mailbox(), Cluster(links=links)), Time(100.0), "NIC of worker . is saturated"),
-        (Mailbox(), clocks(Mailbox(), Cluster(links=links)), Gradients(500), "NIC of worker . is saturated"),
+        (waits, clocks(waits, away, path), StopAtTime(100.0), "1 of 4 workers .* worker 0 waits for 1"),
+        (
+            Mailbox(),
+            clocks(Mailbox(), Cluster(links=links)),
+            StopAtTime(100.0),
+            "NIC of worker . is saturated",
+        ),
+        (
+            Mailbox(),
+            clocks(Mailbox(), Cluster(links=links)),
+            StopAtGradients(500),
+            "NIC of worker . is saturated",
+        ),
     ]
-    for protocol, network, stop, words in cases:
+    for protocol, environment, stop, words in cases:
         with pytest.warns(UserWarning, match=words) as kept:
-            merge([protocol.timeline(network, stop, seed) for seed in range(2)])
+            merge([protocol.timeline(environment, stop, seed) for seed in range(2)])
         with pytest.warns(UserWarning, match=words) as streamed:
-            windows_of([protocol.stream(network, stop, seed) for seed in range(2)])
+            windows_of([protocol.stream(environment, stop, seed) for seed in range(2)])
         assert [str(each.message) for each in streamed] == [str(each.message) for each in kept]
         assert len(streamed) == 2
 
 
-@pytest.mark.parametrize("stop", [Time(100.0), Gradients(300), Gradients(5)])
+@pytest.mark.parametrize("stop", [StopAtTime(100.0), StopAtGradients(300), StopAtGradients(5)])
 def test_a_stream_fails_as_its_timeline_does(stop):
     stands = Rendezvous(count="fixed", wait=True)
-    network = clocks(
+    environment = clocks(
         stands, Cluster(faults=Faults(down=((1, 1.5, np.inf),))), topology.named("path", n=2), message_bytes=0
     )
     with pytest.raises(RunFailed, match="nothing happens any more") as kept:
-        stands.timeline(network, stop, 0)
+        stands.timeline(environment, stop, 0)
     with pytest.raises(RunFailed, match="nothing happens any more") as streamed:
-        stream_of([stands.stream(network, stop, 0)])
+        stream_of([stands.stream(environment, stop, 0)])
     assert str(streamed.value) == str(kept.value)
 
 
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_gradients_that_nobody_will_take_are_refused(protocol):
-    network = clocks(protocol, Cluster(Constant(100.0), faults=Faults(crash_every_s=1.0, down_s=1.0)))
+    environment = clocks(protocol, Cluster(Constant(100.0), faults=Faults(crash_every_s=1.0, down_s=1.0)))
     said = []
     for draw in (protocol.timeline, protocol.stream):
         with pytest.raises(InvalidInput, match="at most 0: workers take no more") as caught:
-            draw(network, Gradients(5), 0)
+            draw(environment, StopAtGradients(5), 0)
         said.append(str(caught.value))
     assert said[0] == said[1]
 
@@ -238,18 +252,18 @@ def test_gradients_that_nobody_will_take_are_refused(protocol):
     ],
 )  # fmt: skip
 def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
-    protocol, network = golden.asked(name, CLUSTERS[cluster])
-    traces = [protocol.timeline(network, Time(60.0), seed) for seed in (1, 2)]
+    protocol, environment = golden.asked(name, CLUSTERS[cluster])
+    traces = [protocol.timeline(environment, StopAtTime(60.0), seed) for seed in (1, 2)]
     whole, record = merge(traces), Record(count=5)
     found = stream_of(traces, record)
     times_s, events = record.schedule(whole)
     np.testing.assert_array_equal(found.times_s, times_s)
     np.testing.assert_array_equal(found.events, events)
     assert (len(found), found.counts, found.hashes) == (len(whole), whole.counts, whole.hashes)
-    assert found.realised_rates() == pytest.approx(whole.realised_rates(), rel=1e-15)
+    assert found.realized_rates() == pytest.approx(whole.realized_rates(), rel=1e-15)
     np.testing.assert_array_equal(found.gradients_of_workers, whole.gradients_of_workers)
     for index in range(2):
-        mine, theirs = found.realised_topology(1.0, index), whole.replica(index).realised_topology()
+        mine, theirs = found.realized_topology(1.0, index), whole.replica(index).realized_topology()
         assert (mine is None) == (theirs is None)
         if mine is not None:
             np.testing.assert_array_equal(mine.edges, theirs.edges)
@@ -301,24 +315,24 @@ def simulated(trace: bool, **changes):
 
 def test_a_run_in_windows_is_the_run_bit_for_bit(windows):
     """Each seed stopped by its gradients, at its own time."""
-    kept, streamed = (simulated(trace, stop=Gradients(400), seeds=3) for trace in (True, False))
+    kept, streamed = (simulated(trace, stop=StopAtGradients(400), seeds=3) for trace in (True, False))
     assert streamed.trace is None
-    assert streamed.constants["trace_hash"] == list(kept.trace.hashes)
+    assert streamed.info["trace_hash"] == list(kept.trace.hashes)
     assert kept.metrics.keys() == streamed.metrics.keys()
     for name, values in kept.metrics.items():
         np.testing.assert_array_equal(streamed.metrics[name], values, err_msg=name)
-    for name in kept.constants.keys() - {"rows", "timeline"}:
-        assert streamed.constants[name] == kept.constants[name], name
+    for name in kept.info.keys() - {"rows", "timeline"}:
+        assert streamed.info[name] == kept.info[name], name
     for one, other in zip(jax.tree.leaves(streamed.final), jax.tree.leaves(kept.final), strict=True):
         np.testing.assert_array_equal(one, other)
 
 
 def test_where_windows_are_cut(monkeypatch):
     """Between records where there is room for what lies between them."""
-    network = Poisson().network(RING, Demand())
+    environment = Poisson().environment(RING, Requirements())
     monkeypatch.setattr(streams, "window_events", lambda total_workers: 100)
     at = (0, 40, 90, 110, 350)
-    found = stream_of([Poisson().stream(network, Gradients(300), 0)], Record(events=at))
+    found = stream_of([Poisson().stream(environment, StopAtGradients(300), 0)], Record(events=at))
     assert found.cuts.tolist()[:5] == [0, 90, 190, 290, 390]
     barriers = [(window.first + window.barriers).tolist() for window in found.windows()]
     assert barriers[:4] == [[0, 40, 90], [110], [], [350]]
@@ -365,15 +379,15 @@ def test_a_run_that_was_cut_off_goes_on_bit_for_bit(windows, tmp_path, monkeypat
     manifests = [json.loads((tmp_path / name / "manifest.json").read_text()) for name in ("whole", "kept")]
     assert manifests[0]["trace_hash"] == manifests[1]["trace_hash"]
     assert not list((tmp_path / "whole").glob("trace_*.npz"))
-    assert "timeline" in kept["a2cid2"].constants
-    assert "timeline" not in whole["a2cid2"].constants
+    assert "timeline" in kept["a2cid2"].info
+    assert "timeline" not in whole["a2cid2"].info
 
 
 def test_events_that_are_not_kept_need_no_memory():
-    network = Poisson().network(RING, Demand())
+    environment = Poisson().environment(RING, Requirements())
 
     def check(time_s, *, kept):
-        check_memory(Poisson(), Time(time_s), Record(trace=kept), network, may_stream=True)
+        check_memory(Poisson(), StopAtTime(time_s), Record(trace=kept), environment, may_stream=True)
 
     with pytest.raises(InvalidInput, match="memory"):
         check(1e8, kept=True)
@@ -408,7 +422,7 @@ def test_memory_does_not_grow_with_the_events(protocol, events_per_s):
                 stop=events / {events_per_s}, record=decentral.Record(trace=False),
             )
             status = dict(line.split(":") for line in Path("/proc/self/status").read_text().splitlines())
-            print(result.constants["events"], status["VmHWM"].split()[0])
+            print(result.info["events"], status["VmHWM"].split()[0])
     """
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(script)], capture_output=True, text=True, check=True

@@ -21,7 +21,7 @@ from decentral.errors import InvalidInput, InvalidInputs
 from decentral.results.folder import exclusive, write_json
 from decentral.runner import batch as merging
 from decentral.runner import sweep as sweeps
-from decentral.runner.executors import Answer
+from decentral.runner.launchers import Answer
 from decentral.simulation.simulation import Simulation
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import load_spec
@@ -130,7 +130,7 @@ def test_random_points():
         (["--set", "topology.m=1,2"], "unknown key"),
         (["--set", "topology.n=0,2,1"], "At topology.n = 0"),
         (["--list", "nothing.csv"], "Reading it failed"),
-        (["--executor", "fork", "--set", "topology.n=8"], "one like inline, spawn:4"),
+        (["--launcher", "fork", "--set", "topology.n=8"], "one like inline, spawn:4"),
     ],
 )
 def test_what_is_wrong_is_told_before_anything_is_written(arguments, words, capsys):
@@ -195,22 +195,22 @@ def test_runs_of_one_shape_are_computed_together(monkeypatch):
 
 def test_asked_again_it_runs_what_is_missing_and_asked_for_more_it_adds():
     workers = Workers()
-    found = decentral.sweep(BASE, {RATE: [0.1, 13.0]}, executor=workers)
+    found = decentral.sweep(BASE, {RATE: [0.1, 13.0]}, launcher=workers)
     assert [run.status for run in found.runs] == ["finished", "failed"]
-    decentral.sweep(BASE, {RATE: [0.1, 13.0]}, executor=workers)
+    decentral.sweep(BASE, {RATE: [0.1, 13.0]}, launcher=workers)
     assert workers.ran == [found.runs[0].id]
     workers.deadly = []
-    retried = decentral.sweep(BASE, {RATE: [0.1, 13.0]}, executor=workers, retry=True)
+    retried = decentral.sweep(BASE, {RATE: [0.1, 13.0]}, launcher=workers, retry=True)
     assert workers.ran == [run.id for run in retried.having("finished")] == [run.id for run in found.runs]
     groups = groups_of(found.folder)
-    more = decentral.sweep(BASE, {RATE: [0.1, 0.2], "topology.n": [4, 8]}, executor=workers)
+    more = decentral.sweep(BASE, {RATE: [0.1, 0.2], "topology.n": [4, 8]}, launcher=workers)
     assert len(more.runs) == 5  # topology.n = 4 with the first rate was there
     assert [run.id for run in more.runs[:2]] == [run.id for run in found.runs]
     assert groups.items() <= groups_of(found.folder).items()
     assert more.runs[0].varied == {RATE: 0.1, "topology.n": 4}  # as the spec has it
     shutil.rmtree(more.runs[3].folder)
     workers.ran.clear()
-    decentral.sweep(BASE, {RATE: [0.1, 0.2], "topology.n": [4, 8]}, executor=workers)
+    decentral.sweep(BASE, {RATE: [0.1, 0.2], "topology.n": [4, 8]}, launcher=workers)
     assert workers.ran == [more.runs[3].id]
 
 
@@ -222,13 +222,13 @@ def test_runs_of_a_file_that_has_changed_are_replaced():
     workers, found = Workers(), []
     for own in (0.0, 0.5):
         np.save("w.npy", own * np.eye(4) + (1 - own) / 4)
-        found.append(decentral.sweep(spec, {"seed": [1, 2]}, executor=workers))
+        found.append(decentral.sweep(spec, {"seed": [1, 2]}, launcher=workers))
     assert [run.set for run in found[1].runs] == [{"seed": 1}, {"seed": 2}]
     assert not {run.id for run in found[0].runs} & {run.id for run in found[1].runs}
 
 
 def test_a_folder_is_of_one_sweep():
-    decentral.sweep(BASE, {RATE: [0.1, 0.2]}, out="there", executor=Workers())
+    decentral.sweep(BASE, {RATE: [0.1, 0.2]}, out="there", launcher=Workers())
     before = Path("there/sweep.json").read_bytes()
     with pytest.raises(InvalidInput, match="differs in: problem"):
         decentral.sweep(BASE | {"problem": {"kind": "quadratic", "d": 4}}, {RATE: [0.1]}, out="there")
@@ -248,7 +248,7 @@ def test_a_folder_is_of_one_sweep():
 
 
 def test_a_run_that_kills_its_process_fails_alone_and_is_told_at_once(capsys):
-    found = decentral.sweep(BASE, {RATE: [0.1, 0.2, 13.0, 0.4]}, executor=Workers(deaths=2))
+    found = decentral.sweep(BASE, {RATE: [0.1, 0.2, 13.0, 0.4]}, launcher=Workers(deaths=2))
     assert [run.status for run in found.runs] == ["finished", "finished", "failed", "finished"]
     assert "the process died 3 times" in found.runs[2].failure["message"]
     assert f"failed: run {found.runs[2].id} ({RATE} = 13.0): the process died" in capsys.readouterr().err
@@ -258,7 +258,7 @@ WARNS = BASE | {  # too few exchanges for DADAO
     "seeds": 1,
     "stop": {"kind": "time", "time_s": 8.0},
     "problem": BASE["problem"] | {"noise": 0.0},
-    "algorithm": [{"kind": "dadao", "protocol": {"kind": "poisson", "exchanges_per_s": 0.5}}],
+    "algorithm": [{"kind": "dadao", "protocol": {"kind": "poisson", "exchanges_per_time_unit": 0.5}}],
 }
 
 
@@ -350,7 +350,7 @@ def test_a_sweep_cut_off_anywhere_ends_as_one_that_was_not(monkeypatch):
             decentral.sweep(tables, axes, out="cut")
     for place in (0, 3):
         shutil.rmtree(Path("cut/runs", whole.runs[place].id))
-    again = decentral.sweep(tables, axes, out="cut", executor="spawn:1")
+    again = decentral.sweep(tables, axes, out="cut", launcher="spawn:1")
     for one, other in zip(whole.runs, again.runs, strict=True):
         for name in ("metrics.npz", "summary.json", "spec.toml", "trace_gossip.npz"):
             assert (one.folder / name).read_bytes() == (other.folder / name).read_bytes(), name
@@ -385,8 +385,8 @@ def test_a_run_is_the_same_alone_whatever_makes_workers_meet(changes):
         assert ours.metrics.keys() == alone.metrics.keys()
         for key, values in alone.metrics.items():
             np.testing.assert_allclose(ours.metrics[key], values, rtol=1e-4, atol=1e-5, err_msg=key)
-        same = ours.constants.keys() - {"rows", "to_target"}
-        assert {key for key in same if ours.constants[key] != alone.constants[key]} == set()
+        same = ours.info.keys() - {"rows", "to_target"}
+        assert {key for key in same if ours.info[key] != alone.info[key]} == set()
 
 
 @pytest.mark.slow
@@ -413,7 +413,7 @@ def test_the_command_line_tells_what_it_would_do_does_it_and_finds_it_again(caps
 
 
 def test_runs_computed_together_report_their_own_message_sizes():
-    cluster = {"kind": "projection", "network": "jean_zay_a100", "model": "1b", "batch": 8, "workers": 4}
+    cluster = {"kind": "cost_model", "network": "jean_zay_a100", "model": "1b", "batch": 8, "workers": 4}
     spec = BASE | {"cluster": cluster, "protocol": {"kind": "rendezvous"}, "seeds": 1}
     found = decentral.sweep(spec, {"cluster.message_bits": [32, 8]})
     assert len(groups_of(found.folder)) == 1
@@ -442,7 +442,7 @@ def test_a_batch_that_fails_is_reported_and_its_runs_are_computed_alone(monkeypa
 
 
 def test_a_sweep_is_a_container_of_its_runs():
-    found = decentral.sweep(BASE, {RATE: [0.1, 0.2]}, executor=Workers())
+    found = decentral.sweep(BASE, {RATE: [0.1, 0.2]}, launcher=Workers())
     first, second = found
     assert (len(found), found[0], found[second.id]) == (2, first, second)
     assert [first.id in found, second in found, "0" in found] == [True, True, False]

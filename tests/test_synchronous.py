@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 
 from decentral.engine.trace import joined
-from decentral.protocol import AllReduce, Demand, Overlapped, Rounds, Time, synchronous
+from decentral.protocol import AllReduce, Overlapped, Requirements, Rounds, StopAtTime, synchronous
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import Constant, Exponential, Markov
 from decentral.topology import named
 
 
-def network_of(protocol, pattern, cluster, n=4):
-    return protocol.network(named("ring", n=n), Demand(meetings=(pattern,)), cluster)
+def environment_of(protocol, pattern, cluster, n=4):
+    return protocol.environment(named("ring", n=n), Requirements(patterns=(pattern,)), cluster)
 
 
 @pytest.mark.parametrize(
@@ -30,10 +30,10 @@ def test_block_and_piece_sizes_do_not_change_the_trace(protocol, pattern, monkey
     cluster = Cluster(
         Markov(0.25, 1.0, 0.3, 0.4), faults=Faults(crash_every_s=60.0, down_s=3.0), speeds=(1.0, 2.0)
     )
-    network = network_of(protocol, pattern, cluster)
-    whole = protocol.timeline(network, Time(300.0), 1)
+    environment = environment_of(protocol, pattern, cluster)
+    whole = protocol.timeline(environment, StopAtTime(300.0), 1)
     monkeypatch.setattr(synchronous, "BUFFERED_DRAWS", 1)
-    again = joined(list(protocol.stream(network, Time(300.0), 1).pieces(7)))
+    again = joined(list(protocol.stream(environment, StopAtTime(300.0), 1).pieces(7)))
     assert again.hash == whole.hash
     np.testing.assert_array_equal(again.duration_s, whole.duration_s)
 
@@ -41,10 +41,10 @@ def test_block_and_piece_sizes_do_not_change_the_trace(protocol, pattern, monkey
 @pytest.mark.parametrize("protocol", [Rounds(round_s=1e6), Rounds(local_steps=10**9)])
 def test_one_long_round_streams_in_bounded_memory(protocol, monkeypatch):
     monkeypatch.setattr(synchronous, "BUFFERED_DRAWS", 1024)
-    network, peaks = network_of(protocol, "average", Cluster(Exponential(1.0), speeds=(1.0, 0.1))), []
+    environment, peaks = environment_of(protocol, "average", Cluster(Exponential(1.0), speeds=(1.0, 0.1))), []
     for time_s in (5e3, 5e3, 5e4):  # the first run warms up caches
         tracemalloc.start()
-        events = sum(len(piece) for piece in protocol.stream(network, Time(time_s), 0).pieces(500))
+        events = sum(len(piece) for piece in protocol.stream(environment, StopAtTime(time_s), 0).pieces(500))
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
         assert events == pytest.approx(2.2 * time_s, rel=0.05)
@@ -53,7 +53,9 @@ def test_one_long_round_streams_in_bounded_memory(protocol, monkeypatch):
 
 def test_gradients_in_tables_count_toward_the_size_of_a_piece():
     protocol = Overlapped(collective_s=50.0)
-    pieces = list(protocol.stream(network_of(protocol, "batches", Cluster()), Time(5e3), 0).pieces(1000))
+    pieces = list(
+        protocol.stream(environment_of(protocol, "batches", Cluster()), StopAtTime(5e3), 0).pieces(1000)
+    )
     assert len(pieces) > 15
     assert max(len(piece) + len(piece.groups.sender) for piece in pieces) <= 1000
 
@@ -63,7 +65,7 @@ def test_simultaneous_crashes_do_not_depend_on_the_numbering(slow):
     """Workers 0 and 1 crash together while one of them is the last to compute. Neither is in the step."""
     speeds = tuple(0.25 if worker == slow else 1.0 for worker in range(4))
     cluster = Cluster(Constant(1.0), faults=Faults(down=((0, 2.0, 9.0), (1, 2.0, 9.0))), speeds=speeds)
-    trace = AllReduce().timeline(network_of(AllReduce(), "gradient", cluster), Time(2.5), 0)
+    trace = AllReduce().timeline(environment_of(AllReduce(), "gradient", cluster), StopAtTime(2.5), 0)
     assert trace.time_s.tolist() == [2.0]
     assert trace.groups.sender.tolist() == [2, 3]
 
@@ -73,7 +75,7 @@ def test_simultaneous_crashes_do_not_depend_on_the_numbering(slow):
     [(Rounds(local_steps=5), "mix"), (AllReduce(accumulate=5), "gradient"), (Overlapped(5, 1), "batches")],
 )
 def test_extremely_slow_workers_do_not_overflow_the_clock(protocol, pattern):
-    network = network_of(protocol, pattern, Cluster(Constant(1e6), speeds=(1.0, 1e-4)))
-    trace = protocol.timeline(network, Time(1e8), 0)
+    environment = environment_of(protocol, pattern, Cluster(Constant(1e6), speeds=(1.0, 1e-4)))
+    trace = protocol.timeline(environment, StopAtTime(1e8), 0)
     trace.validate()
     assert trace.counts[trace.ops[-1].name] == 0

@@ -1,6 +1,6 @@
 """Quantitative targets of the papers. The figures' scripts state each claim with its source and check it; here they must hold.
 
-Exact ones come from matrices read off ``flow``, ``point``, ``update``, ``message`` and ``receive``
+Exact ones come from matrices read off ``flow``, ``query_point``, ``update``, ``message`` and ``receive``
 (``decentral.algorithm.moments``), not from formulas typed again.
 """
 
@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import DADAO, A2CiD2, Gossip, Network, Poisson, Record, Time
+from decentral import DADAO, A2CiD2, Environment, Gossip, Poisson, Record, StopAtTime
 from decentral.algorithm.moments import second_moment_decay, stationary_consensus
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
@@ -53,7 +53,7 @@ def test_targets_without_runs(script, ids):
 def dadao_decay(kind, exchanges=1.0):
     """Second moment of DADAO on six workers, kappa 10, curvatures spread, with a share of the exchanges it asks for."""
     topology = named(kind, n=6)
-    rated = topology.with_total_rate(exchanges * Network(topology).dadao_rate)
+    rated = topology.with_total_rate(exchanges * Environment(topology).dadao_rate)
     algorithm = DADAO(mu=1.0, L=10.0, chi_1=rated.chi_1).resolve(None, None)
     return second_moment_decay(algorithm, rated, np.linspace(1.0, 10.0, 6))
 
@@ -73,7 +73,7 @@ def test_too_few_exchanges_let_dadao_diverge(kind):
 
 
 def gossip_decay(algorithm, kind, n, rate=1.0):
-    clocks = Network(named(kind, n=n, rate=rate))
+    clocks = Environment(named(kind, n=n, rate=rate))
     return second_moment_decay(algorithm(optimizer=SGD).resolve(None, clocks), clocks.topology).rate
 
 
@@ -109,7 +109,7 @@ def test_c2_rates_are_linear_in_the_rate_of_exchanges(algorithm):
 
 
 def stationary(algorithm, n, source, momentum=0.0, kind="ring"):
-    clocks = Network(named(kind, n=n))
+    clocks = Environment(named(kind, n=n))
     optimizer = {"kind": "sgd", "learning_rate": 1.0, "momentum": momentum}
     return stationary_consensus(algorithm(optimizer=optimizer).resolve(None, clocks), clocks.topology, source)
 
@@ -143,7 +143,7 @@ def test_exact_moments_refuse_what_they_cannot_do():
         gossip_decay(A2CiD2, "ring", 51)
     with pytest.raises(InvalidInput, match="one of persistent, white"):
         stationary(Gossip, 4, "pink")
-    clocks = Network(named("ring", n=4))
+    clocks = Environment(named("ring", n=4))
     with pytest.raises(InvalidInput, match="none, or 4"):
         second_moment_decay(Gossip(optimizer=SGD).resolve(None, clocks), clocks.topology, [1.0])
 
@@ -154,13 +154,13 @@ def test_exact_moments_refuse_what_they_cannot_do():
 def simulated_decay(algorithm, n, start, seeds, window_s):
     """Slope of log E consensus over a window of time, by least squares; the expectation is a mean over seeds."""
     topology, gossip = named("ring", n=n), Poisson(gradients_per_s=0.0)
-    clocks = gossip.network(topology, algorithm.demand(Network(topology)))
-    trace = merge([gossip.timeline(clocks, Time(window_s[1]), seed) for seed in range(seeds)])
+    clocks = gossip.environment(topology, algorithm.requirements(Environment(topology)))
+    trace = merge([gossip.timeline(clocks, StopAtTime(window_s[1]), seed) for seed in range(seeds)])
     result = decentral.replay(
         trace,
         Quadratic.of(np.ones(n), np.zeros_like(start)),
         algorithm,
-        network=clocks,
+        environment=clocks,
         initial=start,
         record=Record(times_s=tuple(np.linspace(*window_s, 16)), evaluate=False),
     )

@@ -34,14 +34,14 @@ from decentral.timing import (
 from decentral.timing.compute import (
     LONGEST_NS,
     Constant,
-    Device,
+    DeviceTime,
     Exponential,
     Gamma,
     LogNormal,
     Markov,
     Normal,
     Pareto,
-    Recorded,
+    RecordedTimes,
     ShiftedExponential,
 )
 from decentral.timing.faults import Partitions
@@ -57,8 +57,8 @@ MODELS = {
     "normal": Normal(2.0, 0.3),
     "pareto": Pareto(2.0, 5.0),
     "markov": Markov(1.0, 5.0, 0.1, 0.3),
-    "recorded": Recorded(values=LOG),
-    "device": Device("A100-SXM4-80GB", 312e12),
+    "recorded": RecordedTimes(values=LOG),
+    "device": DeviceTime("A100-SXM4-80GB", 312e12),
 }
 LAWS = {
     "exponential": stats.expon(scale=2.0),
@@ -123,8 +123,8 @@ def test_stragglers_of_many_seeds_cost_as_much_each():
 
 def test_fixed_times():
     assert set(Constant(0.5).draw(0, [3, 4], 0, 5, 8)) == {0.5}
-    assert Device("a100-sxm4-80", 312e12).mean_s == pytest.approx(2.5), "312 TFLOP at 40 % of 312 TFLOP/s"
-    assert Device("V100", 125e12, 1.0, "fp16").mean_s == pytest.approx(1.0)
+    assert DeviceTime("a100-sxm4-80", 312e12).mean_s == pytest.approx(2.5), "312 TFLOP at 40 % of 312 TFLOP/s"
+    assert DeviceTime("V100", 125e12, 1.0, "fp16").mean_s == pytest.approx(1.0)
 
 
 def test_a_normal_time_is_never_negative():
@@ -161,7 +161,7 @@ def test_markov_starts_stationary():
 
 
 def test_a_recorded_log_is_cycled_from_a_workers_own_place():
-    shared = Recorded(values=LOG)
+    shared = RecordedTimes(values=LOG)
     assert shared.mean_s == pytest.approx(1.55)
     np.testing.assert_array_equal(shared.draw(0, 1, 0, 7, 2), np.resize(np.roll(LOG, -2), 7))
     np.testing.assert_array_equal(shared.draw(0, [0, 1], [3, 1], [2, 1], 2), [4.0, 0.25, 4.0])
@@ -177,7 +177,7 @@ def test_recorded_files(tmp_path, form):
         np.savez(path, seconds=log)
     else:
         np.savetxt(path, log, delimiter=",", header="first,second" if form == "header" else "", comments="")
-    model = Recorded(str(path))
+    model = RecordedTimes(str(path))
     np.testing.assert_array_equal(model.draw(0, [0, 1], 0, 4, 2), [1.0, 3, 5, 1, 2, 4, 6, 2])
     with pytest.raises(InvalidInput, match="one column, or 3"):
         model.draw(0, 0, 0, 1, 3)
@@ -198,7 +198,7 @@ def test_bad_logs_are_refused(tmp_path, text, words):
     path = tmp_path / "log.csv"
     path.write_text(text)
     with pytest.raises(InvalidInput, match=words):
-        Recorded(str(path))
+        RecordedTimes(str(path))
 
 
 def test_unreadable_logs_are_refused(tmp_path):
@@ -207,10 +207,10 @@ def test_unreadable_logs_are_refused(tmp_path):
     np.savez(tmp_path / "two.npz", a=[1.0], b=[1.0])
     for path in ("missing.csv", "log.npy", "log.npz", "two.npz", "log.txt"):
         with pytest.raises(InvalidInput, match=r"compute\.path"):
-            Recorded(str(tmp_path / path))
+            RecordedTimes(str(tmp_path / path))
     for arguments in ({}, {"path": "a.csv", "values": (1.0,)}, {"values": ()}, {"values": ("x",)}):
         with pytest.raises(InvalidInput):
-            Recorded(**arguments)
+            RecordedTimes(**arguments)
 
 
 @pytest.mark.parametrize("n", [2, 3, 8, 32, 128, 512])
@@ -632,10 +632,10 @@ def test_bad_tables_are_refused_with_the_nearest_name(table, words):
         lambda: Markov(1.0, 2.0, 0.0, 0.0),
         lambda: Markov(1.0, 2.0, 0.1, 1.1),
         lambda: Markov(0.0, 2.0, 0.1, 0.1),
-        lambda: Device("A100", 1e12),
-        lambda: Device("V100", 1e12, dtype="bf16"),
-        lambda: Device("H200", 1e12, efficiency=1.1),
-        lambda: Device("H200", 0.0),
+        lambda: DeviceTime("A100", 1e12),
+        lambda: DeviceTime("V100", 1e12, dtype="bf16"),
+        lambda: DeviceTime("H200", 1e12, efficiency=1.1),
+        lambda: DeviceTime("H200", 0.0),
     ],
 )
 def test_bad_clusters_are_refused(build):

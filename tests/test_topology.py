@@ -186,7 +186,7 @@ def test_effective_resistances_agree_with_networkx():
 # -- mixing matrices -----------------------------------------------------------------------------------------
 
 
-@given(topologies(), st.sampled_from(["metropolis", "uniform_neighbours"]))
+@given(topologies(), st.sampled_from(["metropolis", "uniform_neighbors"]))
 @settings(deadline=None, max_examples=60)
 def test_mixing_matrices_are_symmetric_doubly_stochastic_and_follow_the_edges(topology, kind):
     mixing = SCHEDULES[kind](topology)[0].toarray()
@@ -204,7 +204,7 @@ def test_mixing_weights_around_a_hub():
     topology = Topology.from_graph(path)
     assert topology.metropolis()[3, 4] == pytest.approx(1 / 3)
     assert topology.metropolis()[1, 2] == pytest.approx(1 / 4)
-    assert SCHEDULES["uniform_neighbours"](topology)[0][3, 4] == pytest.approx(1 / 4)
+    assert SCHEDULES["uniform_neighbors"](topology)[0][3, 4] == pytest.approx(1 / 4)
 
 
 def test_spectral_gap_is_that_of_the_metropolis_matrix():
@@ -465,14 +465,14 @@ def to_networkx_and_back() -> list[Topology]:
         named("network", n=5, name="wan_five"),
         named("ring", n=4).with_edge_rates([1, 2, 3, 0]),
         named("ring", n=1),
-        Topology.from_graph(graph, "mine", rates="degree", units=units),
+        Topology.from_graph(graph, "mine", rates="degree", optical_units=units),
     ]
 
 
 @pytest.mark.parametrize("topology", to_networkx_and_back(), ids=repr)
 def test_to_networkx_and_back_is_the_same_topology(topology):
     again = Topology.from_graph(topology.to_networkx())
-    for field in ("name", "n", "labels", "units"):
+    for field in ("name", "n", "labels", "optical_units"):
         assert getattr(again, field) == getattr(topology, field)
     np.testing.assert_array_equal(again.edges, topology.edges)
     np.testing.assert_array_equal(again.edge_rates, topology.edge_rates)

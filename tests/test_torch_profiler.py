@@ -9,7 +9,7 @@ import pytest
 
 import decentral
 from decentral import files, problem, topology
-from decentral.analysis.activity import utilisation
+from decentral.analysis.activity import utilization
 from decentral.cli.main import main
 from decentral.engine.import_trace import import_trace
 from decentral.errors import InvalidInput
@@ -47,7 +47,7 @@ def on_gpus(folder, *more, skew_s=0.0, change=("", "")):
 def test_a_real_profile_shows_that_the_fast_rank_waits(name, averages):
     trace = import_trace(DATA / name)
     assert trace.counts == {"gradient": 8, "average": averages}
-    busy = utilisation(trace)
+    busy = utilization(trace)
     others_s = busy.compute_s / 4 - [0.05, 0.1]  # of a step, beside the operator that sleeps
     assert ((others_s > 0) & (others_s < 0.015)).all()
     np.testing.assert_allclose(busy.idle_share, [0.5, 0], atol=0.06)
@@ -56,7 +56,7 @@ def test_a_real_profile_shows_that_the_fast_rank_waits(name, averages):
 @pytest.mark.parametrize("skew_s", [0, 1234.5])
 def test_kernels_keep_their_seconds_and_their_overlap_whatever_the_clocks(tmp_path, skew_s):
     ignored = (REDUCE, 2, 3, {"In msg nelems": 1}), ("ncclDevKernel_Broadcast_RING_LL", 2, 3)
-    busy = utilisation(import_trace(on_gpus(tmp_path, *ignored, skew_s=skew_s)))
+    busy = utilization(import_trace(on_gpus(tmp_path, *ignored, skew_s=skew_s)))
     np.testing.assert_allclose(busy[:3], [[8, 14], [6, 6], [0.3, 0.1]])
 
 

@@ -34,7 +34,7 @@ def test_names_and_codes_say_the_same(trace):
     )
     assert named.hash == trace.hash
     assert trace.counts == {"gradient": 2, "exchange": 2}
-    assert trace.realised_rates() == {
+    assert trace.realized_rates() == {
         "gradient": pytest.approx(2 / 3), "exchange": pytest.approx(4 / 3), "message": pytest.approx(4 / 3),
     }  # fmt: skip
 

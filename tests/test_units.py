@@ -20,14 +20,14 @@ from decentral.errors import InvalidInput
 from decentral.hardware import optical_unit
 from decentral.optical.feedback import Feedback
 from decentral.plotting import gantt_figure
-from decentral.protocol import Demand, Gradients, Mailbox, Poisson, Rendezvous, Rounds, Time
+from decentral.protocol import Mailbox, Poisson, Rendezvous, Requirements, Rounds, StopAtGradients, StopAtTime
 from decentral.protocol.service import Service, gradient_rate, turn_of
-from decentral.simulation.environment import network_of
+from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import Constant, Exponential
-from decentral.topology import Topology, UnitNode, load_network, named, network_names
+from decentral.topology import OpticalUnitNode, Topology, load_network, named, network_names
 
 GEN_2, GEN_3 = "LightOn OPU Gen-2", "LightOn OPU Gen-3"
 
@@ -36,17 +36,17 @@ GEN_2, GEN_3 = "LightOn OPU Gen-2", "LightOn OPU Gen-3"
 
 
 def test_workers_are_dealt_out_in_blocks_and_counted_without_units():
-    topology = named("ring", n=5, units={"device": GEN_3, "count": 2, "latency_s": 1e-5})
+    topology = named("ring", n=5, optical_units={"device": GEN_3, "count": 2, "latency_s": 1e-5})
     assert topology.n == 5
-    assert [unit.serves for unit in topology.units] == [(0, 1, 2), (3, 4)]
+    assert [unit.serves for unit in topology.optical_units] == [(0, 1, 2), (3, 4)]
     assert topology.unit_of.tolist() == [0, 0, 0, 1, 1]
-    assert topology.units[0].bandwidth_bytes_per_s == optical_unit(GEN_3).link_bytes_per_s
-    assert topology.with_total_rate(3.0).units == topology.units
+    assert topology.optical_units[0].bandwidth_bytes_per_s == optical_unit(GEN_3).link_bytes_per_s
+    assert topology.with_total_rate(3.0).optical_units == topology.optical_units
     plain = named("ring", n=5)
     assert topology.chi_1 == plain.chi_1
-    assert plain.units == ()
-    three = named("ring", n=5, units=[{"device": "LightOn OPU Gen-2", "workers_per_unit": 2}])
-    assert [unit.serves for unit in three.units] == [(0, 1), (2, 3), (4,)]
+    assert plain.optical_units == ()
+    three = named("ring", n=5, optical_units=[{"device": "LightOn OPU Gen-2", "workers_per_unit": 2}])
+    assert [unit.serves for unit in three.optical_units] == [(0, 1), (2, 3), (4,)]
 
 
 def test_units_of_a_graph_are_nodes_with_a_device():
@@ -56,9 +56,9 @@ def test_units_of_a_graph_are_nodes_with_a_device():
     graph.add_edge("d", "opu", latency_s=2e-6, bandwidth_bytes_per_s=1e9)
     topology = Topology.from_graph(graph)
     assert (topology.n, len(topology.edges)) == (4, 4)
-    assert topology.units == (UnitNode("opu", GEN_2, (1, 3), 2e-6, 1e9),)
+    assert topology.optical_units == (OpticalUnitNode("opu", GEN_2, (1, 3), 2e-6, 1e9),)
     again = Topology.from_graph(topology.to_networkx())
-    assert again.units == topology.units
+    assert again.optical_units == topology.optical_units
     assert np.array_equal(again.edges, topology.edges)
 
 
@@ -82,7 +82,7 @@ def test_units_of_a_graph_are_nodes_with_a_device():
 )  # fmt: skip
 def test_what_cannot_be_is_refused(units, words):
     with pytest.raises(InvalidInput, match=words):
-        named("ring", n=4, units=units)
+        named("ring", n=4, optical_units=units)
 
 
 def test_units_joined_or_idle_or_with_two_links_are_refused():
@@ -104,12 +104,12 @@ def test_units_joined_or_idle_or_with_two_links_are_refused():
 def test_the_rack_has_a_unit_and_a_source_for_each_of_its_numbers():
     rack = load_network("opu_rack")
     assert "opu_rack" in network_names()
-    assert [unit.serves for unit in rack.units] == [tuple(range(8))]
+    assert [unit.serves for unit in rack.optical_units] == [tuple(range(8))]
     assert {
-        f"units.{key}" for key in ("device", "workers_per_unit", "latency_s", "bandwidth_bytes_per_s")
+        f"optical_units.{key}" for key in ("device", "workers_per_unit", "latency_s", "bandwidth_bytes_per_s")
     } <= set(rack.sources)
-    assert named("network", n=16, name="opu_rack").units == load_network("opu_rack", 16).units
-    assert len(load_network("opu_rack", 16).units) == 2
+    assert named("network", n=16, name="opu_rack").optical_units == load_network("opu_rack", 16).optical_units
+    assert len(load_network("opu_rack", 16).optical_units) == 2
 
 
 # -- a timeline by hand ------------------------------------------------------------------------------------------------
@@ -118,14 +118,14 @@ def test_the_rack_has_a_unit_and_a_source_for_each_of_its_numbers():
 def served(n=2, *, device=GEN_2, latency_s=1e-3, bandwidth=1e6, batch=100, before=0.25, after=0.5, **task):
     """A ring of n workers with one unit; ``batch`` frames of 1,000 bits in and 500 bytes out."""
     units = {"device": device, "latency_s": latency_s, "bandwidth_bytes_per_s": bandwidth}
-    topology = named("complete" if n < 3 else "ring", n=n, units=units)
+    topology = named("complete" if n < 3 else "ring", n=n, optical_units=units)
     sizes = {"inputs": 1000, "outputs": 500} | task
     return topology, Service(RandomProjection(batch=batch, **sizes), before, after)
 
 
 def traced(protocol, topology, service, horizon_s, cluster=None, seed=0):
-    network = protocol.network(topology, Demand(service=service), cluster or Cluster())
-    return protocol.timeline(network, Time(horizon_s), seed)
+    environment = protocol.environment(topology, Requirements(service=service), cluster or Cluster())
+    return protocol.timeline(environment, StopAtTime(horizon_s), seed)
 
 
 def events_of(trace, *names):
@@ -175,13 +175,13 @@ def test_two_workers_queue_for_one_unit_to_the_nanosecond(protocol):
 
 def test_an_exposure_or_frame_rate_is_the_hardwares():
     topology, service = served(device=GEN_3, batch=8, inputs=1000, outputs=500)
-    turn = turn_of(service.task, topology.units[0])
+    turn = turn_of(service.task, topology.optical_units[0])
     assert turn.frames == 8
     assert math.isclose(turn.serve_s, 8 / 8000)
     signed = dataclasses.replace(service.task, bits=6, signed=True, mode="anchor")
-    assert turn_of(signed, topology.units[0]).frames == 8 * 6 * 2 * 2
+    assert turn_of(signed, topology.optical_units[0]).frames == 8 * 6 * 2 * 2
     with pytest.raises(InvalidInput, match="mirrors"):
-        turn_of(dataclasses.replace(service.task, inputs=2_000_000), topology.units[0])
+        turn_of(dataclasses.replace(service.task, inputs=2_000_000), topology.optical_units[0])
 
 
 # -- queues ------------------------------------------------------------------------------------------------------------
@@ -241,28 +241,34 @@ def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
     for protocol in (Mailbox(), Rendezvous()):
         one = traced(protocol, topology, service, 20.0, cluster, seed=5)
         assert traced(protocol, topology, service, 20.0, cluster, seed=5).hash == one.hash
-        plain = protocol.timeline(protocol.network(named("ring", n=8), Demand(), cluster), Time(20.0), 5)
-        idle = protocol.timeline(protocol.network(topology, Demand(), cluster), Time(20.0), 5)
+        plain = protocol.timeline(
+            protocol.environment(named("ring", n=8), Requirements(), cluster), StopAtTime(20.0), 5
+        )
+        idle = protocol.timeline(protocol.environment(topology, Requirements(), cluster), StopAtTime(20.0), 5)
         assert idle.hash == plain.hash != one.hash
         assert (
-            protocol.network(topology, Demand(), cluster).clocks
-            == protocol.network(named("ring", n=8), Demand(), cluster).clocks
+            protocol.environment(topology, Requirements(), cluster).clocks
+            == protocol.environment(named("ring", n=8), Requirements(), cluster).clocks
         )
-        other = dataclasses.replace(topology, units=(dataclasses.replace(topology.units[0], latency_s=2e-3),))
-        clocks = [protocol.network(t, Demand(service=service), cluster).clocks for t in (topology, other)]
+        other = dataclasses.replace(
+            topology, optical_units=(dataclasses.replace(topology.optical_units[0], latency_s=2e-3),)
+        )
+        clocks = [
+            protocol.environment(t, Requirements(service=service), cluster).clocks for t in (topology, other)
+        ]
         assert clocks[0] != clocks[1]
 
 
 def test_a_stop_by_gradients_counts_what_the_units_let_through():
     topology, service = served(32, latency_s=0.0, bandwidth=math.inf)
-    network = Mailbox().network(topology, Demand(service=service), Cluster())
-    trace = Mailbox().timeline(network, Gradients(500), 0)
+    environment = Mailbox().environment(topology, Requirements(service=service), Cluster())
+    trace = Mailbox().timeline(environment, StopAtGradients(500), 0)
     assert trace.gradients_of_events.sum() == 500
     assert abs(trace.horizon_s - 500 / 20) < 1.0
 
 
 def test_a_thousand_workers_and_ten_units():
-    topology = named("ring", n=1000, units={"device": GEN_3, "count": 10, "latency_s": 5e-6})
+    topology = named("ring", n=1000, optical_units={"device": GEN_3, "count": 10, "latency_s": 5e-6})
     service = Service(RandomProjection(inputs=1000, outputs=4096, batch=64))
     trace = traced(Mailbox(), topology, service, 10.0, Cluster(Constant(0.5)))
     units = trace.operands[trace.op == [op.name for op in trace.ops].index("serve"), 1]
@@ -288,31 +294,39 @@ def layered():
 def test_feedback_says_what_a_gradient_asks(layered):
     cluster = Cluster(Constant(3.0))
     ring = named("ring", n=4)
-    units = named("ring", n=4, units={"device": GEN_2, "latency_s": 1e-3})
+    units = named("ring", n=4, optical_units={"device": GEN_2, "latency_s": 1e-3})
 
-    def network(topology, feedback, protocol=None, cluster=cluster):
+    def environment(topology, feedback, protocol=None, cluster=cluster):
         protocol = protocol or Mailbox()
         algorithm = ADPSGD(optimizer={"learning_rate": 0.1}, feedback=feedback)
-        return network_of(protocol, topology, algorithm, layered, cluster)
+        return environment_of(protocol, topology, algorithm, layered, cluster)
 
-    assert network(ring, None).gradients_per_s == 1 / 3.0
-    assert math.isclose(network(ring, "dfa").gradients_per_s, 1 / 2.0)
-    assert math.isclose(network(ring, "shallow").gradients_per_s, 1.0)
-    assert network(ring, "backprop").clocks == network(ring, None).clocks == network(units, None).clocks
+    assert environment(ring, None).gradients_per_s == 1 / 3.0
+    assert math.isclose(environment(ring, "dfa").gradients_per_s, 1 / 2.0)
+    assert math.isclose(environment(ring, "shallow").gradients_per_s, 1.0)
+    assert (
+        environment(ring, "backprop").clocks
+        == environment(ring, None).clocks
+        == environment(units, None).clocks
+    )
     # Without units the projections take no time, wherever they are done.
-    assert network(ring, Optical()).clocks == network(ring, "dfa").clocks == network(units, "dfa").clocks
-    asked = network(units, Optical())
-    turn = turn_of(asked.demand.service.task, units.units[0])
+    assert (
+        environment(ring, Optical()).clocks
+        == environment(ring, "dfa").clocks
+        == environment(units, "dfa").clocks
+    )
+    asked = environment(units, Optical())
+    turn = turn_of(asked.requirements.service.task, units.optical_units[0])
     assert turn.frames == 16 * 2 * 2
     assert math.isclose(asked.gradients_per_s, 1 / (2.0 + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
-    assert network(units, Optical(), Poisson(), None).demand.service == asked.demand.service
+    assert environment(units, Optical(), Poisson(), None).requirements.service == asked.requirements.service
     with pytest.raises(InvalidInput, match="poisson or rendezvous or mailbox"):
-        network(units, Optical(), Rounds(), None)
-    some = named("ring", n=4, units={"device": GEN_2, "serves": [0, 2]})
+        environment(units, Optical(), Rounds(), None)
+    some = named("ring", n=4, optical_units={"device": GEN_2, "serves": [0, 2]})
     with pytest.raises(InvalidInput, match="worker 1 the first"):
-        network(some, Optical())
-    assert network(some, "dfa").demand.service is None
+        environment(some, Optical())
+    assert environment(some, "dfa").requirements.service is None
 
 
 def test_a_gradient_asks_for_a_projection_of_every_error(layered):
@@ -321,7 +335,7 @@ def test_a_gradient_asks_for_a_projection_of_every_error(layered):
     assert light.projection(layered) == RandomProjection(10, 16, 16, "anchor", bits=1, signed=True)
     assert Feedback(matrix="optical").projection(layered).bits == 6
     assert Feedback().projection(layered) is None
-    (unit,) = named("ring", n=4, units={"device": GEN_3}).units
+    (unit,) = named("ring", n=4, optical_units={"device": GEN_3}).optical_units
     assert turn_of(light.projection(layered), unit).frames == 16 * 2 * 2
 
 
@@ -332,9 +346,9 @@ def test_workers_have_the_matrix_of_their_unit(layered):
     )
 
     def keys(units, algorithm=light):
-        topology = named("ring", n=4, units=units)
-        network = network_of(Mailbox(), topology, algorithm, layered, cluster)
-        trace = Mailbox().timeline(network, Time(0.5), 7)
+        topology = named("ring", n=4, optical_units=units)
+        environment = environment_of(Mailbox(), topology, algorithm, layered, cluster)
+        trace = Mailbox().timeline(environment, StopAtTime(0.5), 7)
         return jax.random.key_data(
             Simulation(replay_setup(trace, layered, algorithm)).context.feedback_keys
         ).tolist()
@@ -357,7 +371,7 @@ def test_an_account_of_the_timeline_by_hand():
     (account,) = unit_accounts(trace, topology, service)
     assert (account.requests, account.served, account.frames) == (4, 3, 300)
     assert math.isclose(account.busy_s, 0.15 + 0.022)
-    assert math.isclose(account.utilisation, account.busy_s / 1.2)
+    assert math.isclose(account.utilization, account.busy_s / 1.2)
     # The first waited for nobody, the second 37.5 ms, the others for nobody.
     assert math.isclose(account.wait_max_s, 0.0375)
     assert math.isclose(account.wait_mean_s, 0.0375 / 4)
@@ -372,20 +386,20 @@ def test_an_account_of_the_timeline_by_hand():
 
 
 def test_busy_time_is_frames_taken_and_no_request_is_lost_to_the_count():
-    topology = named("ring", n=12, units={"device": GEN_3, "count": 3})
+    topology = named("ring", n=12, optical_units={"device": GEN_3, "count": 3})
     service = Service(RandomProjection(200_000, 1000, batch=500, mode="anchor"))
     cluster = Cluster(Exponential(0.2), faults=Faults(crash_every_s=1.0, down_s=0.2))
     trace = traced(Rendezvous(), topology, service, 30.0, cluster)
     accounts, serve_s = (
         unit_accounts(trace, topology, service),
-        turn_of(service.task, topology.units[0]).serve_s,
+        turn_of(service.task, topology.optical_units[0]).serve_s,
     )
     assert sum(account.requests for account in accounts) == trace.counts["request"]
     assert sum(account.served for account in accounts) == trace.counts["serve"]
     for account in accounts:
         assert account.frames == 1000 * account.served
         assert 0 <= account.busy_s - account.served * serve_s <= serve_s
-        assert 0.3 < account.utilisation <= 1.0
+        assert 0.3 < account.utilization <= 1.0
 
 
 def test_waiting_for_a_unit_is_not_computing():
@@ -408,23 +422,23 @@ def test_units_have_a_row_in_charts():
 
 @pytest.mark.slow
 def test_a_run_tells_what_its_units_did_and_executors_agree(layered, tmp_path):
-    topology = named("ring", n=4, units={"device": GEN_2, "count": 2, "latency_s": 1e-5})
+    topology = named("ring", n=4, optical_units={"device": GEN_2, "count": 2, "latency_s": 1e-5})
     algorithm = ADPSGD(optimizer={"learning_rate": 0.1}, feedback=Optical())
     arguments = {"cluster": Cluster(Exponential(0.1)), "stop": 2.0, "seeds": 2}
     result = simulate(layered, topology, algorithm, Mailbox(), **arguments)
-    assert [len(units) for units in result.units] == [2, 2]
-    served_by_all = sum(unit.served for units in result.units for unit in units)
+    assert [len(units) for units in result.optical_units] == [2, 2]
+    served_by_all = sum(unit.served for units in result.optical_units for unit in units)
     assert served_by_all == result.trace.counts["serve"] > 10
-    assert result.summary()["units"][0][0]["hardware"] == GEN_2
+    assert result.summary()["optical_units"][0][0]["hardware"] == GEN_2
     # Requests are in no row: the executors never see them.
     eager = replay(result.trace, layered, algorithm, executor="eager")
     np.testing.assert_allclose(eager.metrics["loss"][:, -1], result.metrics["loss"][:, -1], rtol=1e-4)
-    rows = result.constants["rows"]
+    rows = result.info["rows"]
     assert [width for op, width in zip(result.trace.ops, rows["widths"], strict=True) if op.is_mark] == [0, 0]
     alone = simulate(layered, topology, algorithm, Mailbox(), **arguments | {"seeds": [1]})
-    assert alone.units[0] == result.units[1]
+    assert alone.optical_units[0] == result.optical_units[1]
     untraced = simulate(layered, topology, algorithm, Mailbox(), record=Record(trace=False), **arguments)
-    assert untraced.units == result.units
+    assert untraced.optical_units == result.optical_units
     np.testing.assert_array_equal(untraced.metrics["loss"], result.metrics["loss"])
     path = tmp_path / "trace.npz"
     result.trace.save(path)

@@ -9,13 +9,13 @@ import pytest
 from chains import reversible_mlp
 
 import decentral
-from decentral import Cluster, Faults, Gradients, InvalidInput, Links, Poisson, Record, Simulation
+from decentral import Cluster, Faults, InvalidInput, Links, Poisson, Record, Simulation, StopAtGradients
 from decentral.apps.meta_training.tasks import trace_task
 from decentral.engine.trace import merge
 from decentral.learned.meta_parameters import load_meta_parameters
 from decentral.problem import from_loss, quadratic
 from decentral.simulation.driver import run_to_end
-from decentral.simulation.environment import network_of
+from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.unroll import Unroll
 from decentral.timing.compute import LogNormal
@@ -35,14 +35,14 @@ def prepared(algorithm, protocol=None, record=None, problem=None, cluster=None, 
     """A simulation that has not run yet."""
     protocol, problem = protocol or Poisson(), problem or noisy()
     kind = "path" if problem.workers_per_model > 1 else "ring"
-    network = network_of(protocol, named(kind, n=problem.n_workers), algorithm, problem, cluster)
-    traces = [protocol.timeline(network, Gradients(gradients), seed) for seed in seeds]
+    environment = environment_of(protocol, named(kind, n=problem.n_workers), algorithm, problem, cluster)
+    traces = [protocol.timeline(environment, StopAtGradients(gradients), seed) for seed in seeds]
     return Simulation(
         replay_setup(
             merge(traces),
             problem,
             algorithm,
-            network=network,
+            environment=environment,
             record=record or Record(count=3, evaluate=False),
         )
     )
@@ -111,7 +111,7 @@ def small_task(algorithm=None, problem=None, steps=5):
         lambda w, sample: (sample["x"] @ w - sample["y"]) ** 2, np.zeros(3, np.float32), data, batch_size=4
     )
     algorithm = algorithm or decentral.Gossip(optimizer=learned)
-    return trace_task(problem or line, named("ring", n=4), algorithm, stop=Gradients(40), steps=steps)
+    return trace_task(problem or line, named("ring", n=4), algorithm, stop=StopAtGradients(40), steps=steps)
 
 
 def test_a_trace_as_a_task():
@@ -136,7 +136,7 @@ def test_what_cannot_be_unrolled():
     eager = Simulation(replay_setup(trace, noisy(), algorithm, executor="eager"))
     nothing = Simulation(replay_setup(trace, noisy(), algorithm, record=Record(events=(0,))))
     for words, call in (
-        ("allowed: 'rows'", lambda: Unroll(eager)),
+        ("allowed: 'batched'", lambda: Unroll(eager)),
         ("nothing after the first event", lambda: Unroll(nothing)),
         ("steps: got 900; allowed: at most the", lambda: small_task(steps=900)),
         ("Nothing else has meta-parameters", lambda: small_task(algorithm)),

@@ -20,7 +20,7 @@ from decentral.analysis.fit_cluster import write_cluster
 from decentral.apps.live.wire import Wire, new_key
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import INK, SKY, save_figure
-from decentral.runner.executors import executor_from
+from decentral.runner.launchers import launcher_from
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Gamma
 from decentral.timing.links import TableLinks
@@ -53,17 +53,17 @@ QUANTITIES = ("gradients/s", "messages/s", "idle %", "staleness")
 
 def numbers(result):
     """Rates are of one worker; an exchange is a message of each end."""
-    rates, times = result.trace.realised_rates(), summary_of(result.trace)
+    rates, times = result.trace.realized_rates(), summary_of(result.trace)
     return np.array([rates["gradient"], rates["message"], 100 * times["idle_mean"], times["staleness_mean"]])
 
 
-def runs(executor, algorithm, protocol, cluster):
+def runs(launcher, algorithm, protocol, cluster):
     """The real run; the simulator on the cluster measured from it; and on the cluster as it is written, if one is."""
     data = d.problem.digits(n=N, partition="label", batch_size=8, dtype="float32")
     what, how = (data, d.topology.named("ring", n=N), algorithm, protocol), {"record": d.Record(count=50)}
     how["stop"] = SECONDS if cluster else SECONDS / 5
-    real = d.live(*what, cluster, processes=d.Processes(executor), **how)
-    print(found := d.verify(real, executor=executor))
+    real = d.live(*what, cluster, processes=d.Processes(launcher), **how)
+    print(found := d.verify(real, launcher=launcher))
     assert found
     with tempfile.TemporaryDirectory() as folder:
         write_cluster(real.trace, f"{folder}/mine.toml")
@@ -104,8 +104,8 @@ def draw(found):
 
 
 def compare():
-    with executor_from("spawn", Path()) as (executor, _):
-        found = {name: runs(executor, *setting) for name, setting in SETTINGS.items()}
+    with launcher_from("spawn", Path()) as (launcher, _):
+        found = {name: runs(launcher, *setting) for name, setting in SETTINGS.items()}
     for name, (real, calibrated, *_) in found.items():
         with np.errstate(all="ignore"):
             print(f"{name:24} off by (%)", np.round(100 * (numbers(calibrated) / numbers(real) - 1), 1))

@@ -20,7 +20,7 @@ from decentral.apps.planner.question import LARGE, SMALL, ask
 from decentral.apps.planner.race import Race
 from decentral.apps.planner.report import hours, label
 from decentral.apps.planner.trials import ideal_loss
-from decentral.runner.executors import ONE_THREAD, executor_from
+from decentral.runner.launchers import ONE_THREAD, launcher_from
 
 HERE = Path(__file__).parent
 SMALL_CLUSTERS = {
@@ -53,12 +53,12 @@ def network(device, devices, node, gbit_per_s, inside_bytes_per_s=235e9, latency
 
 def published():
     rows = []
-    with executor_from("spawn", Path()) as (executor, _), tempfile.TemporaryDirectory() as folder:
+    with launcher_from("spawn", Path()) as (launcher, _), tempfile.TemporaryDirectory() as folder:
         for k, case in enumerate(tomllib.loads((HERE / "published_pairs.toml").read_text())["case"]):
             names = list(dict.fromkeys(name for pair in case["pairs"] for name in pair[:2]))
             given = {key: case[key] for key in ("model", "target", "batch", "settings")}
             found = plan(
-                network(**case["cluster"]), only=names, out=f"{folder}/{k}", executor=executor, **given
+                network(**case["cluster"]), only=names, out=f"{folder}/{k}", launcher=launcher, **given
             )
             best = {one.candidate.asked: one for one in reversed(found.ranking)}
             for faster, slower, evidence in case["pairs"]:
@@ -85,7 +85,7 @@ def raced(settings):
 
     def timed(halving):
         began = time.process_time()
-        with executor_from("inline", Path()) as where:
+        with launcher_from("inline", Path()) as where:
             race = Race(question, where, lambda line: None, progress=False)
             return race.run(fit, named=False, halving=halving), time.process_time() - began
 

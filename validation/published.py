@@ -28,14 +28,14 @@ from pathlib import Path
 from typing import Any
 
 from decentral.cost import network
-from decentral.cost.algorithms import Algorithm, Between, between
-from decentral.cost.cluster import CEILING_FRACTION, Cluster, of_device
+from decentral.cost.algorithms import Between, Strategy, between
+from decentral.cost.cluster import CEILING_FRACTION, Machine, of_device
 from decentral.cost.conventions import flops_per_token
 from decentral.cost.kernels import Constants
 from decentral.cost.layout import Layout
 from decentral.cost.moe import all_to_all_bytes
 from decentral.cost.shards import Held
-from decentral.cost.step import CONSTANTS, Step, step
+from decentral.cost.step_time import CONSTANTS, Step, step
 from decentral.cost.workload import LatentAttention, MoE, ResNet, Transformer
 from decentral.errors import InvalidInput, suggest
 from decentral.hardware import DEVICES, Device
@@ -92,10 +92,10 @@ class Measurement:
     regime: str
     quantity: str
     published: float
-    cluster: Cluster
+    cluster: Machine
     model: Transformer | None = None
     layout: Layout | None = None
-    algorithm: Algorithm | None = None
+    algorithm: Strategy | None = None
     extra: Mapping[str, Any] | None = None
 
     def predict(self, constants: Constants = CONSTANTS) -> float:
@@ -243,7 +243,7 @@ def _dtype(device: Device, precision: str = "bf16") -> str:
     return "fp16" if precision == "bf16" and "bf16" not in device.peaks else precision
 
 
-def _cluster(row: Mapping[str, Any], device: Device, precision: str, count: float) -> Cluster:
+def _cluster(row: Mapping[str, Any], device: Device, precision: str, count: float) -> Machine:
     hardware = row["hardware"]
     node_size = hardware.get("gpus_per_node") or (count if "TPU" in device.name else 8)
     bits = hardware.get("inter_Gbps_per_node")
@@ -372,7 +372,7 @@ def _training(row: Mapping[str, Any]) -> list[Measurement]:
         regime = "dense, TPU"
     elif "V100" in device.name:
         regime = "dense, 16 bit, V100"
-    algorithm = Algorithm("ddp") if group else None
+    algorithm = Strategy("ddp") if group else None
     return [Measurement(row["id"], source, regime, "tokens/s", published, cluster, model, layout, algorithm)]
 
 
@@ -399,7 +399,7 @@ def _recompute(row: Mapping[str, Any]) -> tuple[str, float]:
     return ("selective" if "selective" in said else "none"), 1.0
 
 
-def _tokens_per_s(row: Mapping[str, Any], model: Transformer, layout: Layout, cluster: Cluster) -> float:
+def _tokens_per_s(row: Mapping[str, Any], model: Transformer, layout: Layout, cluster: Machine) -> float:
     """As published, or from what was: a step's time; FLOP/s or MFU in the source's convention."""
     measured = row["measured"]
     if measured.get("tokens_per_s"):
@@ -459,7 +459,7 @@ def _low_communication(row: Mapping[str, Any]) -> list[Measurement]:
     return [
         Measurement(
             row["id"], row["source"]["paper"], "low communication", "share of compute",
-            float(measured["compute_utilisation"]), cluster, algorithm=Algorithm(kind, **numbers), extra=extra,
+            float(measured["compute_utilisation"]), cluster, algorithm=Strategy(kind, **numbers), extra=extra,
         )
     ]  # fmt: skip
 
@@ -481,7 +481,7 @@ def _gossip(row: Mapping[str, Any]) -> list[Measurement]:
             cluster = replace(cluster, devices=count // node, node_size=1)
     elif measured.get("hours_90_epochs_SGP") is not None:  # a worker is a node, of which one device sends
         algorithm, quantity, published = (
-            Algorithm("sgp", message_bits=32),
+            Strategy("sgp", message_bits=32),
             "hours",
             float(measured["hours_90_epochs_SGP"]),
         )
@@ -523,7 +523,7 @@ SOCKETS = 32e9 / 8
 """Bytes/s that collectives over TCP get out of a node's network card, however fast it is (derived from BAGUA's all-reduce at
 100 Gb/s; that bar is no prediction, the others are)."""
 _BAGUA = {
-    name: Algorithm("ddp", message_bits=bits)
+    name: Strategy("ddp", message_bits=bits)
     for name, bits in (
         ("DDP", 32),
         ("Horovod", 32),
@@ -533,14 +533,14 @@ _BAGUA = {
         ("QAdam", 8),
     )
 } | {
-    "Decentralized": Algorithm("adpsgd", message_bits=32, overlap=False),
-    "LowPrecDecentralized": Algorithm("dpsgd", message_bits=8, overlap=False),
+    "Decentralized": Strategy("adpsgd", message_bits=32, overlap=False),
+    "LowPrecDecentralized": Strategy("dpsgd", message_bits=8, overlap=False),
 }
 _GOSSIP = {
-    "AllReduce": Algorithm("ddp", message_bits=32),
-    "SGP_Exp": Algorithm("sgp", message_bits=32, overlap=True),
-    "Decent_Exp": Algorithm("sgp", message_bits=32, overlap=True),
-    "Decent_AER": Algorithm("alternating_ring", message_bits=32),
+    "AllReduce": Strategy("ddp", message_bits=32),
+    "SGP_Exp": Strategy("sgp", message_bits=32, overlap=True),
+    "Decent_Exp": Strategy("sgp", message_bits=32, overlap=True),
+    "Decent_AER": Strategy("alternating_ring", message_bits=32),
 }
 SMALL = {"A100": (0.0415, 0.0, 1.94e-5), "A40": (0.0, 0.029, 27e-6), "T4": (0.0, 0.055, 160e-6)}
 """Beginning of a device's name -> least seconds, seconds and seconds a token of an iteration of Wang et al.'s Transformer-base,

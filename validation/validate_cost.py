@@ -20,7 +20,7 @@ from published import REGIMES, Measurement, measurements, read
 
 from decentral.cost.algorithms import METHODS
 from decentral.cost.kernels import PRIORS, Constants
-from decentral.cost.step import CONSTANTS, step
+from decentral.cost.step_time import CONSTANTS, step
 from decentral.cost.trust import MEASURED_BY, gossip, known_errors, trust
 
 SCALE = 0.08

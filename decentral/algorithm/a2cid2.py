@@ -14,7 +14,7 @@ from decentral.algorithm.base import STEP_SIZES, WithOptimizer, fill, known, lea
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import check_choice
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.protocol.delays import DelayedGossip
 
 ORDERS = ("sde", "released")
@@ -52,7 +52,7 @@ class A2CiD2(WithOptimizer):
             and consensus is slower.
         compressor: of the models that are sent, as in gossip: "int8" makes a quarter of the float32 bytes. Both ends apply
             the difference of the decoded messages, so what is conserved stays so (but with ``order="released"``).
-        rescale: ``"realised_rate"`` divides gradients by how often the worker takes one, as in gossip.
+        rescale: ``"realized_rate"`` divides gradients by how often the worker takes one, as in gossip.
         step_sizes: With ``"cluster"``, an exchange on a link that takes time has a weight below 1, and the defaults use
             :math:`\chi_1` and :math:`\chi_2` of the weighted graph with its delays. This rule is ours (``docs/delays.md``).
             ``"paper"`` keeps the paper's constants, which on a ring diverge from delays of about half a gradient time.
@@ -85,13 +85,13 @@ class A2CiD2(WithOptimizer):
     def reads_before_flow(self) -> bool:
         return self.order == "released"
 
-    def resolve(self, problem: Any, network: Network | None) -> A2CiD2:
-        """Fill in ``eta``, ``alpha_tilde`` and the learning rate, from ``network.chi_1``, ``network.chi_2``, ``problem.L``."""
+    def resolve(self, problem: Any, environment: Environment | None) -> A2CiD2:
+        """Fill in ``eta``, ``alpha_tilde`` and the learning rate from ``chi_1``, ``chi_2`` and ``problem.L``."""
         optimizer = as_optimizer(self.optimizer)
         if self.eta is not None and self.alpha_tilde is not None and not optimizer.needs_learning_rate:
             return dataclasses.replace(self, optimizer=optimizer)
         source = "the topology; or set eta, alpha_tilde and optimizer.learning_rate"
-        graph = network and (network.delayed if self.step_sizes == "cluster" else network)
+        graph = environment and (environment.delayed if self.step_sizes == "cluster" else environment)
         chi_1 = known("chi_1", graph and graph.chi_1, source)
         chi_2 = known("chi_2", graph and graph.chi_2, source)
         root = math.sqrt(chi_1 * chi_2)

@@ -14,7 +14,7 @@ import numpy as np
 
 from decentral.algorithm.base import STEP_SIZES, Algorithm, fill, known, leafwise, nearer, pytree, static
 from decentral.errors import InvalidInput, check_choice, check_integer, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 Own = TypeVar("Own", bound="Accelerated")
 
@@ -34,7 +34,7 @@ class Accelerated(Algorithm):
     mu: float | None = dataclasses.field(default=None, kw_only=True)
     L: float | None = dataclasses.field(default=None, kw_only=True)
 
-    def constants(self, mu: float, smooth: float, network: Any) -> dict[str, Any]:
+    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
         """Every constant as theory has it, by its name."""
         raise NotImplementedError
 
@@ -44,7 +44,7 @@ class Accelerated(Algorithm):
         causes = ("mu", "L", "chi", "chi_1", "feedback")
         return [name for name in names if name not in causes and getattr(self, name) is None]
 
-    def resolve(self: Own, problem: Any, network: Network | None) -> Own:
+    def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
         """Fill in the constants, from ``problem.mu``, ``problem.L`` and the network.
 
         Raises:
@@ -55,11 +55,11 @@ class Accelerated(Algorithm):
                 "problem.kind", problem.name, f"one with a dual oracle for {type(self).__name__}",
                 "quadratic and least_squares have one (strongly convex); from_loss takes dual=.",
             )  # fmt: skip
-        if network is None and (names := self._open()):
+        if environment is None and (names := self._open()):
             raise InvalidInput(names[0], None, "a number, or a network to compute it from")
-        return self._filled(problem, network)
+        return self._filled(problem, environment)
 
-    def _filled(self: Own, problem: Any, network: Network | None) -> Own:
+    def _filled(self: Own, problem: Any, environment: Environment | None) -> Own:
         if not self._open():
             return self
         mu, smooth = (
@@ -67,7 +67,7 @@ class Accelerated(Algorithm):
             for name, own, what in (("mu", self.mu, "strongly convex"), ("L", self.L, "smooth"))
         )
         check_order(mu, smooth)
-        return fill(self, mu=mu, L=smooth, **self.constants(mu, smooth, network))
+        return fill(self, mu=mu, L=smooth, **self.constants(mu, smooth, environment))
 
 
 def check_order(mu: float, smooth: float) -> None:
@@ -133,18 +133,18 @@ class MSDA(Accelerated):
     def oracle(self) -> str:
         return "dual"
 
-    def demand(self, network: Network) -> Demand:
-        low, high = network.gossip_spectrum
-        return Demand(
-            meetings=("mix",),
+    def requirements(self, environment: Environment) -> Requirements:
+        low, high = environment.gossip_spectrum
+        return Requirements(
+            patterns=("mix",),
             mixing="laplacian",
             mixings=self.mixings or chebyshev_steps(low / high),
             fixed_weights=True,
             exact_rounds=True,
         )
 
-    def constants(self, mu: float, smooth: float, network: Any) -> dict[str, Any]:
-        low, high = network.gossip_spectrum
+    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+        low, high = environment.gossip_spectrum
         gamma = min(low / high, 1.0)
         steps = self.mixings or chebyshev_steps(gamma)
         power = ((1 - math.sqrt(gamma)) / (1 + math.sqrt(gamma))) ** steps
@@ -163,7 +163,7 @@ class MSDA(Accelerated):
         one = jnp.ones((), jax.tree.leaves(params)[0].dtype)
         return MSDAState(zero, zero, params, zero, zero, one, jnp.zeros((), jnp.int32))
 
-    def point(self, state):
+    def query_point(self, state):
         return state.x
 
     def update(self, state, gradient, key) -> MSDAState:
@@ -195,7 +195,7 @@ class MSDA(Accelerated):
         omega = jnp.where(first, state.omega, omega)
         return state._replace(x=x, y=y, now=now, before=state.now, omega=omega, step=state.step + 1)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.primal
 
 
@@ -283,19 +283,19 @@ class ADOM(Accelerated):
         if self.mixings is not None:
             check_integer("algorithm.mixings", self.mixings)
 
-    def demand(self, network: Network) -> Demand:
-        steps = self._steps(network)
-        return Demand(meetings=("mix",), mixing="laplacian", mixings=steps, exact_rounds=True)
+    def requirements(self, environment: Environment) -> Requirements:
+        steps = self._steps(environment)
+        return Requirements(patterns=("mix",), mixing="laplacian", mixings=steps, exact_rounds=True)
 
-    def _steps(self, network: Network) -> int:
+    def _steps(self, environment: Environment) -> int:
         if self.mixings is not None:
             return self.mixings
-        low, high = network.gossip_spectrum
+        low, high = environment.gossip_spectrum
         return max(1, math.ceil(high / low * math.log(2))) if self.multi_consensus else 1
 
-    def constants(self, mu: float, smooth: float, network: Any) -> dict[str, Any]:
-        low, high = network.gossip_spectrum
-        steps = self._steps(network)
+    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+        low, high = environment.gossip_spectrum
+        steps = self._steps(environment)
         # After T steps what is left of a disagreement is at most (1 - 1/chi)^T; T >= chi ln 2 makes chi 2.
         chi = high / low if self.chi is None else known("chi", self.chi, "the network")
         if self.chi is None and steps > 1:
@@ -326,7 +326,7 @@ class ADOM(Accelerated):
         step = jnp.zeros((), jnp.int32)
         return ADOMState(params, zero, zero, zero, params, zero, zero, pair, pair, step)
 
-    def point(self, state):
+    def query_point(self, state):
         return jax.tree.map(lambda x, x_f: self.tau_1 * x + (1 - self.tau_1) * x_f, state.x, state.x_f)
 
     def update(self, state, gradient, key) -> ADOMState:
@@ -345,7 +345,7 @@ class ADOM(Accelerated):
             x_f, y_f = x_g + self.tau_2 * (new_x - x), y_g + self.sigma_2 * (new_y - y)
             return new_x, new_y, x_f, y_f, z_g, self.gamma / self.nu * total + m, total
 
-        trees = (gradient, self.point(state), state.x, state.y, state.z, state.m, state.y_f, state.z_f)
+        trees = (gradient, self.query_point(state), state.x, state.y, state.z, state.m, state.y_f, state.z_f)
         x, y, x_f, y_f, z_g, *sent = leafwise(leaf, *trees)
         # z_f holds z_g until the round's mixing is done.
         now = {"x": x, "y": y, "x_f": x_f, "y_f": y_f, "z_f": z_g, "sent": tuple(sent), "now": tuple(sent)}
@@ -367,7 +367,7 @@ class ADOM(Accelerated):
         z, m, z_f = leafwise(leaf, state.z, state.m, state.z_f, *state.sent, *now)
         return state._replace(z=z, m=m, z_f=z_f, now=now, step=state.step + 1)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.x
 
     def conserved(self, state):
@@ -467,14 +467,16 @@ class DADAO(Accelerated):
         if self.time_unit is not None:
             check_number("algorithm.time_unit", self.time_unit, 0, math.inf, above=True)
 
-    def _adapts_to(self, network: Network | None) -> bool:
-        return self.step_sizes == "cluster" and network is not None and bool(network.exchanges_overlap)
+    def _adapts_to(self, environment: Environment | None) -> bool:
+        return (
+            self.step_sizes == "cluster" and environment is not None and bool(environment.exchanges_overlap)
+        )
 
-    def update_weights(self, network: Network) -> np.ndarray | None:
+    def update_weights(self, environment: Environment) -> np.ndarray | None:
         """Return each worker's mean gradient time, or None if all of them and the time unit are 1."""
-        if not self._adapts_to(network):
+        if not self._adapts_to(environment):
             return None
-        times = network.delayed.gradient_times
+        times = environment.delayed.gradient_times
         return None if self.time_unit == 1 and (times == 1).all() else times
 
     def with_update_weight(self, weight) -> DADAO:
@@ -484,29 +486,32 @@ class DADAO(Accelerated):
             object.__setattr__(weighted, name, weight / self.time_unit * getattr(self, name))
         return weighted
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """``sqrt(2 chi_1 chi_2)`` exchanges per unit of time in total (both chi for a total rate of 1)."""
-        return Demand(
-            exchanges_per_s=2.0 * network.dadao_rate / network.topology.n,
+        return Requirements(
+            exchanges_per_time_unit=2.0 * environment.dadao_rate / environment.topology.n,
             conserved_sum=True,
             independent_clocks=self.step_sizes == "cluster",
         )
 
-    def resolve(self, problem: Any, network: Network | None) -> DADAO:
+    def resolve(self, problem: Any, environment: Environment | None) -> DADAO:
         """As the others, and without a network if ``chi_1`` is given.
 
         Raises:
             InvalidInput: a constant is missing, ``mu > L``, or the gradient clocks do not tick once per time unit.
         """
-        if network is not None and abs(network.gradients_per_s * network.time_unit_s - 1.0) > 1e-9:
+        if (
+            environment is not None
+            and abs(environment.gradients_per_s * environment.time_unit_s - 1.0) > 1e-9
+        ):
             raise InvalidInput(
                 "protocol.gradients_per_s",
-                network.gradients_per_s,
+                environment.gradients_per_s,
                 "1.0 for DADAO: its time unit is one gradient",
             )
         unit = 1.0
-        if network is not None and self._adapts_to(network):
-            delayed = network.delayed
+        if environment is not None and self._adapts_to(environment):
+            delayed = environment.delayed
             unit = max(float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2))
             if self.time_unit is not None and self.time_unit < 0.8 * unit:
                 warnings.warn(
@@ -515,20 +520,23 @@ class DADAO(Accelerated):
                     stacklevel=2,
                 )
         # Rounding must not change the paper's constants where they apply.
-        return fill(self, time_unit=1.0 if math.isclose(unit, 1.0) else unit)._filled(problem, network)
+        return fill(self, time_unit=1.0 if math.isclose(unit, 1.0) else unit)._filled(problem, environment)
 
-    def constants(self, mu: float, smooth: float, network: Any) -> dict[str, Any]:
+    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
         # The result has the constants that the factors multiply: who resolves it again does not multiply twice.
         mu *= known("mu_factor", self.mu_factor, "the spec")
         smooth *= known("L_factor", self.L_factor, "the spec")
         check_order(mu, smooth)
-        graph, unit = network.delayed if self._adapts_to(network) else network, self.time_unit or 1.0
+        graph, unit = (
+            environment.delayed if self._adapts_to(environment) else environment,
+            self.time_unit or 1.0,
+        )
         chi_1 = known("chi_1", graph.chi_1 if self.chi_1 is None and graph else self.chi_1, "the topology")
         product = chi_1 * graph.chi_2 / unit**2 if graph is not None and self.chi_1 is None else 0.0
-        if product > 0.5 * (1 + 1e-9) and not self._adapts_to(network):
+        if product > 0.5 * (1 + 1e-9) and not self._adapts_to(environment):
             warnings.warn(
                 f"DADAO needs chi_1 chi_2 <= 1/2; these rates give {product:.3g}. It may diverge. Raise "
-                "protocol.exchanges_per_s or leave it unset.",
+                "protocol.exchanges_per_time_unit or leave it unset.",
                 stacklevel=4,
             )
         nu = mu / 2 if self.nu is None else self.nu
@@ -608,7 +616,7 @@ class DADAO(Accelerated):
         z, z_tilde = leafwise(leaf, state.z, state.z_tilde, mine, message)
         return state._replace(z=z, z_tilde=z_tilde)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.x
 
     def conserved(self, state):
@@ -679,11 +687,11 @@ class Continuized(Accelerated):
     def gradients_per_message(self) -> int:
         return 1
 
-    def demand(self, network: Network) -> Demand:
-        return Demand(exchanges_per_s=2 / network.topology.n, meetings=("dual_exchange",))
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(exchanges_per_time_unit=2 / environment.topology.n, patterns=("dual_exchange",))
 
-    def constants(self, mu: float, smooth: float, network: Any) -> dict[str, Any]:
-        topology = network.undirected
+    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+        topology = environment.undirected
         shares = topology.effective_resistances() / (2 * topology.chi_2)
         gamma: Any = mu / 2
         if np.ptp(shares) > 1e-9:
@@ -691,9 +699,9 @@ class Continuized(Accelerated):
             i, j = topology.edges.T
             gamma[i, j] = gamma[j, i] = mu / 2 * shares
         return {
-            "eta": math.sqrt(mu / (2 * network.chi_1 * network.chi_2 * smooth)),
+            "eta": math.sqrt(mu / (2 * environment.chi_1 * environment.chi_2 * smooth)),
             "gamma": gamma,
-            "gamma_tilde": math.sqrt(smooth * mu * network.chi_1 / network.chi_2) / 2,
+            "gamma_tilde": math.sqrt(smooth * mu * environment.chi_1 / environment.chi_2) / 2,
         }
 
     def init(self, params, key) -> ContinuizedState:
@@ -704,7 +712,7 @@ class Continuized(Accelerated):
         y, z = nearer(state.y, state.z, jnp.exp(-2 * self.eta * dt))
         return state._replace(y=y, z=z)
 
-    def point(self, state):
+    def query_point(self, state):
         return state.y
 
     def update(self, state, gradient, key) -> ContinuizedState:
@@ -725,7 +733,7 @@ class Continuized(Accelerated):
         y, z = leafwise(leaf, state.y, state.z, mine.gradient, message.gradient)
         return state._replace(y=y, z=z)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.primal
 
     def conserved(self, state):

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
 from decentral.errors import check_flag
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 
 @pytree
@@ -19,9 +19,9 @@ class Overlapping(WithOptimizer):
     There is one copy of the optimizer's accumulators too (sharded over the workers), so there is no choice of keeping them local.
     """
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """One copy, and gradients that come while the next ones are computed."""
-        return Demand(meetings=("batches",))
+        return Requirements(patterns=("batches",))
 
     def update(self, state, gradient, key):
         return self.reduce(state, gradient, 1, key)
@@ -103,7 +103,7 @@ class ACCO(Overlapping):
             choose(discards, state.optimizer, optimizer),
         )
 
-    def point(self, state):
+    def query_point(self, state):
         return state.ahead
 
 
@@ -204,7 +204,7 @@ class WP(Overlapping):
         ahead, _ = self.optimizer.descend(x, gradient, optimizer)
         return WPState(x, ahead, optimizer)
 
-    def point(self, state):
+    def query_point(self, state):
         return state.ahead
 
 

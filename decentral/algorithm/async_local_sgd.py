@@ -11,7 +11,7 @@ import optax
 
 from decentral.algorithm.base import Own, WithOptimizer, choose, fill, pytree, static
 from decentral.errors import check_choice, check_integer, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 
 class Versioned(NamedTuple):
@@ -66,9 +66,9 @@ class PseudoGradients(WithOptimizer):
         check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
         check_integer("algorithm.local_steps", self.local_steps)
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """A server, after every ``local_steps`` gradients."""
-        return Demand(meetings=("sync", "quorum"), local_steps=self.local_steps)
+        return Requirements(patterns=("sync", "quorum"), local_steps=self.local_steps)
 
     def init(self, params, key) -> LocalState:
         none = jnp.zeros((), jnp.int32)
@@ -124,8 +124,8 @@ class Buffered(PseudoGradients):
         if self.buffer is not None:
             check_integer("algorithm.buffer", self.buffer)
 
-    def resolve(self: Own, problem: Any, network: Network | None) -> Own:
-        return fill(super().resolve(problem, network), buffer=problem.n_workers)
+    def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
+        return fill(super().resolve(problem, environment), buffer=problem.n_workers)
 
     def _discounted(self, change: Any, age: Any) -> Any:
         return jax.tree.map(lambda leaf: (1 + age).astype(leaf.dtype) ** -self.discount * leaf, change)
@@ -211,9 +211,9 @@ class HALoS(AsyncLocalSGD):
         check_integer("algorithm.global_buffer", self.global_buffer)
         check_number("algorithm.merge", self.merge, 0.0, 1.0)
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """A server, ``local_steps`` gradients after its last answer."""
-        return dataclasses.replace(super().demand(network), restarts=True)
+        return dataclasses.replace(super().requirements(environment), restarts=True)
 
     def message(self, state, local, key):
         return (super().message(state, local, key)[0], jnp.asarray(isinstance(state, ServerState))), state
@@ -304,9 +304,9 @@ class DecoupledDiLoCo(PseudoGradients):
         super().__post_init__()
         check_choice("algorithm.merge", self.merge, ("radial", "mean"))
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """One server, ``local_steps`` gradients after its last answer."""
-        return dataclasses.replace(super().demand(network), restarts=True, one_server=True)
+        return dataclasses.replace(super().requirements(environment), restarts=True, one_server=True)
 
     def message(self, state, local, key):
         return (super().message(state, local, key)[0].value, state.steps), state

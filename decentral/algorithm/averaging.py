@@ -17,10 +17,10 @@ from decentral.algorithm.base import STEP_SIZES, State, WithOptimizer, known, py
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.optimizer import Optimizer, as_optimizer
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 ACCUMULATORS = ("local", "average")
-RESCALES = ("none", "realised_rate")
+RESCALES = ("none", "realized_rate")
 
 
 class Sent(NamedTuple):
@@ -40,7 +40,7 @@ class Averaging(WithOptimizer):
 
     Args:
         optimizer: any optax optimizer, applied to the worker's own gradients; its learning rate must be given.
-        rescale: ``"realised_rate"`` divides gradients by how often the worker takes one, relative to the mean: with unequal
+        rescale: ``"realized_rate"`` divides gradients by how often the worker takes one, relative to the mean: with unequal
             speeds the workers then minimise sum f_i, not sum r_i f_i.
         accumulators: "local": each worker keeps its optimizer's own; "average": they are sent with the model and averaged
             alike. Counts of steps stay local.
@@ -122,12 +122,12 @@ class Gossip(Averaging):
                     "Decoded second moments could be negative.",
                 )  # fmt: skip
 
-    def resolve(self, problem: Any, network: Network | None) -> Gossip:
-        """Fill in the learning rate; needs ``problem.L`` and ``network.chi_1``."""
+    def resolve(self, problem: Any, environment: Environment | None) -> Gossip:
+        """Fill in the learning rate; needs ``problem.L`` and ``environment.chi_1``."""
         optimizer = as_optimizer(self.optimizer)
         # Else chi_1 would be computed for nothing: seconds on a large graph.
         if optimizer.needs_learning_rate:
-            graph = network and (network.delayed if self.step_sizes == "cluster" else network)
+            graph = environment and (environment.delayed if self.step_sizes == "cluster" else environment)
             optimizer = theory_learning_rate(optimizer, problem, None if graph is None else graph.chi_1)
         return dataclasses.replace(self, optimizer=optimizer)
 
@@ -164,9 +164,9 @@ class ADPSGD(Averaging):
     def alpha(self) -> float:
         return 0.5
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """Messages to single neighbours, answered with ``reply``."""
-        return Demand(meetings=("push", "exchange"), reply=self.reply)
+        return Requirements(patterns=("push", "exchange"), reply=self.reply)
 
 
 @pytree
@@ -186,9 +186,9 @@ class DPSGD(Averaging):
         Distributed subgradient methods, IEEE TAC 2009 (both recalled).
     """
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """A weighted mean of all neighbours. Not pairs: an exchange would swap the two models, not average them."""
-        return Demand(meetings=("mix",))
+        return Requirements(patterns=("mix",))
 
 
 @pytree
@@ -212,9 +212,9 @@ class LocalSGD(Averaging):
         super().__post_init__()
         check_integer("algorithm.local_steps", self.local_steps)
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """The mean of all, every ``local_steps`` gradients."""
-        return Demand(meetings=("average",), local_steps=self.local_steps)
+        return Requirements(patterns=("average",), local_steps=self.local_steps)
 
     def receive(self, state, message, mine, weight):
         # The mean itself, so that all have the same bits.
@@ -236,9 +236,9 @@ class SGD(WithOptimizer):
             the protocol's).
     """
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """Workers need not meet: there is one copy."""
-        return Demand(meetings=("gradient",))
+        return Requirements(patterns=("gradient",))
 
 
 def theory_learning_rate(optimizer: Optimizer, problem: Any, chi: float | None) -> Optimizer:

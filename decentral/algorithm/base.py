@@ -14,7 +14,7 @@ from decentral.algorithm.optimizer import Optimizer, given_optimizer
 from decentral.errors import InvalidInput, Needs
 from decentral.problem.pytrees import pytree as pytree
 from decentral.problem.pytrees import static as static
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 Own = TypeVar("Own", bound="Algorithm")
 
@@ -27,7 +27,7 @@ class Algorithm:
     """Base of all algorithms: the defaults of what a simple one need not say.
 
     A subclass is decorated with :func:`pytree`, holds hyper-parameters only and defines ``init``, ``update``,
-    ``message``, ``receive`` and ``estimate``; the rest when it differs from the default. All functions are pure, for one
+    ``message``, ``receive`` and ``eval_params``; the rest when it differs from the default. All functions are pure, for one
     worker, and traced by JAX. A step size left at ``None`` is filled in by ``resolve``.
 
     Args:
@@ -68,7 +68,7 @@ class Algorithm:
 
     @property
     def rescale(self) -> str:
-        """``"none"``, or ``"realised_rate"``: gradients are divided by how often the worker takes one, relative to the mean."""
+        """``"none"``, or ``"realized_rate"``: gradients are divided by how often the worker takes one, relative to the mean."""
         return "none"
 
     @property
@@ -76,15 +76,15 @@ class Algorithm:
         """``"cluster"`` if default step sizes account for the cluster's delays and speeds, or ``"paper"`` if they do not."""
         return "cluster"
 
-    def exchange_weights(self, network: Network) -> np.ndarray | None:
+    def exchange_weights(self, environment: Environment) -> np.ndarray | None:
         """Return the ``weight`` that :meth:`receive` gets on each edge of the network's topology, shape ``(edges,)``.
 
         By default, edges with long delays get weights below 1, which keeps averaging stable (``docs/delays.md``). None means
         1 on every edge. The method is called for pairwise exchanges on a cluster, before the run.
         """
-        return network.delayed.weights if self.step_sizes == "cluster" else None
+        return environment.delayed.weights if self.step_sizes == "cluster" else None
 
-    def update_weights(self, network: Network) -> np.ndarray | None:
+    def update_weights(self, environment: Environment) -> np.ndarray | None:
         """Return the argument of :meth:`with_update_weight` for each worker, shape ``(n,)``, or None to leave them equal."""
         return None
 
@@ -92,11 +92,14 @@ class Algorithm:
         """Return the algorithm of a worker that has this entry of :meth:`update_weights`. The scalar ``weight`` is traced."""
         raise self._lacks("with_update_weight(weight)")
 
-    def demand(self, network: Network) -> Demand:
-        """How workers have to meet, and how often where the protocol leaves it open; ``network`` has the topology's own rates."""
-        return Demand()
+    def requirements(self, environment: Environment) -> Requirements:
+        """How workers have to meet, and how often where the protocol leaves it open.
 
-    def resolve(self, problem: Any, network: Network | None) -> Algorithm:
+        ``environment`` has the topology's own rates.
+        """
+        return Requirements()
+
+    def resolve(self, problem: Any, environment: Environment | None) -> Algorithm:
         """A copy with every ``None`` replaced, from the problem's ``mu`` and ``L`` and the network's ``chi_1``, ``chi_2``.
 
         Raises:
@@ -115,22 +118,22 @@ class Algorithm:
     def flow(self, state, dt):
         """Return the state after ``dt`` time units of continuous dynamics without events.
 
-        ``dt`` is not in seconds. One time unit lasts ``network.time_unit_s`` seconds: the mean time between two gradients of
+        ``dt`` is not in seconds. One time unit lasts ``environment.time_unit_s`` seconds: the mean time between two gradients of
         a worker on a cluster, and one second on Poisson clocks without a cluster. To use a rate per second, multiply it by
-        ``network.time_unit_s`` in :meth:`resolve`.
+        ``environment.time_unit_s`` in :meth:`resolve`.
         """
         return state
 
-    def point(self, state):
+    def query_point(self, state):
         """Where the gradient is taken."""
-        return self.estimate(state)
+        return self.eval_params(state)
 
     def update(self, state, gradient, key):
         """The state after a local gradient."""
         raise self._lacks("update(state, gradient, key)")
 
     def reduce(self, state, gradient, count, key):
-        """The state after an all-reduce that ran beside other work: the mean of ``count`` gradients at an older ``point``."""
+        """The state after an all-reduce beside other work: the mean of ``count`` gradients at an older ``query_point``."""
         return self.update(state, gradient, key)
 
     def forward(self, stage, state, inputs, samples) -> tuple[Any, Any]:
@@ -140,24 +143,24 @@ class Algorithm:
         """
         raise self._lacks("forward(stage, state, inputs, samples)")
 
-    def turn(self, stage, loss, state, inputs, labels, count) -> tuple[Any, Any]:
-        """``(state, cotoken)``: forward and backward pass of a batch at the last stage, the ``count``-th."""
-        raise self._lacks("turn(stage, loss, state, inputs, labels, count)")
+    def forward_backward(self, stage, loss, state, inputs, labels, count) -> tuple[Any, Any]:
+        """``(state, activation_gradient)``: forward and backward pass of a batch at the last stage, the ``count``-th."""
+        raise self._lacks("forward_backward(stage, loss, state, inputs, labels, count)")
 
-    def backward(self, stage, state, cotoken, stash, count, samples) -> tuple[Any, Any]:
-        """``(state, cotoken)``: what came down passes a stage; at the first stage ``samples`` are its inputs."""
-        raise self._lacks("backward(stage, state, cotoken, stash, count, samples)")
+    def backward(self, stage, state, activation_gradient, stash, count, samples) -> tuple[Any, Any]:
+        """``(state, activation_gradient)``: what came down passes a stage; at the first stage ``samples`` are its inputs."""
+        raise self._lacks("backward(stage, state, activation_gradient, stash, count, samples)")
 
-    def error(self, stage, loss, state, inputs, labels) -> tuple[Any, Any]:
+    def forward_error(self, stage, loss, state, inputs, labels) -> tuple[Any, Any]:
         """``(error, stash)``: forward pass of a batch at the last stage of a pipeline that has no backward pass."""
-        raise self._lacks("error(stage, loss, state, inputs, labels)")
+        raise self._lacks("forward_error(stage, loss, state, inputs, labels)")
 
-    def learn(self, stage, state, error, stash, count, samples, projection) -> Any:
+    def feedback_update(self, stage, state, error, stash, count, samples, projection) -> Any:
         """The state after the ``count``-th error; at the first stage ``samples`` are its inputs.
 
-        ``projection``: which of the error a stage gets, an ``engine.instructions.Projection``; None at the last stage.
+        ``projection``: which of the error a stage gets, an ``engine.instructions.FeedbackArguments``; None at the last stage.
         """
-        raise self._lacks("learn(stage, state, error, stash, count, samples, projection)")
+        raise self._lacks("feedback_update(stage, state, error, stash, count, samples, projection)")
 
     def message(self, state, local, key) -> tuple[Any, Any]:
         """``(message, state)``: what goes on the wire, and the sender's state after sending it."""
@@ -184,7 +187,7 @@ class Algorithm:
     def init_server(self, params, key) -> Any:
         """The state of a server that starts at ``params`` and that workers with a state of their own meet.
 
-        What is recorded of such a run is the server's: ``estimate``, ``flow`` and ``metrics`` get it as they get a worker's;
+        What is recorded of such a run is the server's: ``eval_params``, ``flow`` and ``metrics`` get it as they get a worker's;
         where servers meet another one, so do ``message`` and ``receive``.
         """
         return self.init(params, key)
@@ -204,9 +207,9 @@ class Algorithm:
         """The second half, ``(server, reply)``: called for each worker of a quorum in turn, when all of them are collected."""
         raise self._lacks("respond(server)")
 
-    def estimate(self, state):
+    def eval_params(self, state):
         """The parameters to evaluate."""
-        raise self._lacks("estimate(state)")
+        raise self._lacks("eval_params(state)")
 
     def messages_sent(self, state) -> Any:
         """Messages this worker has sent so far, for an algorithm that may stay silent; None: it sent all the trace has."""
@@ -245,7 +248,7 @@ class WithOptimizer(Algorithm):
 
     optimizer: Any = dataclasses.field(default_factory=Optimizer)
 
-    def resolve(self: Own, problem: Any, network: Network | None) -> Own:
+    def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
         return dataclasses.replace(self, optimizer=given_optimizer(self.optimizer))  # type: ignore[type-var]
 
     def init(self, params, key) -> Any:
@@ -255,7 +258,7 @@ class WithOptimizer(Algorithm):
         x, optimizer = self.optimizer.descend(state.x, gradient, state.optimizer)
         return state._replace(x=x, optimizer=optimizer)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.x
 
 

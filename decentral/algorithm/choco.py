@@ -13,7 +13,7 @@ import scipy.sparse as sp
 from decentral.algorithm.base import WithOptimizer, known, leafwise, pytree, static
 from decentral.algorithm.compression import Compressor, as_compressor, compress, contraction, decompress
 from decentral.errors import InvalidInput, Needs, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.topology import Topology, spectra
 
 
@@ -59,15 +59,15 @@ class CHOCO(WithOptimizer):
     def __post_init__(self) -> None:
         object.__setattr__(self, "compressor", as_compressor(self.compressor))
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """All neighbours at once, with the same weights every time."""
-        return Demand(meetings=("mix",), fixed_weights=True)
+        return Requirements(patterns=("mix",), fixed_weights=True)
 
-    def resolve(self, problem: Any, network: Network | None) -> Any:
+    def resolve(self, problem: Any, environment: Environment | None) -> Any:
         """Fill in ``gamma``, from the topology, the compressor and the shape of the parameters."""
-        topology = undirected(network)
+        topology = undirected(environment)
         gamma = theory_gamma(self.compressor, problem, topology) if self.gamma is None else self.gamma
-        return dataclasses.replace(super().resolve(problem, network), gamma=gamma)
+        return dataclasses.replace(super().resolve(problem, environment), gamma=gamma)
 
     def init(self, params, key) -> Any:
         zeros = jax.tree.map(jnp.zeros_like, params)
@@ -147,9 +147,9 @@ class EventTriggered(CHOCO):
         check_number("algorithm.threshold", self.threshold)
         check_number("algorithm.decay", self.decay)
 
-    def resolve(self, problem: Any, network: Network | None) -> EventTriggered:
+    def resolve(self, problem: Any, environment: Environment | None) -> EventTriggered:
         """Fill in ``gamma`` as CHOCO does, and ``neighbours``."""
-        resolved, topology = super().resolve(problem, network), undirected(network)
+        resolved, topology = super().resolve(problem, environment), undirected(environment)
         if self.neighbours is not None:
             return resolved
         degree = None if topology is None else float(topology.degrees.mean())
@@ -173,13 +173,13 @@ class EventTriggered(CHOCO):
         return state.broadcasts * self.neighbours
 
 
-def undirected(network: Network | None) -> Topology | None:
+def undirected(environment: Environment | None) -> Topology | None:
     """The graph, if it is known.
 
     Raises:
         InvalidInput: it is directed, so its weights cannot be symmetric.
     """
-    topology = None if network is None else network.topology
+    topology = None if environment is None else environment.topology
     if topology is None or isinstance(topology, Topology):
         return topology
     raise InvalidInput("topology", topology.name, "an undirected graph", "On directed ones use sgp.")

@@ -15,7 +15,7 @@ from decentral.algorithm.base import WithOptimizer, fill, pytree, static
 from decentral.algorithm.compression import BlockTopK, Encoded, as_compressor, compress, decompress
 from decentral.algorithm.optimizer import Optimizer, given_optimizer
 from decentral.errors import InvalidInput, check_integer, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 
 class DiLoCoState(NamedTuple):
@@ -92,17 +92,17 @@ class DiLoCo(Averaging):
                 check_number(f"algorithm.{name}", value, 0.0, largest, below=True)
         check_integer("algorithm.local_steps", self.local_steps)
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """The mean of all, every ``local_steps`` gradients."""
-        return Demand(
-            meetings=("average",),
+        return Requirements(
+            patterns=("average",),
             local_steps=self.local_steps,
             common_state=True,
             gathered=self.compressor is not None and not self.compressor.reducible,
         )
 
-    def resolve(self, problem: Any, network: Network | None) -> DiLoCo:
-        resolved = super().resolve(problem, network)
+    def resolve(self, problem: Any, environment: Environment | None) -> DiLoCo:
+        resolved = super().resolve(problem, environment)
         if self.outer_optimizer is not None:
             outer = given_optimizer(self.outer_optimizer, "outer_optimizer")
             return dataclasses.replace(resolved, outer_optimizer=outer)
@@ -216,7 +216,7 @@ class DeMo(SparseLoCo):
     compressor: Any = static(default=BlockTopK(1 / 128, transform="dct"))
     error_feedback: float | None = 0.999
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.anchor  # x is a whole gradient away from it until the others' have come
 
 
@@ -279,11 +279,11 @@ class StreamingDiLoCo(WithOptimizer):
             raise InvalidInput("algorithm.local_steps", self.local_steps, allowed)
         object.__setattr__(self, "compressor", as_compressor(self.compressor))
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """The mean of all, of messages that are a meeting old, so that it can be taken beside the next steps."""
         steps = self.local_steps // self.fragments
-        return Demand(
-            meetings=("average",),
+        return Requirements(
+            patterns=("average",),
             local_steps=steps,
             common_state=True,
             sent_before=True,

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from decentral.algorithm.base import Algorithm, fill, known, leafwise, pytree
 from decentral.errors import InvalidInput, Needs
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 Own = TypeVar("Own", "EXTRA", "D2")
 
@@ -28,7 +28,7 @@ class Corrected(Algorithm):
         if self.learning_rate is not None and not 0 <= self.learning_rate < float("inf"):
             raise InvalidInput("learning_rate", self.learning_rate, "a finite number >= 0")
 
-    def resolve(self, problem: Any, network: Network | None) -> Any:
+    def resolve(self, problem: Any, environment: Environment | None) -> Any:
         """The same, if it has a step.
 
         Raises:
@@ -38,7 +38,7 @@ class Corrected(Algorithm):
             raise InvalidInput("learning_rate", None, "a number, or a network to compute it from")
         return self
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return state.x
 
 
@@ -70,18 +70,18 @@ class EXTRA(Corrected):
     needs: ClassVar[Needs] = {"L": ("learning_rate is given", lambda self, _: self.learning_rate is None)}
     L: float | None = None
 
-    def demand(self, network: Network) -> Demand:
-        return Demand(meetings=("mix",), fixed_weights=True, exact_rounds=True)
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), fixed_weights=True, exact_rounds=True)
 
-    def resolve(self, problem: Any, network: Network | None) -> EXTRA:
+    def resolve(self, problem: Any, environment: Environment | None) -> EXTRA:
         """Fill in the step, from ``problem.L`` and the mixing matrix.
 
         Raises:
             InvalidInput: a constant is missing.
         """
-        if network is None or self.learning_rate is not None:
-            return super().resolve(problem, network)
-        return with_rate(self, problem, (2 - network.gossip_spectrum[1]) / 2)
+        if environment is None or self.learning_rate is not None:
+            return super().resolve(problem, environment)
+        return with_rate(self, problem, (2 - environment.gossip_spectrum[1]) / 2)
 
     def init(self, params, key) -> EXTRAState:
         zero = jax.tree.map(jnp.zeros_like, params)
@@ -137,23 +137,23 @@ class D2(Corrected):
     needs = EXTRA.needs
     L: float | None = None
 
-    def demand(self, network: Network) -> Demand:
-        return Demand(meetings=("mix",), mixing="laplacian", fixed_weights=True, exact_rounds=True)
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), mixing="laplacian", fixed_weights=True, exact_rounds=True)
 
-    def resolve(self, problem: Any, network: Network | None) -> D2:
+    def resolve(self, problem: Any, environment: Environment | None) -> D2:
         """Fill in the step, from ``problem.L``.
 
         Raises:
             InvalidInput: a constant is missing, or the mixing matrix has an eigenvalue of -1/3 or below.
         """
-        lowest = None if network is None else 1 - network.gossip_spectrum[1]
+        lowest = None if environment is None else 1 - environment.gossip_spectrum[1]
         if lowest is not None and lowest <= -1 / 3 + 1e-9:
             raise InvalidInput(
                 "protocol.mixing", f"a matrix with eigenvalue {lowest:.3g}", "eigenvalues above -1/3 for D²",
                 'mixing = "laplacian", the default here, has none below 0.',
             )  # fmt: skip
-        if network is None or self.learning_rate is not None:
-            return super().resolve(problem, network)
+        if environment is None or self.learning_rate is not None:
+            return super().resolve(problem, environment)
         return with_rate(self, problem, 1.0)
 
     def init(self, params, key) -> D2State:
@@ -216,8 +216,8 @@ class GradientTracking(Corrected):
         J. Optim. 2017; Qu, Li: Harnessing smoothness to accelerate distributed optimization, IEEE TCNS 2018 (both recalled).
     """
 
-    def demand(self, network: Network) -> Demand:
-        return Demand(meetings=("mix",), exact_rounds=True)
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), exact_rounds=True)
 
     def init(self, params, key) -> GradientTrackingState:
         zero = jax.tree.map(jnp.zeros_like, params)

@@ -4,7 +4,7 @@ On f_i(x) = a_i x^2 / 2 every event is a linear map of all workers' states v, so
 
     X' = A X + X A^T + sum_e rate_e (M_e X M_e^T - X).
 
-Its matrices are Jacobians of the algorithm's own ``flow``, ``point``, ``update``, ``message`` and ``receive``: what is
+Its matrices are Jacobians of the algorithm's own ``flow``, ``query_point``, ``update``, ``message`` and ``receive``: what is
 found holds for the code that runs, not for formulas typed a second time. Everything here is float64.
 """
 
@@ -160,7 +160,7 @@ def stationary_consensus(
         found, scale, _ = solve(schur, schur, unitary.T @ right @ unitary, tranb="T")
         return unitary @ (found / scale) @ unitary.T
 
-    picks_x = np.kron(np.eye(n) - 1 / n, own["estimate"][None])
+    picks_x = np.kron(np.eye(n) - 1 / n, own["eval_params"][None])
     found, before = lyapunov(-noise), 0.0
     first = found
     for _ in range(10_000):
@@ -202,7 +202,9 @@ def _matrices(algorithm, curvatures):
 
     def gradient(state, curvature, source):
         state = unravel(state)
-        return ravel_pytree(algorithm.update(state, curvature * algorithm.point(state) + source, None))[0]
+        return ravel_pytree(algorithm.update(state, curvature * algorithm.query_point(state) + source, None))[
+            0
+        ]
 
     def exchange(states):
         sent = [algorithm.message(unravel(state), None, None) for state in jnp.split(states, 2)]
@@ -219,7 +221,7 @@ def _matrices(algorithm, curvatures):
         "push": jax.jacfwd(lambda source: gradient(zero, 0.0, source))(0.0),
         "exchange": jax.jacfwd(exchange)(jnp.concatenate([zero, zero])),
         "conserved": jax.jacfwd(conserved)(zero),
-        "estimate": jax.jacfwd(lambda state: algorithm.estimate(unravel(state)))(zero),
+        "eval_params": jax.jacfwd(lambda state: algorithm.eval_params(unravel(state)))(zero),
     }
 
 

@@ -124,7 +124,7 @@ SCHEDULES: dict[str, Callable[..., optax.Schedule]] = {
 
 
 @jax.tree_util.register_pytree_with_keys_class
-class Schedule(_Recipe):
+class LearningRateSchedule(_Recipe):
     """What the learning rate is multiplied with, by the number of the optimizer's own updates (gradients) so far.
 
     Factors are leaves, replicas may differ in them; counts are part of the program.
@@ -204,7 +204,7 @@ class Optimizer(_Recipe):
             - ``decay``: what it acts on, "all" or "matrices" (arrays of two and more axes: no biases, no norms); by
               default what the function does. Where ``decay`` is a number of the function's own, as for "rmsprop", that
               remains: only these words are ours.
-            - ``schedule``: a :class:`Schedule`, or its table: multiplies the learning rate.
+            - ``schedule``: a :class:`LearningRateSchedule`, or its table: multiplies the learning rate.
             - ``parametrization``: "mup": every update is multiplied with its tensor's factor, on a problem whose model is in
               µP (see ``decentral.problem.parametrization``), so that the learning rate transfers between widths; without
               weight decay, for "sgd" and for optimizers whose updates do not grow with the gradient; by default "standard".
@@ -414,13 +414,13 @@ def _check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str,
         raise InvalidInput("optimizer.decay", decay, f'"all" for {kind}', f"optax.{kind} has no mask.")
 
 
-def _as_schedule(value: Any) -> Schedule:
-    if isinstance(value, Schedule):
+def _as_schedule(value: Any) -> LearningRateSchedule:
+    if isinstance(value, LearningRateSchedule):
         return value
     if not isinstance(value, Mapping):
         raise InvalidInput("optimizer.schedule", value, "a Schedule, or a table with kind")
     table = dict(value)
-    return Schedule(table.pop("kind", None), **table)
+    return LearningRateSchedule(table.pop("kind", None), **table)
 
 
 def as_optimizer(value: Any) -> Optimizer:

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, fill, leafwise, pytree, static
 from decentral.errors import check_integer, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 
 class NoLoCoState(NamedTuple):
@@ -60,10 +60,12 @@ class NoLoCo(WithOptimizer):
         check_number("algorithm.coupling", self.coupling)
         check_integer("algorithm.local_steps", self.local_steps)
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """Random pairs, every ``local_steps`` gradients."""
-        return Demand(
-            exchanges_per_s=1 / self.local_steps, meetings=("pairs", "exchange"), local_steps=self.local_steps
+        return Requirements(
+            exchanges_per_time_unit=1 / self.local_steps,
+            patterns=("pairs", "exchange"),
+            local_steps=self.local_steps,
         )
 
     def init(self, params, key) -> NoLoCoState:
@@ -134,20 +136,20 @@ class GASLoC(WithOptimizer):
             check_number("algorithm.momentum", self.momentum, 0.0, 1.0, below=True)
         check_integer("algorithm.local_steps", self.local_steps)
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """A weighted mean of all neighbours, every ``local_steps`` gradients."""
-        return Demand(meetings=("mix",), local_steps=self.local_steps)
+        return Requirements(patterns=("mix",), local_steps=self.local_steps)
 
-    def resolve(self, problem: Any, network: Network | None) -> GASLoC:
+    def resolve(self, problem: Any, environment: Environment | None) -> GASLoC:
         """Fill in the step of gossip and the momentum, from the mixing matrix."""
-        resolved = super().resolve(problem, network)
+        resolved = super().resolve(problem, environment)
         if (
-            network is None
-            or network.topology.n == 1
+            environment is None
+            or environment.topology.n == 1
             or (self.gossip_step is not None and self.momentum is not None)
         ):
             return fill(resolved, gossip_step=1.0, momentum=0.0)
-        low, high = (value**0.5 for value in network.gossip_spectrum)
+        low, high = (value**0.5 for value in environment.gossip_spectrum)
         return fill(
             resolved, gossip_step=4 / (low + high) ** 2, momentum=min(((high - low) / (high + low)) ** 2, 0.9)
         )

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
 from decentral.errors import InvalidInput, check_choice, check_flag, check_integer
 from decentral.optical.feedback import Feedback, as_feedback
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 Own = TypeVar("Own", bound="StageAlgorithm")
 
@@ -48,8 +48,8 @@ class StageAlgorithm(WithOptimizer):
     def events_per_update(self) -> int:
         return self.accumulate
 
-    def resolve(self: Own, problem: Any, network: Network | None) -> Own:
-        resolved = super().resolve(problem, network)
+    def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
+        resolved = super().resolve(problem, environment)
         if problem is not None and problem.stages is None:
             raise InvalidInput(
                 "problem.kind", problem.name, "a model made of stages", "E.g. mlp, or from_stages."
@@ -69,7 +69,7 @@ class StageAlgorithm(WithOptimizer):
         total = None if self.accumulate == 1 else jax.tree.map(jnp.zeros_like, x)
         return StageState(x, self.optimizer.transformation().init(x), total)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         """Parameters: of one stage, or of a whole model."""
         if isinstance(state, StageState):
             return state.x
@@ -87,7 +87,7 @@ class StageAlgorithm(WithOptimizer):
 
     def message(self, state, local, key) -> tuple[Any, Any]:
         """Parameters, for gossip between the same stage of several pipelines."""
-        return self.estimate(state), state
+        return self.eval_params(state), state
 
     def receive(self, state, message, mine, weight):
         if not isinstance(state, StageState):
@@ -96,10 +96,10 @@ class StageAlgorithm(WithOptimizer):
         return state._replace(x=x)
 
     def conserved(self, state):
-        return self.estimate(state)
+        return self.eval_params(state)
 
 
-class Memory(NamedTuple):
+class StashPolicy(NamedTuple):
     """What a variant keeps from a batch's forward pass until its backward pass.
 
     Attributes:
@@ -113,16 +113,16 @@ class Memory(NamedTuple):
 
 
 VARIANTS = {
-    "petra": Memory("rebuilt", "none"),
-    "dsp": Memory("kept", "none"),
-    "delayed": Memory("kept", "both"),
-    "approximate_input": Memory("rebuilt", "gradient"),
-    "stored_weights": Memory("rebuilt", "both"),
+    "petra": StashPolicy("rebuilt", "none"),
+    "dsp": StashPolicy("kept", "none"),
+    "delayed": StashPolicy("kept", "both"),
+    "approximate_input": StashPolicy("rebuilt", "gradient"),
+    "stored_weights": StashPolicy("rebuilt", "both"),
 }
 """``dsp``: delayed gradients with checkpoints only; ``delayed``: the gradients of the forward pass, exact but late."""
 
 
-class Cotoken(NamedTuple):
+class ActivationGradient(NamedTuple):
     """What a stage sends down: its inputs (None where every stage keeps its own), and the gradient there."""
 
     inputs: Any
@@ -162,9 +162,9 @@ class PETRA(StageAlgorithm):
         """The gradients come down the pipeline: no feedback stands for them."""
         return "gradient"
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """A worker per stage."""
-        return Demand(meetings=("stages",), local_steps=self.accumulate)
+        return Requirements(patterns=("stages",), local_steps=self.accumulate)
 
     def forward(self, stage, state: StageState, inputs, samples=None) -> tuple[Any, Stash]:
         memory = VARIANTS[self.variant]
@@ -172,28 +172,38 @@ class PETRA(StageAlgorithm):
         weights = None if memory.weights == "none" else state.x
         return stage.apply(state.x, inputs if samples is None else samples), Stash(kept, weights)
 
-    def turn(self, stage, loss, state: StageState, inputs, labels, count) -> tuple[StageState, Cotoken]:
+    def forward_backward(
+        self, stage, loss, state: StageState, inputs, labels, count
+    ) -> tuple[StageState, ActivationGradient]:
         slope, down = jax.grad(lambda x, inputs: loss(stage.taught(x, inputs), labels), (0, 1))(
             state.x, inputs
         )
-        return self.descend(state, slope, count), self._cotoken(inputs, down)
+        return self.descend(state, slope, count), self._activation_gradient(inputs, down)
 
     def backward(
-        self, stage, state: StageState, cotoken: Cotoken, stash: Stash, count, samples=None
-    ) -> tuple[StageState, Cotoken | None]:
+        self,
+        stage,
+        state: StageState,
+        activation_gradient: ActivationGradient,
+        stash: Stash,
+        count,
+        samples=None,
+    ) -> tuple[StageState, ActivationGradient | None]:
         memory = VARIANTS[self.variant]
         weights = state.x if memory.weights == "none" else stash.weights
         if samples is not None:
-            slope = jax.vjp(lambda x: stage.taught(x, samples), weights)[1](cotoken.slope)[0]
+            slope = jax.vjp(lambda x: stage.taught(x, samples), weights)[1](activation_gradient.slope)[0]
             return self.descend(state, slope, count), None
         inputs = stash.inputs
         if inputs is None:
-            inputs = stage.inverse(stash.weights if memory.weights == "both" else state.x, cotoken.inputs)
-        slope, down = jax.vjp(stage.taught, weights, inputs)[1](cotoken.slope)
-        return self.descend(state, slope, count), self._cotoken(inputs, down)
+            inputs = stage.inverse(
+                stash.weights if memory.weights == "both" else state.x, activation_gradient.inputs
+            )
+        slope, down = jax.vjp(stage.taught, weights, inputs)[1](activation_gradient.slope)
+        return self.descend(state, slope, count), self._activation_gradient(inputs, down)
 
-    def _cotoken(self, inputs, slope) -> Cotoken:
-        return Cotoken(None if VARIANTS[self.variant].inputs == "kept" else inputs, slope)
+    def _activation_gradient(self, inputs, slope) -> ActivationGradient:
+        return ActivationGradient(None if VARIANTS[self.variant].inputs == "kept" else inputs, slope)
 
 
 @pytree
@@ -229,27 +239,29 @@ class DFA(StageAlgorithm):
         check_flag("algorithm.keep_weights", self.keep_weights)
         object.__setattr__(self, "feedback", as_feedback(self.feedback) or Feedback())
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """A worker per stage."""
-        return Demand(meetings=("feedback",), local_steps=self.accumulate)
+        return Requirements(patterns=("feedback",), local_steps=self.accumulate)
 
-    def resolve(self, problem: Any, network: Network | None) -> DFA:
+    def resolve(self, problem: Any, environment: Environment | None) -> DFA:
         if self.feedback.kind == "backprop":
             advice = "In a pipeline that is petra, with schedule gpipe, 1f1b or backprop."
             raise InvalidInput(
                 "algorithm.feedback", "backprop", "a feedback that needs nothing but the error", advice
             )
-        return super().resolve(problem, network)
+        return super().resolve(problem, environment)
 
     def forward(self, stage, state: StageState, inputs, samples=None) -> tuple[Any, Stash]:
         weights = state.x if self.keep_weights else None
         return stage.apply(state.x, inputs if samples is None else samples), Stash(inputs, weights)
 
-    def error(self, stage, loss, state: StageState, inputs, labels) -> tuple[Any, Stash]:
+    def forward_error(self, stage, loss, state: StageState, inputs, labels) -> tuple[Any, Stash]:
         scores, stash = self.forward(stage, state, inputs)
         return jax.grad(loss)(scores, labels), stash
 
-    def learn(self, stage, state: StageState, error, stash: Stash, count, samples, projection) -> StageState:
+    def feedback_update(
+        self, stage, state: StageState, error, stash: Stash, count, samples, projection
+    ) -> StageState:
         inputs = samples if stash.inputs is None else stash.inputs
         weights = state.x if stash.weights is None else stash.weights
         run = stage.apply if self.feedback.kind == "shallow" else stage.taught

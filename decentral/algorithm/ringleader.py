@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, choose, fill, pytree, static
 from decentral.errors import InvalidInput
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 
 class PulledState(NamedTuple):
@@ -20,7 +20,7 @@ class PulledState(NamedTuple):
     number: Any
 
 
-class Gradients(NamedTuple):
+class GradientSums(NamedTuple):
     """Of each worker: the ``sum`` of its gradients, ``(n, ...)``, and their ``number``, ``(n,)``."""
 
     sum: Any
@@ -32,8 +32,8 @@ class LeaderState(NamedTuple):
 
     x: Any
     optimizer: Any
-    table: Gradients
-    later: Gradients
+    table: GradientSums
+    later: GradientSums
     left: Any
 
 
@@ -62,14 +62,14 @@ class Ringleader(WithOptimizer):
 
     workers: int | None = static(default=None)
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """A server, after every gradient."""
-        return Demand(meetings=("sync",), one_server=True)
+        return Requirements(patterns=("sync",), one_server=True)
 
-    def resolve(self, problem: Any, network: Network | None) -> Ringleader:
+    def resolve(self, problem: Any, environment: Environment | None) -> Ringleader:
         if self.workers not in (None, problem.n_workers):
             raise InvalidInput("algorithm.workers", self.workers, f"{problem.n_workers}, or nothing")
-        return fill(super().resolve(problem, network), workers=problem.n_workers)
+        return fill(super().resolve(problem, environment), workers=problem.n_workers)
 
     def init(self, params, key) -> PulledState:
         return PulledState(params, jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
@@ -87,7 +87,7 @@ class Ringleader(WithOptimizer):
     def init_server(self, params, key) -> LeaderState:
         n = self.workers
         sums = jax.tree.map(lambda leaf: jnp.zeros((n, *leaf.shape), leaf.dtype), params)
-        none = Gradients(sums, jnp.zeros(n, jnp.int32))
+        none = GradientSums(sums, jnp.zeros(n, jnp.int32))
         optimizer = self.optimizer.transformation().init(params)
         return LeaderState(params, optimizer, none, none, jnp.zeros(n, bool))
 
@@ -96,9 +96,9 @@ class Ringleader(WithOptimizer):
         gathers = ~server.left.any()  # until everyone's is there nobody may make a step
         counts = gathers | server.left[worker]
 
-        def added(table: Gradients, here) -> Gradients:
+        def added(table: GradientSums, here) -> GradientSums:
             sums = jax.tree.map(lambda s, g: s.at[worker].add(jnp.where(here, g, 0)), table.sum, gradient)
-            return Gradients(sums, table.number.at[worker].add(here * number))
+            return GradientSums(sums, table.number.at[worker].add(here * number))
 
         table, later = added(server.table, counts), added(server.later, ~counts)
         steps = counts & (table.number > 0).all()

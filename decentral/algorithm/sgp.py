@@ -11,7 +11,7 @@ import optax
 
 from decentral.algorithm.base import WithOptimizer, pytree
 from decentral.errors import InvalidInput, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 SMALL_WEIGHT = 0.25
 """Below this weight a worker's step shrinks with it."""
@@ -59,16 +59,20 @@ class SGP(WithOptimizer):
             if self.share > 1:
                 raise InvalidInput("algorithm.share", self.share, "a number above 0 and at most 1")
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """Messages to single neighbours, unanswered, or a column-stochastic mixing matrix."""
-        return Demand(meetings=("push", "push_sum", "mix"), returns_lost=True)
+        return Requirements(patterns=("push", "push_sum", "mix"), returns_lost=True)
 
-    def resolve(self, problem: Any, network: Network | None) -> SGP:
+    def resolve(self, problem: Any, environment: Environment | None) -> SGP:
         """Fill in ``share`` from how the workers meet."""
         share = self.share
         if share is None:
-            share = 1.0 if network is not None and network.demand.meetings[0] in ("push_sum", "mix") else 0.5
-        return dataclasses.replace(super().resolve(problem, network), share=float(share))
+            share = (
+                1.0
+                if environment is not None and environment.requirements.patterns[0] in ("push_sum", "mix")
+                else 0.5
+            )
+        return dataclasses.replace(super().resolve(problem, environment), share=float(share))
 
     def init(self, params, key) -> SGPState:
         one = jnp.ones((), jnp.result_type(*jax.tree.leaves(params)))
@@ -76,7 +80,7 @@ class SGP(WithOptimizer):
 
     def update(self, state, gradient, key) -> SGPState:
         step, optimizer = self.optimizer.transformation().update(
-            gradient, state.optimizer, self.estimate(state)
+            gradient, state.optimizer, self.eval_params(state)
         )
         size = jnp.where(self.share < 1, jnp.minimum(1.0, state.w / SMALL_WEIGHT), 1.0)
         step = jax.tree.map(lambda leaf: size.astype(leaf.dtype) * leaf, step)
@@ -91,7 +95,7 @@ class SGP(WithOptimizer):
         x, w = jax.tree.map(lambda own, came: own + weight * came, (state.x, state.w), message)
         return state._replace(x=x, w=w)
 
-    def estimate(self, state):
+    def eval_params(self, state):
         return jax.tree.map(lambda leaf: leaf / state.w.astype(leaf.dtype), state.x)
 
     def conserved(self, state):

@@ -17,7 +17,7 @@ from decentral.errors import InvalidInput, Needs, check_choice, check_integer, c
 from decentral.optical.feedback import as_feedback
 from decentral.optical.maps import Direction, as_code, as_features
 from decentral.optical.newma import Newma, as_detector
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 
 FAULTS = ("zeros", "noise", "negated")
 STREAMS = ("gradient", "consensus")
@@ -81,19 +81,19 @@ class Wrapper(Algorithm):
         object.__setattr__(weighted, "inner", self.inner.with_update_weight(weight))
         return weighted
 
-    def demand(self, network: Network) -> Demand:
+    def requirements(self, environment: Environment) -> Requirements:
         """The inner algorithm's."""
-        return self.inner.demand(network)
+        return self.inner.requirements(environment)
 
-    def resolve(self, problem: Any, network: Network | None) -> Any:
+    def resolve(self, problem: Any, environment: Environment | None) -> Any:
         """With the inner algorithm resolved."""
-        return dataclasses.replace(self, inner=self.inner.resolve(problem, network))  # type: ignore[type-var]
+        return dataclasses.replace(self, inner=self.inner.resolve(problem, environment))  # type: ignore[type-var]
 
     def flow(self, state, dt):
         return state._replace(inner=self.inner.flow(state.inner, dt))
 
-    def point(self, state):
-        return self.inner.point(state.inner)
+    def query_point(self, state):
+        return self.inner.query_point(state.inner)
 
     def update(self, state, gradient, key):
         return state._replace(inner=self.inner.update(state.inner, gradient, key))
@@ -108,8 +108,8 @@ class Wrapper(Algorithm):
     def receive(self, state, message, mine, weight):
         return state._replace(inner=self.inner.receive(state.inner, message, mine, weight))
 
-    def estimate(self, state):
-        return self.inner.estimate(state.inner)
+    def eval_params(self, state):
+        return self.inner.eval_params(state.inner)
 
     def messages_sent(self, state):
         return self.inner.messages_sent(state.inner)
@@ -147,12 +147,12 @@ class Annealed(Wrapper):
                 "algorithm.inner", type(self.inner).__name__, "one whose optimizer has a learning rate"
             )
 
-    def resolve(self, problem: Any, network: Network | None) -> Annealed:
+    def resolve(self, problem: Any, environment: Environment | None) -> Annealed:
         """With the inner algorithm resolved, and the unit of time."""
         unit_s = known(
-            "unit_s", self.unit_s or (network and network.time_unit_s), "the network; or set unit_s"
+            "unit_s", self.unit_s or (environment and environment.time_unit_s), "the network; or set unit_s"
         )
-        return dataclasses.replace(super().resolve(problem, network), unit_s=unit_s)
+        return dataclasses.replace(super().resolve(problem, environment), unit_s=unit_s)
 
     def with_learning_rate(self, learning_rate: Any) -> Annealed:
         """A resolved one with another first learning rate, which may be traced."""
@@ -189,9 +189,9 @@ class OnWire(NamedTuple):
 
 
 class Arrived(NamedTuple):
-    """A decoded message: ``said``: what arrives; ``meant``: what the sender believes to have sent."""
+    """A decoded message: ``received``: what arrives; ``meant``: what the sender believes to have sent."""
 
-    said: Any
+    received: Any
     meant: Any
 
 
@@ -230,7 +230,7 @@ class Faulty(Wrapper):
                 "algorithm.inner", type(self.inner).__name__, "another, e.g. DiLoCo with a compressor"
             )
 
-    def resolve(self, problem: Any, network: Any) -> Faulty:
+    def resolve(self, problem: Any, environment: Any) -> Faulty:
         """With the inner algorithm resolved.
 
         Raises:
@@ -238,7 +238,7 @@ class Faulty(Wrapper):
         """
         if problem is not None and self.worker >= problem.n_workers:
             raise InvalidInput("algorithm.worker", self.worker, f"one of 0 ... {problem.n_workers - 1}")
-        return super().resolve(problem, network)
+        return super().resolve(problem, environment)
 
     def init(self, params, key) -> WrapperState:
         return WrapperState(self.inner.init(params, key), jnp.zeros((), jnp.int32))
@@ -256,11 +256,11 @@ class Faulty(Wrapper):
         meant = self.inner.decode(message.payload)
         leaves, structure = jax.tree.flatten(meant)
         keys = jax.random.split(jax.random.key(message.draw), max(1, len(leaves)))
-        said = [
+        received = [
             jnp.where(message.draw > 0, self._broken(leaf, one), leaf) if leaf.size else leaf
             for leaf, one in zip(leaves, keys, strict=False)
         ]
-        return Arrived(jax.tree.unflatten(structure, said), meant)
+        return Arrived(jax.tree.unflatten(structure, received), meant)
 
     def _broken(self, leaf, key):
         if self.fault == "zeros":
@@ -271,7 +271,7 @@ class Faulty(Wrapper):
         return leaf + jnp.asarray(self.scale, leaf.dtype) * jnp.sqrt(jnp.mean(leaf**2)) * noise
 
     def receive(self, state, message, mine, weight):
-        return super().receive(state, message.said, mine.meant, weight)
+        return super().receive(state, message.received, mine.meant, weight)
 
     def conserved(self, state):
         """Nothing: what a broken sender says changes the sum."""

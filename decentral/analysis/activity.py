@@ -299,7 +299,7 @@ def served(trace: Trace) -> Served:
 # -- how busy, how stale, how much -------------------------------------------------------------------------------------
 
 
-class Utilisation(NamedTuple):
+class Utilization(NamedTuple):
     """How each worker spent its time until the horizon; whatever overlaps is counted once.
 
     Attributes:
@@ -316,7 +316,7 @@ class Utilisation(NamedTuple):
     horizon_s: float
 
 
-def utilisation(trace: Trace, done: Activity | None = None) -> Utilisation:
+def utilization(trace: Trace, done: Activity | None = None) -> Utilization:
     """Seconds each worker of one replica computed and communicated, and the share in which it did neither.
 
     Args:
@@ -334,7 +334,7 @@ def utilisation(trace: Trace, done: Activity | None = None) -> Utilisation:
 
     busy = covered_s(done.compute, done.communication) / (trace.horizon_s or 1.0)
     idle_share = np.round(np.maximum(1 - busy, 0), 12)
-    return Utilisation(covered_s(done.compute), covered_s(done.communication), idle_share, trace.horizon_s)
+    return Utilization(covered_s(done.compute), covered_s(done.communication), idle_share, trace.horizon_s)
 
 
 class Throughput(NamedTuple):
@@ -493,7 +493,7 @@ def bytes_per_link(trace: Trace, message_bytes: float, model_bytes: float | None
 
     Args:
         trace: with one replica.
-        message_bytes: bytes of a message (``Demand.message_bytes``).
+        message_bytes: bytes of a message (``Requirements.message_bytes``).
         model_bytes: bytes of what goes to and from a server and through a ``step``; as a message by default. Where workers have a
             state of their own, and send the server messages, of its answers.
     """
@@ -527,9 +527,9 @@ def _quantities(trace: Trace) -> dict[str, np.ndarray]:
     for index in range(len(trace.replicas)):
         one = trace.replica(index)
         done, stale = activity(one), staleness(one)
-        busy, talks, span_s = utilisation(one, done), done.communication, one.horizon_s or np.nan
+        busy, talks, span_s = utilization(one, done), done.communication, one.horizon_s or np.nan
         for name, values in {
-            "utilisation": busy.compute_s / span_s,
+            "utilization": busy.compute_s / span_s,
             "communication": busy.communication_s / span_s,
             "idle": busy.idle_share,
             "staleness": stale.updates,
@@ -539,7 +539,7 @@ def _quantities(trace: Trace) -> dict[str, np.ndarray]:
             "server_steps": stale.server_steps,
             "lost": done.messages.outcome == Outcome.LOST,
         }.items():
-            untimed = name in ("utilisation", "communication", "idle") and (
+            untimed = name in ("utilization", "communication", "idle") and (
                 trace.duration_s is None or not one.horizon_s
             )
             found.setdefault(name, []).append(values[:0] if untimed else values)
@@ -547,13 +547,13 @@ def _quantities(trace: Trace) -> dict[str, np.ndarray]:
 
 
 def summary_of(trace: Trace) -> dict[str, float | None]:
-    """Utilisation, staleness and losses as numbers that JSON can hold, over all replicas of a trace.
+    """Utilization, staleness and losses as numbers that JSON can hold, over all replicas of a trace.
 
     Shares are of the time until the horizon, over workers; staleness is over applied gradients; ``message_s`` is how long
     exchanges, messages and collectives took. ``None`` where there is nothing to tell: no durations, no gradients.
     """
     found, late = _quantities(trace), ("mean", "p95", "max")
-    wanted = {"utilisation": ("mean", "min"), "communication": ("mean",), "idle": ("mean", "max")}
+    wanted = {"utilization": ("mean", "min"), "communication": ("mean",), "idle": ("mean", "max")}
     wanted |= {"staleness": late, "staleness_s": late, "message_age_s": late, "message_s": ("mean",)}
     numbers = {
         f"{name}_{which}": _spread(found[name])[which] for name, ways in wanted.items() for which in ways
@@ -592,7 +592,7 @@ def trace_table(traces: Mapping[str, Trace]) -> str:
                 }
         found = {"gradients per worker": trace.gradients_of_workers, **_quantities(trace)}
         titles = {
-            "gradients per worker": "gradients per worker", "utilisation": "computing (share of time)",
+            "gradients per worker": "gradients per worker", "utilization": "computing (share of time)",
             "communication": "communicating (share)", "idle": "idle (share)", "staleness": f"staleness ({changes_of(trace)})",
             "staleness_s": "staleness (s)", "message_age_s": "message age (s)", "server_steps": "message age (server's steps)",
         }  # fmt: skip
@@ -612,7 +612,7 @@ def _stage_table(trace: Trace) -> str:
     """A row per stage: mean or most over pipelines."""
     late, most = delays(trace), in_flight(trace).batches.max(0)
     stage = late.worker % late.shape[1]
-    busy = (utilisation(trace).compute_s / (trace.horizon_s or 1.0)).reshape(late.shape).mean(0)
+    busy = (utilization(trace).compute_s / (trace.horizon_s or 1.0)).reshape(late.shape).mean(0)
     rows = {}
     for j, steady in enumerate(late.steady().mean(0)):
         seconds = late.seconds[stage == j]

@@ -11,10 +11,10 @@ from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.events import members, slots_of, where
 from decentral.engine.ops import EXCHANGE, MIX, RELAY, SERVER, UNKNOWN
 from decentral.engine.trace import Trace
-from decentral.protocol import Network, NodeProtocol
+from decentral.protocol import Environment, NodeProtocol
 from decentral.timing.sharing import NO_RESOURCE
 from decentral.timing.transport import LinkTable
-from decentral.topology import neighbours
+from decentral.topology import neighbors
 
 if TYPE_CHECKING:
     pass
@@ -43,7 +43,7 @@ class LinkLoad(NamedTuple):
     omitted_messages: int
 
 
-def link_load(trace: Trace, protocol: Any, network: Network) -> LinkLoad:
+def link_load(trace: Trace, protocol: Any, environment: Environment) -> LinkLoad:
     """Return the load per link of a run.
 
     A message counts once it has arrived or been lost, so those still queued on a saturated link do not count. Messages that are
@@ -52,7 +52,7 @@ def link_load(trace: Trace, protocol: Any, network: Network) -> LinkLoad:
     Args:
         trace: The events of one seed, for example ``result.trace.replica(0)``.
         protocol: The protocol that generated them.
-        network: The network of that seed, with its cluster and its message sizes.
+        environment: The network of that seed, with its cluster and its message sizes.
 
     Raises:
         InvalidInput: The trace has several replicas.
@@ -66,12 +66,12 @@ def link_load(trace: Trace, protocol: Any, network: Network) -> LinkLoad:
     pairwise = any(op.meeting == EXCHANGE.meeting for op in trace.ops) and not trace.has_stages
     sender, receiver = sent.sender, sent.receiver
     if isinstance(protocol, NodeProtocol) and not pairwise:
-        table = protocol.links(network, seed)
+        table = protocol.links(environment, seed)
         sender, receiver = _with_server_ranks(trace, table, sender, receiver, sent.event)
     else:
         # Pairs and mixing matrices need not follow the topology. Messages of a recorded server or pipeline have unknown sizes.
         known = (sender != SERVER) & (receiver != SERVER) & (not trace.has_stages)
-        table = _table_of(np.append((sender << 32 | receiver)[known], mixed_keys), network, seed)
+        table = _table_of(np.append((sender << 32 | receiver)[known], mixed_keys), environment, seed)
     keys = np.append(sender << 32 | receiver, mixed_keys)
     counts = np.append(np.ones(len(sender)), mixed_counts)
 
@@ -109,15 +109,15 @@ def _mixing_messages(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.n
     return (sender << 32 | receiver)[away], counts[away]
 
 
-def _table_of(keys: np.ndarray, network: Network, seed: int) -> LinkTable:
+def _table_of(keys: np.ndarray, environment: Environment, seed: int) -> LinkTable:
     """Return the links with the given keys. If the graph is small enough to draw, its unused edges are added."""
-    graph = network.topology
+    graph = environment.topology
     if len(keys) and graph.n <= MOST_NODES:
-        start, target = neighbours(graph)
+        start, target = neighbors(graph)
         keys = np.append(keys, np.repeat(np.arange(graph.n), np.diff(start)) << 32 | target)
     source, target = np.divmod(np.unique(keys), 2**32)
     return LinkTable.between(
-        network.cluster_or_default.links, source, target, network.demand.message_bytes, seed
+        environment.cluster_or_default.links, source, target, environment.requirements.message_bytes, seed
     )
 
 

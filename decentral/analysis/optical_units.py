@@ -10,12 +10,12 @@ import numpy as np
 from decentral.analysis.activity import served
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.protocol.service import Service, turn_of
 from decentral.topology import DirectedTopology, Topology
 
 
-class UnitAccount(NamedTuple):
+class OpticalUnitUsage(NamedTuple):
     """One optical unit in one replica of a run. A model of a unit: none was measured by us.
 
     Attributes:
@@ -27,7 +27,7 @@ class UnitAccount(NamedTuple):
         served: requests whose frames it has all taken by then; of workers that crashed meanwhile too.
         frames: of those.
         busy_s: seconds in which it took frames, those of a request under way at the horizon too.
-        utilisation: share of the time until the horizon.
+        utilization: share of the time until the horizon.
         wait_mean_s: seconds a request waited for those before it, of the requests whose turn came; None where there is none.
         wait_max_s: the longest.
         frames_j: joules of ``busy_s``: of the head unit alone, without its host.
@@ -42,7 +42,7 @@ class UnitAccount(NamedTuple):
     served: int
     frames: int
     busy_s: float
-    utilisation: float
+    utilization: float
     wait_mean_s: float | None
     wait_max_s: float | None
     frames_j: float
@@ -55,14 +55,14 @@ class UnitAccount(NamedTuple):
         wait = "no request" if waited is None else f"requests waited {waited:.3g} s on average"
         return (
             f"{self.name} ({self.hardware}, simulated; {self.task}): {self.served:,} of {self.requests:,} requests of "
-            f"{self.workers} workers served, {self.frames:,} frames, busy {100 * self.utilisation:.3g} % of the time, {wait}, "
+            f"{self.workers} workers served, {self.frames:,} frames, busy {100 * self.utilization:.3g} % of the time, {wait}, "
             f"{self.frames_j:.3g} J of frames, {self.on_j:.3g} J switched on (head unit without its host)"
         )
 
 
 def unit_accounts(
     trace: Trace, topology: Topology | DirectedTopology, service: Service | None
-) -> tuple[UnitAccount, ...]:
+) -> tuple[OpticalUnitUsage, ...]:
     """What each unit of a topology did in a trace of one replica; nothing where nobody asks one.
 
     Args:
@@ -75,10 +75,10 @@ def unit_accounts(
     """
     if service is None or service.task is None:
         return ()
-    done, horizon_s, units = served(trace), trace.horizon_s, topology.units
+    done, horizon_s, units = served(trace), trace.horizon_s, topology.optical_units
     if (last := int(done.unit.max(initial=-1))) >= len(units):
         allowed = f"a topology with as many; {topology.name} has {len(units)}"
-        raise InvalidInput("topology.units", f"unit {last} in the trace", allowed)
+        raise InvalidInput("topology.optical_units", f"unit {last} in the trace", allowed)
     accounts = []
     for number, unit in enumerate(units):
         asked_s, start_s, end_s = (
@@ -89,7 +89,7 @@ def unit_accounts(
         waits_s = (start_s - asked_s)[began]
         watts = unit.hardware.power_w
         accounts.append(
-            UnitAccount(
+            OpticalUnitUsage(
                 name=unit.name,
                 hardware=unit.device,
                 task=service.task.words(unit.hardware),
@@ -98,7 +98,7 @@ def unit_accounts(
                 served=whole,
                 frames=whole * turn_of(service.task, unit).frames,
                 busy_s=busy_s,
-                utilisation=busy_s / horizon_s if horizon_s else 0.0,
+                utilization=busy_s / horizon_s if horizon_s else 0.0,
                 wait_mean_s=float(waits_s.mean()) if waits_s.size else None,
                 wait_max_s=float(waits_s.max()) if waits_s.size else None,
                 frames_j=watts * busy_s,
@@ -108,11 +108,15 @@ def unit_accounts(
     return tuple(accounts)
 
 
-def accounts_of(trace: Trace, networks: Sequence[Network | None]) -> tuple[tuple[UnitAccount, ...], ...]:
+def accounts_of(
+    trace: Trace, environments: Sequence[Environment | None]
+) -> tuple[tuple[OpticalUnitUsage, ...], ...]:
     """:func:`unit_accounts` of every replica, each with its network; nothing where none of them asks a unit."""
-    known = [(index, network) for index, network in enumerate(networks) if network is not None]
-    if not any(network.demand.service for _, network in known):
+    known = [
+        (index, environment) for index, environment in enumerate(environments) if environment is not None
+    ]
+    if not any(environment.requirements.service for _, environment in known):
         return ()
     return tuple(
-        unit_accounts(trace.replica(index), one.topology, one.demand.service) for index, one in known
+        unit_accounts(trace.replica(index), one.topology, one.requirements.service) for index, one in known
     )

@@ -126,14 +126,14 @@ class InFlight:
 
     Attributes:
         batches: that a stage had begun and not got back: what it has to remember, if it has to remember.
-        tokens: activations it had sent (or was still computing) that the next stage had not taken.
-        cotokens: gradients it had sent that the stage before had not gone backward with.
+        activations: activations it had sent (or was still computing) that the next stage had not taken.
+        activation_gradients: gradients it had sent that the stage before had not gone backward with.
         errors: of batches that the last stage had gone forward with and it had not updated for, if it sends them to all.
     """
 
     batches: np.ndarray
-    tokens: np.ndarray
-    cotokens: np.ndarray
+    activations: np.ndarray
+    activation_gradients: np.ndarray
     errors: np.ndarray
 
 
@@ -170,8 +170,8 @@ def _most_open(trace: Trace, worker: np.ndarray, opened: np.ndarray, closed: np.
 
 
 def stage_bytes(
-    flying: InFlight, parameters: ArrayLike, stash: ArrayLike = 0, token: ArrayLike = 0,
-    cotoken: ArrayLike = 0, error: ArrayLike = 0,
+    flying: InFlight, parameters: ArrayLike, stash: ArrayLike = 0, activation: ArrayLike = 0,
+    activation_gradient: ArrayLike = 0, error: ArrayLike = 0,
 ) -> np.ndarray:  # fmt: skip
     """Bytes at each stage, ``(pipelines, stages)``: what stays, and what was in flight at most.
 
@@ -179,11 +179,11 @@ def stage_bytes(
         flying: of the trace.
         parameters: bytes of a stage's parameters and its optimizer's state; a number or ``(stages,)``, like the others.
         stash: of what it remembers of a batch; 0 for a reversible stage of PETRA.
-        token: of a message up, held until it is taken.
-        cotoken: of a message down.
+        activation: of a message up, held until it is taken.
+        activation_gradient: of a message down.
         error: of one that goes to all, held from when the last stage makes it until the stage's update.
     """
-    sizes = stash, token, cotoken, error
-    most = flying.batches, flying.tokens, flying.cotokens, flying.errors
+    sizes = stash, activation, activation_gradient, error
+    most = flying.batches, flying.activations, flying.activation_gradients, flying.errors
     moving = sum(np.asarray(size) * number for size, number in zip(sizes, most, strict=True))
     return np.asarray(parameters) + moving

@@ -91,7 +91,7 @@ def tune_by_gradient(
         protocol: when things happen.
         tune: names of numbers of the algorithm, such as "optimizer.learning_rate", "optimizer.momentum", "eta", "alpha_tilde".
         cluster: compute times, links and failures.
-        stop: simulated seconds, ``Time`` or ``Gradients``.
+        stop: simulated seconds, ``StopAtTime`` or ``StopAtGradients``.
         seeds: the objective is the mean over these.
         record: the objective is the mean over its records after 0; by default there is one, at the end.
         metric: a recorded metric that has a slope.
@@ -188,10 +188,10 @@ def _knob(name: str, unroll: Unroll) -> _Knob:
     if name not in numbers:
         advice = f"{suggest(str(name), numbers)} Counts, words, switches and what is not set have no slope."
         raise InvalidInput("tune", name, "numbers of the algorithm", advice)
-    value, network, resolved = numbers[name], simulation.networks[0], simulation.algorithms[0]
-    if network is not None:
+    value, environment, resolved = numbers[name], simulation.environments[0], simulation.algorithms[0]
+    if environment is not None:
         other = _replaced(resolved, name, 1.01 * float(value.mean()) + 1e-3)
-        if other.demand(network) != resolved.demand(network):
+        if other.requirements(environment) != resolved.requirements(environment):
             allowed = "numbers that do not decide when things happen"
             raise InvalidInput("tune", name, allowed, "The events are fixed while tuning.")
     share = name.rpartition(".")[2] in SHARES

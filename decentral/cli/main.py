@@ -47,7 +47,7 @@ LISTED = (
     "protocols",
     "hardware",
     "experiments",
-    "projections",
+    "cost_scenarios",
     "meta_trainings",
 )
 TABLE_RUNS = 32
@@ -89,7 +89,7 @@ def live(options: argparse.Namespace) -> None:
     from decentral.apps.live.api import Processes
 
     given = {
-        "executor": options.executor,
+        "launcher": options.launcher,
         "listen": options.listen,
         "wait_s": options.wait,
         "clock_error": options.clock_error,
@@ -101,7 +101,7 @@ def verify(options: argparse.Namespace) -> int:
     """Say whether the replay of a live run gives what its processes held; 1 if not."""
     from decentral.apps.live.verification import verify as compared
 
-    found = compared(options.dir, executor=options.executor)
+    found = compared(options.dir, launcher=options.launcher)
     print(found)
     if not found:
         print(
@@ -129,20 +129,20 @@ def sweep(options: argparse.Namespace) -> int:
     if options.dry_run:
         print(plan.table(), end="")
         return 0
-    found = run_plan(plan, executor=options.executor, progress=sys.stderr.isatty())
+    found = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
     return _report_sweep(found, plan.specs)
 
 
-def league(options: argparse.Namespace) -> int:
-    """Run what is missing of a league, and print its table; 1 if not one run finished."""
-    from decentral.apps.leaderboard.run import league as run_league
+def leaderboard(options: argparse.Namespace) -> int:
+    """Run what is missing of a leaderboard, and print its table; 1 if not one run finished."""
+    from decentral.apps.leaderboard.run import leaderboard as run_leaderboard
 
-    found, figure = run_league(
+    found, figure = run_leaderboard(
         options.spec,
         only=options.only.split(",") if options.only else (),
         smoke=options.smoke,
         out=options.out,
-        executor=options.executor,
+        launcher=options.launcher,
         retry=options.retry,
         progress=sys.stderr.isatty(),
     )
@@ -162,12 +162,12 @@ def resume(options: argparse.Namespace) -> None:
 
         _report_meta_training(resume_meta_training(options.dir, progress=sys.stderr.isatty()))
         return
-    from decentral.protocol import Gradients
+    from decentral.protocol import StopAtGradients
     from decentral.runner.resume import resume as resume_run
 
     stop = options.stop
     if stop is not None and folder and "gradients" in folder.spec.get("stop", {}):
-        stop = Gradients(int(stop) if stop.is_integer() else stop)
+        stop = StopAtGradients(int(stop) if stop.is_integer() else stop)
     _report(resume_run(options.dir, stop=stop, progress=sys.stderr.isatty(), plot=False))
 
 
@@ -264,7 +264,7 @@ def topology(options: argparse.Namespace) -> None:
         return
     width = max(map(len, summary))
     for key, value in summary.items():
-        if key == "units":
+        if key == "optical_units":
             for unit in value:
                 link = f"{unit['latency_s']:g} s, {unit['bandwidth_bytes_per_s']:g} bytes/s one way"
                 print(
@@ -324,13 +324,13 @@ def trace(options: argparse.Namespace) -> None:
             print(_drawn("--gantt", options.gantt, gantt_figure(*traces.values())))
 
 
-def project(options: argparse.Namespace) -> None:
+def estimate_cost(options: argparse.Namespace) -> None:
     """Print what a model would cost on a cluster, or answer one question about it."""
-    from decentral.cost import report as room
-    from decentral.cost.config import load_plan
+    from decentral.cost import report as cost_report
+    from decentral.cost.config import load_scenario
 
     def load(*changes: str) -> Any:
-        return load_plan(options.spec, overrides=[*(options.set or ()), *changes], measure=_measure)
+        return load_scenario(options.spec, overrides=[*(options.set or ()), *changes], measure=_measure)
 
     if options.most or options.against:
         alone = "--most" if options.most else "--against"
@@ -338,24 +338,28 @@ def project(options: argparse.Namespace) -> None:
             if getattr(options, other):
                 raise InvalidInput(alone, f"with --{other}", "a question of its own")
         if options.most:
-            print(room.most(load, options.most), end="")
+            print(cost_report.most(load, options.most), end="")
             return
-    plan = load()
-    done = room.carry_out(plan, searched=options.search, sensitive=options.sensitivity)
+    scenario = load()
+    done = cost_report.evaluate_scenario(scenario, searched=options.search, sensitive=options.sensitivity)
     if options.json:
-        said = json.dumps(room.data(done), indent=2, allow_nan=False) + "\n"
+        said = json.dumps(cost_report.data(done), indent=2, allow_nan=False) + "\n"
     elif options.against:
-        changed = room.carry_out(load(*options.against))
-        said = room.against(done, changed, " ".join(options.against))
+        changed = cost_report.evaluate_scenario(load(*options.against))
+        said = cost_report.against(done, changed, " ".join(options.against))
     else:
-        asked = {room.why: options.why, room.layouts: options.search, room.sensitivities: options.sensitivity}
-        said = "\n".join(answer(done) for answer in asked if asked[answer]) or room.text(done)
+        asked = {
+            cost_report.why: options.why,
+            cost_report.layouts: options.search,
+            cost_report.sensitivities: options.sensitivity,
+        }
+        said = "\n".join(answer(done) for answer in asked if asked[answer]) or cost_report.text(done)
     print(said, end="")
     if options.plot:
         from decentral.plotting import breakdown_figure
 
-        parts = {one.algorithm.label: one.parts for one in done.projections}
-        drawn = _drawn("--plot", options.plot, breakdown_figure(plan.name, parts, room.WORDS))
+        parts = {one.algorithm.label: one.parts for one in done.estimates}
+        drawn = _drawn("--plot", options.plot, breakdown_figure(scenario.name, parts, cost_report.WORDS))
         print(drawn, file=sys.stderr if options.json else sys.stdout)
 
 
@@ -368,7 +372,7 @@ def plan(options: argparse.Namespace) -> None:
         raise InvalidInput("--model", "nothing", "a size, a name or a file", "For example: --model 1b")
     given = {
         name: getattr(options, name)
-        for name in ("budget", "target", "only", "batch", "price", "out", "executor")
+        for name in ("budget", "target", "only", "batch", "price", "out", "launcher")
     }
     found = planned(
         options.cluster,
@@ -421,10 +425,10 @@ def figures(options: argparse.Namespace) -> int:
 def list_names(options: argparse.Namespace) -> None:
     """Print what there is, a line each."""
     rooms = [options.what] if options.what else LISTED
-    for room in rooms:
+    for category in rooms:
         if len(rooms) > 1:
-            print(f"{room}:")
-        entries = _entries(room)
+            print(f"{category}:")
+        entries = _entries(category)
         width = max(map(len, entries), default=0)
         for name, line in entries.items():
             print(f"  {name:<{width}}  {line}")
@@ -495,7 +499,7 @@ def parser() -> argparse.ArgumentParser:
     command(
         live, "live", "run a spec for real, a process for each worker, and write a run folder",
         *of_runs,
-        "--executor E: who starts them: spawn (the default), dask:tcp://HOST:8786, submitit?timeout_min=60",
+        "--launcher E: who starts them: spawn (the default), dask:tcp://HOST:8786, submitit?timeout_min=60",
         "--listen HOST[:PORT]: where they reach this machine (default: 127.0.0.1, so nobody outside)",
         "--wait R: seconds to wait for all to start (default: 300)",
         "--clock-error R: make clocks go fast and slow by this share, e.g. 0.01",
@@ -506,9 +510,9 @@ def parser() -> argparse.ArgumentParser:
     command(
         verify, "verify", "replay a live run, check that its states are complete and bit-equal, and check its metrics",
         "dir DIR: the run folder",
-        "--executor E: where to replay, if the run was on other machines (default: spawn)",
+        "--launcher E: where to replay, if the run was on other machines (default: spawn)",
         own_code=True,
-    ).set_defaults(executor="spawn")  # fmt: skip
+    ).set_defaults(launcher="spawn")  # fmt: skip
     command(
         sweep, "sweep", "run a spec with many settings; asked again it runs what is missing",
         SPEC,
@@ -517,7 +521,7 @@ def parser() -> argparse.ArgumentParser:
         "--list FILE: these points: a CSV file with a column per dotted key",
         "--random N: N points drawn from the values and ranges, by the spec's seed",
         "--seeds N: number of seeds of each run",
-        "--executor E: inline (the default), spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60",
+        "--launcher E: inline (the default), spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60",
         "--out DIR: the sweep's folder (default: runs/NAME-sweep)",
         "--dry-run: say which runs, and how large they are; write nothing",
         "--smoke: the spec's small version",
@@ -525,17 +529,17 @@ def parser() -> argparse.ArgumentParser:
         more="A grid of all values, a list of points, or random draws. Runs are named by what they are: asked again, a sweep "
         "runs what is missing, and asked for more it adds to what is there.",
         own_code=True,
-    ).set_defaults(executor="inline")  # fmt: skip
+    ).set_defaults(launcher="inline")  # fmt: skip
     command(
-        league, "league", "all methods on three clusters, tuned alike: one table, one figure; yours too with --import",
-        "--spec SPEC: another spec with a table [league]",
+        leaderboard, "leaderboard", "all methods on three clusters, tuned alike: one table, one figure; yours too with --import",
+        "--spec SPEC: another spec with a table [leaderboard]",
         "--only A1,A2: some algorithms, some settings, or both, e.g. diloco,halos,mlp,wan",
-        "--executor E: as of a sweep (default: spawn, a process per core)",
-        "--out DIR: the folder (default: runs/league); asked again, it runs what is missing there",
+        "--launcher E: as of a sweep (default: spawn, a process per core)",
+        "--out DIR: the folder (default: runs/leaderboard); asked again, it runs what is missing there",
         "--smoke: the small version: minutes, not hours",
         "--retry: run again what failed before",
         own_code=True,
-    ).set_defaults(spec="league", executor="spawn")  # fmt: skip
+    ).set_defaults(spec="leaderboard", launcher="spawn")  # fmt: skip
     command(
         meta_train, "meta-train", "meta-train a learned optimizer, and write a folder with its meta-parameters",
         "spec SPEC: a TOML file, or a packaged one (decentral list meta_trainings)",
@@ -575,15 +579,15 @@ def parser() -> argparse.ArgumentParser:
         "--json: print JSON",
     )  # fmt: skip
     command(
-        trace, "trace", "what happened in a run: counts, rates, utilisation, staleness",
+        trace, "trace", "what happened in a run: counts, rates, utilization, staleness",
         "dir DIR|FILE: the run folder, a trace file (npz, CSV), or logs of the PyTorch profiler",
         "--gantt FILE: draw who computed and communicated when (PNG, PDF, SVG)",
         "--perfetto FILE: write the events as Chrome trace JSON for ui.perfetto.dev",
         "--cluster FILE: write the times of gradients and messages as a cluster (TOML), to simulate these machines",
     )  # fmt: skip
     command(
-        project, "project", "what a model would cost on a real cluster: time, MFU, memory, energy, money",
-        "spec SPEC: a TOML file, or a packaged projection (decentral list projections)",
+        estimate_cost, "cost", "what a model would cost on a real cluster: time, MFU, memory, energy, money",
+        "spec SPEC: a TOML file, or a packaged cost scenario (decentral list cost_scenarios)",
         SET + "cluster.devices=512 parallelism.dp=64",
         "--json: print JSON",
         "--why: where the time of a step goes, and what MFU is left",
@@ -603,9 +607,9 @@ def parser() -> argparse.ArgumentParser:
         "--batch N: sequences of one step of all workers (default: four sizes are tried)",
         "--price R: of an hour of one device",
         SET + "network.graph.n=64 network.hardware.device=A100-SXM4-80GB workers=4",
-        "--executor E: as of a sweep (default: spawn, a process per core)",
+        "--launcher E: as of a sweep (default: spawn, a process per core)",
         "--out DIR: a new folder (default: runs/plan-001 and counting)",
-    ).set_defaults(executor="spawn", only=())  # fmt: skip
+    ).set_defaults(launcher="spawn", only=())  # fmt: skip
     command(list_names, "list", "names a spec can use", own_code=True).add_argument(
         "what", nargs="?", choices=LISTED, help="all of them by default"
     )
@@ -671,13 +675,13 @@ def _carry_out(arguments: list[str]) -> int:
     # Libraries start processes too: on macOS a progress bar starts multiprocessing's resource tracker.
     with interruption.interruptible(), warnings.catch_warnings(), safe_path():
         warnings.showwarning = _show_once()
-        if getattr(options, "executor", "inline") != "inline":
+        if getattr(options, "launcher", "inline") != "inline":
             # This process has nothing to compute and leaves the accelerator's memory alone.
             os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
-        if options.function in (sweep, league, figures):
+        if options.function in (sweep, leaderboard, figures):
             # One thread, as in all processes that compute for them: the same bits.
             os.environ.setdefault("NPROC", "1")
-        if options.function not in (project, list_names):  # they compile nothing, or next to nothing
+        if options.function not in (estimate_cost, list_names):  # they compile nothing, or next to nothing
             keep_compiled()
         if modules := getattr(options, "imports", None):
             from decentral.config.plugins import import_module
@@ -713,18 +717,18 @@ def _report(finished) -> None:
 
     print(finished.table(), end="")
     for name, result in finished.results.items():
-        if cost := result.constants.get("optimizer"):
+        if cost := result.info.get("optimizer"):
             share, meeting_s = cost["share_of_gradient"], cost["after_meeting_s"]
             print(
                 f"{name}: its learned optimizer adds {share:.2g} of each gradient's time, {meeting_s:.2g} s to a meeting"
             )
-        if cost := result.constants.get("cost"):
+        if cost := result.info.get("cost"):
             energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"
             print(
                 f"{name}: {cost['tokens']:.3g} tokens at {cost['mfu']:.0%} MFU, {cost['device_hours']:.3g} device hours{energy}"
             )
-        for unit in next(iter(result.units), ()):
-            print(f"{name}: {unit.words}" + " (first seed)" * (len(result.units) > 1))
+        for unit in next(iter(result.optical_units), ()):
+            print(f"{name}: {unit.words}" + " (first seed)" * (len(result.optical_units) > 1))
     print(f"\nrun folder  {finished.folder}", flush=True)
     overview, *tuning = write_figures(finished)
     print(f"plot        {overview}")
@@ -775,18 +779,18 @@ def _report_meta_training(trained) -> None:
     print('use them         optimizer = { kind = "learned", meta_parameters = "that path" }')
 
 
-def _entries(room: str) -> dict[str, str]:
+def _entries(category: str) -> dict[str, str]:
     """Name -> a line about it."""
-    if room in ("experiments", "projections", "meta_trainings"):
+    if category in ("experiments", "cost_scenarios", "meta_trainings"):
         from decentral.config.overrides import packaged
 
-        texts = {name: path.read_text() for name, path in packaged(room).items()}
+        texts = {name: path.read_text() for name, path in packaged(category).items()}
         return {name: text.partition("\n")[0].lstrip("# ") for name, text in texts.items()}
-    if room == "networks":
+    if category == "networks":
         from decentral.topology import load_network, network_names
 
         return {name: load_network(path).description for name, path in network_names().items()}
-    if room == "hardware":
+    if category == "hardware":
         from decentral.hardware import DEVICES, OPTICAL_UNITS
 
         lines = {name: f"{d.vendor}, {d.memory_bytes / 1e9:.0f} GB ({d.tag})" for name, d in DEVICES.items()}
@@ -795,22 +799,22 @@ def _entries(room: str) -> dict[str, str]:
                 f"optical unit, {unit.max_inputs:,} mirrors, {unit.max_outputs:,} pixels ({unit.tag})"
             )
         return lines
-    if room == "meta_parameters":
+    if category == "meta_parameters":
         from decentral.learned.meta_parameters import SHIPPED, provenance
 
         origins = {name: provenance(name) for name in SHIPPED}
         trained = "{by} {name}: {outer_steps} outer steps, meta-loss {meta_loss:.3g}"
         return {name: one.get("source") or trained.format(**one) for name, one in origins.items()}
-    if room == "topologies":
+    if category == "topologies":
         from decentral.topology import DIRECTED, TOPOLOGIES
 
         registry = TOPOLOGIES | DIRECTED
-    elif room == "optimizers":
+    elif category == "optimizers":
         from decentral.algorithm.optimizer import optimizers
 
         registry = optimizers()
     else:
-        from decentral.spec.registry import ROOMS
+        from decentral.spec.registry import REGISTRIES
 
-        registry = ROOMS[room.removesuffix("s")]
+        registry = REGISTRIES[category.removesuffix("s")]
     return {name: (entry.__doc__ or "").strip().partition("\n")[0] for name, entry in registry.items()}

@@ -19,7 +19,7 @@ SHORT = {"lr": "optimizer.learning_rate"}
 """What is typed so often that it has a short word."""
 DEEPEST = 50
 """Tables and lists inside each other; every reader of them calls itself."""
-INNER = ("projections", "meta_trainings")
+INNER = ("cost_scenarios", "meta_trainings")
 """Folders of experiments whose specs are of another kind."""
 
 
@@ -28,7 +28,7 @@ def read_tables(
     *,
     overrides: Sequence[str] = (),
     smoke: bool = False,
-    room: str = "experiments",
+    category: str = "experiments",
 ) -> dict[str, Any]:
     """The tables of a spec as they will run: ``[smoke]`` applied or left out, then the overrides. Nothing is validated.
 
@@ -36,13 +36,13 @@ def read_tables(
         source: a TOML file, the name of a packaged experiment, or the tables themselves.
         overrides: ``"dotted.key=TOML value"``.
         smoke: apply the ``[smoke]`` table.
-        room: where packaged ones lie, as of :func:`find_spec`.
+        category: where packaged ones lie, as of :func:`find_spec`.
 
     Raises:
         InvalidInput: no such file, not TOML, an override that leads nowhere, or no ``[smoke]`` table to apply.
     """
     if not isinstance(source, Mapping):
-        source = files.read_toml(find_spec(source, room), "SPEC")
+        source = files.read_toml(find_spec(source, category), "SPEC")
     tables = _copy(source)
     small = tables.pop("smoke", None)
     if small is None and smoke:
@@ -58,20 +58,20 @@ def read_tables(
     return _copy(tables) if overrides else tables
 
 
-def changed(tables: Mapping[str, Any], values: Mapping[str, Any], said: str = "--set") -> dict[str, Any]:
+def changed(tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set") -> dict[str, Any]:
     """A copy of a spec's tables with other values under some dotted keys.
 
     Args:
         tables: as of :func:`read_tables`.
         values: dotted key -> value.
-        said: where it was asked for.
+        origin: where it was asked for.
 
     Raises:
         InvalidInput: a key that leads nowhere.
     """
     copied: dict[str, Any] = _copy(tables)
     for key, value in values.items():
-        _set(copied, key, _copy(value), f"{said} {key}")
+        _set(copied, key, _copy(value), f"{origin} {key}")
     return copied
 
 
@@ -114,23 +114,23 @@ def parse_override(text: str) -> tuple[str, Any]:
     raise InvalidInput(f"--set {key}", raw, "a TOML value, or a bare word for a string")
 
 
-def find_spec(source: str | Path, room: str = "experiments") -> Path:
+def find_spec(source: str | Path, category: str = "experiments") -> Path:
     """The file of a spec: a path, or the name of a packaged one (in the package first, else in the checkout).
 
     Args:
         source: the path or the name.
-        room: "experiments", "projections" or "meta_trainings".
+        category: "experiments", "cost_scenarios" or "meta_trainings".
 
     Raises:
         InvalidInput: neither; names the nearest.
     """
     if os.path.isfile(source):
         return Path(source)
-    known = packaged(room)
-    name = str(source).removeprefix("experiments/").removeprefix(f"{room}/").removesuffix(".toml")
+    known = packaged(category)
+    name = str(source).removeprefix("experiments/").removeprefix(f"{category}/").removesuffix(".toml")
     if name in known:
         return known[name]
-    allowed = f"a TOML file, or one of the packaged {room}"
+    allowed = f"a TOML file, or one of the packaged {category}"
     raise InvalidInput("SPEC", str(source), allowed, suggest(name, known))
 
 
@@ -176,26 +176,26 @@ def flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]
             yield prefix + key, value
 
 
-def _set(tables: dict[str, Any], key: str, value: Any, said: str) -> None:
-    """Set one dotted key; ``said`` is where it was asked for."""
-    room, _, rest = key.partition(".")
-    if room != "algorithm" or not rest:
-        set_in(tables, key, value, said)
+def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
+    """Set one dotted key; ``origin`` is where it was asked for."""
+    category, _, rest = key.partition(".")
+    if category != "algorithm" or not rest:
+        set_in(tables, key, value, origin)
         return
     names = algorithm_names(tables)
-    whose, rest = addressed(rest, names, said, value)
+    whose, rest = addressed(rest, names, origin, value)
     for table, name in zip(algorithm_tables(tables), names, strict=True):
         if name in whose:
-            set_in(table, rest, value, said)
+            set_in(table, rest, value, origin)
 
 
-def addressed(key: str, names: Sequence[str], said: str, value: Any) -> tuple[list[str], str]:
+def addressed(key: str, names: Sequence[str], origin: str, value: Any) -> tuple[list[str], str]:
     """Which algorithms ``X`` (all of them) or ``NAME.X`` speaks of, and X; ``lr`` is ``optimizer.learning_rate``.
 
     Args:
         key: what follows ``algorithm.``
         names: of the algorithms.
-        said: where it was asked for.
+        origin: where it was asked for.
         value: what was asked for.
 
     Raises:
@@ -207,11 +207,11 @@ def addressed(key: str, names: Sequence[str], said: str, value: Any) -> tuple[li
     # Any other word may be a table of the algorithms. Only their classes know, so validation decides.
     if first in names:
         allowed = "algorithm.X for all algorithms, algorithm.NAME.X for one"
-        raise InvalidInput(said, value, allowed, f"Names: {', '.join(sorted(names))}")
+        raise InvalidInput(origin, value, allowed, f"Names: {', '.join(sorted(names))}")
     return list(names) if owner is None else [owner], SHORT.get(rest, rest)
 
 
-def set_in(table: dict[str, Any], key: str, value: Any, said: str) -> None:
+def set_in(table: dict[str, Any], key: str, value: Any, origin: str) -> None:
     """Set a dotted key of a table, making the tables on the way.
 
     Raises:
@@ -221,5 +221,5 @@ def set_in(table: dict[str, Any], key: str, value: Any, said: str) -> None:
     for part in way:
         table = table.setdefault(part, {})
         if not isinstance(table, dict):
-            raise InvalidInput(said, value, f"a key of a table ({part} is a value)")
+            raise InvalidInput(origin, value, f"a key of a table ({part} is a value)")
     table[last] = value

@@ -24,9 +24,9 @@ _imported: dict[str, str] = {}
 """Module that was asked for by :func:`import_module` -> the folder it was imported from."""
 
 
-def remember(room: str, kind: str, thing: Any) -> None:
+def remember(category: str, kind: str, thing: Any) -> None:
     """Note that a class or function was registered under a name, together with its source text."""
-    _registered[room, kind] = thing
+    _registered[category, kind] = thing
     try:  # now: the file may change while this process goes on with what it has read
         _code[thing] = inspect.getsource(
             thing if thing.__module__ == "__main__" else sys.modules[thing.__module__]
@@ -35,9 +35,9 @@ def remember(room: str, kind: str, thing: Any) -> None:
         _code[thing] = thing.__qualname__
 
 
-def registered(room: str) -> list[str]:
+def registered(category: str) -> list[str]:
     """The names of what was registered in a room."""
-    return [kind for its_room, kind in _registered if its_room == room]
+    return [kind for its_room, kind in _registered if its_room == category]
 
 
 def import_module(words: str, folder: str | None = None) -> None:
@@ -101,24 +101,24 @@ def named_in(tables: Any) -> list[Any]:
     return [_registered[name] for name in _names(tables, None) if name in _registered]
 
 
-def _names(value: Any, room: str | None) -> Iterator[tuple[Any, str]]:
-    """Yield ``(room, name)`` for every string in ``value``, where ``room`` is the registry that its key refers to, or None."""
+def _names(value: Any, category: str | None) -> Iterator[tuple[Any, str]]:
+    """Yield ``(category, name)`` for every string in ``value``, with the registry that its key refers to, or None."""
     if isinstance(value, str):
-        yield room, value
+        yield category, value
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _names(item, room)
+            yield from _names(item, category)
     elif isinstance(value, Mapping):
         for key, item in value.items():
-            yield from _names(item, reduce(_room_under, str(key).split("."), room))
+            yield from _names(item, reduce(_room_under, str(key).split("."), category))
 
 
-def _room_under(room: str | None, key: str) -> str | None:
+def _room_under(category: str | None, key: str) -> str | None:
     """Return the registry that a key refers to, given the registry of the table that holds the key."""
     if key == "kind":
-        return room
+        return category
     if key == "inner":
-        return room or "algorithm"  # A tuning grid has the algorithm's name in between.
+        return category or "algorithm"  # A tuning grid has the algorithm's name in between.
     if key == "graph":  # This is the topology of a network's table.
         return "topology"
     return next((named for named in NAMED if key == named or key.endswith(f"_{named}")), None)

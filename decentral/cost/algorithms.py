@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.cost import network
-from decentral.cost.cluster import MEMORY_FRACTION, Cluster
+from decentral.cost.cluster import MEMORY_FRACTION, Machine
 from decentral.cost.kernels import Constants
 from decentral.cost.layout import Layout
-from decentral.cost.step import CONSTANTS, Step, overlapped, reduced_behind
+from decentral.cost.step_time import CONSTANTS, Step, overlapped, reduced_behind
 from decentral.errors import suggest
 from decentral.hardware import OPTICAL_UNITS
 
@@ -26,7 +26,7 @@ PROJECTORS = ("dense", "hadamard", "optical")
 
 
 @dataclass(frozen=True)
-class Algorithm:
+class Strategy:
     """An algorithm and its numbers. Which of them a kind has stands in :data:`METHODS`.
 
     Args:
@@ -110,7 +110,7 @@ class Between:
     n: Any
     per_node: Any
     parameters: Any
-    cluster: Cluster
+    cluster: Machine
     step: Step
     constants: Constants
     micro_batches: Any
@@ -152,7 +152,7 @@ class Between:
         return np.where(n > per_node, 1 / per_node, 0.0)
 
 
-def between(layout: Layout, cluster: Cluster, step: Step, constants: Constants = CONSTANTS) -> Between:
+def between(layout: Layout, cluster: Machine, step: Step, constants: Constants = CONSTANTS) -> Between:
     """The groups of a layout: islands of tp pp cp replicas devices, numbered node after node.
 
     Devices of an island that hold the same parameters share what is sent: each sends its part, and what comes back is
@@ -187,7 +187,7 @@ class Exchange(NamedTuple):
 # -- one function for each way of communicating -------------------------------------------------------------------------
 
 
-def _bytes(algorithm: Algorithm, group: Between) -> Any:
+def _bytes(algorithm: Strategy, group: Between) -> Any:
     return group.parameters * np.asarray(algorithm.get("message_bits"), float) / 8
 
 
@@ -195,7 +195,7 @@ def _reduced(group: Between, size: Any) -> Any:
     return 2 * (np.asarray(group.n, float) - 1) / group.n * size
 
 
-def _felt_s(algorithm: Algorithm, group: Between, busy_s: Any) -> Any:
+def _felt_s(algorithm: Strategy, group: Between, busy_s: Any) -> Any:
     """Seconds that an exchange beside the next gradient adds, or all of it where nothing overlaps."""
     overlaps = (
         algorithm.overlap if algorithm.overlap is not None else algorithm.get("overlap") and group.overlap
@@ -203,7 +203,7 @@ def _felt_s(algorithm: Algorithm, group: Between, busy_s: Any) -> Any:
     return overlapped(group.compute_s, busy_s, group.constants.interference) if overlaps else busy_s
 
 
-def ddp(algorithm: Algorithm, group: Between) -> Exchange:
+def ddp(algorithm: Strategy, group: Between) -> Exchange:
     """Gradients reduced bucket by bucket while the last micro-batch goes backward; the last bucket after it."""
     size = _bytes(algorithm, group)
     busy = group.all_reduce_s(size)
@@ -213,14 +213,14 @@ def ddp(algorithm: Algorithm, group: Between) -> Exchange:
     return Exchange(exposed, busy, _reduced(group, size), leaving=group.leaving)
 
 
-def periodic(algorithm: Algorithm, group: Between) -> Exchange:
+def periodic(algorithm: Strategy, group: Between) -> Exchange:
     """Everybody stops every H steps and averages."""
     size = _bytes(algorithm, group)
     busy = group.all_reduce_s(size) / algorithm.get("local_steps")
     return Exchange(busy, busy, _reduced(group, size) / algorithm.get("local_steps"), leaving=group.leaving)
 
 
-def streaming(algorithm: Algorithm, group: Between) -> Exchange:
+def streaming(algorithm: Strategy, group: Between) -> Exchange:
     """A fragment at a time, each every H steps, while training goes on for ``delay_steps`` steps."""
     parts, local_steps = algorithm.get("fragments"), algorithm.get("local_steps")
     size = _bytes(algorithm, group) / parts
@@ -230,14 +230,14 @@ def streaming(algorithm: Algorithm, group: Between) -> Exchange:
     return Exchange(exposed * often, each * often, _reduced(group, size) * often, leaving=group.leaving)
 
 
-def paired(algorithm: Algorithm, group: Between) -> Exchange:
+def paired(algorithm: Strategy, group: Between) -> Exchange:
     """Every H steps one average with one other worker, while everybody stops (NoLoCo)."""
     size, crossing = _bytes(algorithm, group), group.crossing("complete")
     busy = group.exchange_s(size, crossing) / algorithm.get("local_steps")
     return Exchange(busy, busy, group.among(size / algorithm.get("local_steps")), leaving=crossing)
 
 
-def delayed(algorithm: Algorithm, group: Between) -> Exchange:
+def delayed(algorithm: Strategy, group: Between) -> Exchange:
     """The last step's gradients are reduced while this step's are computed (DPU; WP guesses the parameters that come)."""
     size = _bytes(algorithm, group)
     busy = group.all_reduce_s(size)
@@ -245,7 +245,7 @@ def delayed(algorithm: Algorithm, group: Between) -> Exchange:
     return Exchange(exposed, busy, _reduced(group, size), leaving=group.leaving)
 
 
-def accumulate(algorithm: Algorithm, group: Between) -> Exchange:
+def accumulate(algorithm: Strategy, group: Between) -> Exchange:
     """Two half rounds to an update, each reduces gradients and gathers parameters while the next is computed (ACCO).
 
     A worker accumulates micro-batches until the collective is done: nothing waits, and the batch grows instead.
@@ -260,7 +260,7 @@ def accumulate(algorithm: Algorithm, group: Between) -> Exchange:
     return Exchange(felt, 2 * each / batch, 2 * _reduced(group, size) / batch, batch, group.leaving)
 
 
-def pairwise(algorithm: Algorithm, group: Between) -> Exchange:
+def pairwise(algorithm: Strategy, group: Between) -> Exchange:
     """Averages with one neighbour at a time, in a thread beside the gradients.
 
     Where the links cannot keep up with the rate asked for, a step lasts as long as its exchanges. Mixing reads two models
@@ -275,14 +275,14 @@ def pairwise(algorithm: Algorithm, group: Between) -> Exchange:
     )
 
 
-def neighbours(algorithm: Algorithm, group: Between) -> Exchange:
+def neighbours(algorithm: Strategy, group: Between) -> Exchange:
     """Every step a model to and from both neighbours of a ring."""
     size, crossing = _bytes(algorithm, group), group.crossing("ring")
     busy = 2 * group.exchange_s(size, crossing)
     return Exchange(_felt_s(algorithm, group, busy), busy, group.among(2 * size), leaving=crossing)
 
 
-def one_peer(algorithm: Algorithm, group: Between) -> Exchange:
+def one_peer(algorithm: Strategy, group: Between) -> Exchange:
     """Round k: a model to the worker 2^k further on. Hops shorter than a node stay inside, longer ones share its NICs.
 
     A long round runs on under the next, short one: the mean of all rounds is set against a step. (Set against it one by one
@@ -295,7 +295,7 @@ def one_peer(algorithm: Algorithm, group: Between) -> Exchange:
     return Exchange(_felt_s(algorithm, group, busy), busy, group.among(size), leaving=outside)
 
 
-def alternating(algorithm: Algorithm, group: Between) -> Exchange:
+def alternating(algorithm: Strategy, group: Between) -> Exchange:
     """Alternating exponential ring that knows its nodes: all-reduce in a node, then over two nodes (Wang et al. 2025).
 
     The second, a ring of 2 g ranks on two nodes, passes 2 (2 g - 1) / (2 g) of a model through each node's NICs.
@@ -328,7 +328,7 @@ class Method(NamedTuple):
         source: where the row is from.
     """
 
-    exchange: Callable[[Algorithm, Between], Exchange]
+    exchange: Callable[[Strategy, Between], Exchange]
     options: dict[str, Any]
     waits: str
     vectors: int

@@ -29,7 +29,7 @@ COMPUTE_UNITS = 108
 
 
 @dataclass(frozen=True)
-class Cluster:
+class Machine:
     """Numbers a projection needs; rates in bytes/s one way, as achieved and not as specified.
 
     Attributes:
@@ -80,7 +80,7 @@ def of_device(
     measured: bool = False,
     latency_s: Any = 0.0,
     name: str = "",
-) -> Cluster:
+) -> Machine:
     """A cluster of one kind of device: what was measured of it, and shares of the data sheet for the rest.
 
     Args:
@@ -122,7 +122,7 @@ def of_device(
                 f"Bandwidth between devices of a node is not known for {device.name}.",
             )
         scaleup = np.inf
-    return Cluster(
+    return Machine(
         device=device,
         devices=devices,
         node_size=node_size,

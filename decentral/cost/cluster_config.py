@@ -9,13 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.algorithms import METHODS, Algorithm
+from decentral.cost.algorithms import METHODS, Strategy
 from decentral.cost.cluster import of_device
 from decentral.cost.config import layout_from, model_from
+from decentral.cost.estimation import Estimate, estimate
 from decentral.cost.layout import Layout, problems
-from decentral.cost.projection import Projection, project
-from decentral.cost.search import search
-from decentral.cost.simulated_cluster import Projected
+from decentral.cost.layout_search import search
+from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.cost.workload import Workload
 from decentral.errors import InvalidInput, InvalidInputs, check_choice, check_integer, check_number
 from decentral.hardware import device
@@ -25,7 +25,7 @@ from decentral.timing.faults import Faults
 from decentral.timing.links import LinkModel, Links, NodeLinks
 from decentral.topology import RealNetwork, load_network
 
-__all__ = ["projected"]
+__all__ = ["cost_model_cluster"]
 
 SITE_NODE_SIZE, SITE_BYTES_PER_S = 8, 400e9
 """Inside a site, of which a network's file says nothing: nodes of 8 devices with 8 x 400 Gb/s (assumed)."""
@@ -35,7 +35,7 @@ class TooLarge(InvalidInput):
     """A model does not fit into the memory of one worker."""
 
 
-def projected(
+def cost_model_cluster(
     network: str | dict,
     model: str | dict,
     batch: int,
@@ -49,18 +49,18 @@ def projected(
     bandwidth_factor: float = 1.0,
     faults: Faults = Faults(),  # noqa: B008  frozen
     speeds: tuple[float, ...] = (1.0,),
-) -> Projected:
+) -> CostModelCluster:
     """A large model on a named network: a gradient takes what the cost model says, a message what it would with that model.
 
     Args:
         network: see :func:`decentral.topology.load_network`; its ``hardware.device`` is one of ``decentral list hardware``.
             Its ``efficiency`` and ``peak_flops_per_s`` are not used: the cost model has its own.
-        model: a size such as ``"1b"``, a name such as ``"llama3_8b"``, or a table ``[model]`` as of ``decentral project``.
+        model: a size such as ``"1b"``, a name such as ``"llama3_8b"``, or a table ``[model]`` as of ``decentral estimate``.
         batch: sequences (or images) in one gradient of one worker.
         workers: groups of devices that hold a copy of the model each: ``topology.n``. By default the nodes, or the sites; the
             devices, where there is one node.
-        parallelism: inside a worker, as of ``decentral project``; by default the fastest layout that fits.
-        memory_of: the algorithm of ``decentral project`` whose copies of the model have to fit as well.
+        parallelism: inside a worker, as of ``decentral estimate``; by default the fastest layout that fits.
+        memory_of: the algorithm of ``decentral estimate`` whose copies of the model have to fit as well.
         message_bits: of a number that is not compressed.
         step_sigma: standard deviation of the logarithm of a gradient's time (the default is assumed).
         jitter_sigma: the same of a message's transmission.
@@ -99,7 +99,7 @@ def projected(
     links = _scaled(_between(real, workers), latency_s=latency_factor, bytes_per_s=bandwidth_factor)
     if check_number("cluster.jitter_sigma", jitter_sigma):
         links = dataclasses.replace(links, jitter="log_normal", jitter_sigma=jitter_sigma)
-    return Projected(
+    return CostModelCluster(
         LogNormal(step_s, step_sigma), links, faults, speeds, workers=workers, devices=devices,
         parameters=float(one.model.parameters), message_bits=check_integer("cluster.message_bits", message_bits, 1, 64),
         tokens=batch * getattr(one.model, "sequence", 1), mfu=float(one.mfu), hidden=float(one.step.window_s) / step_s,
@@ -147,7 +147,7 @@ def _step(
     batch: int,
     method: str,
     layout: Layout | None,
-) -> Projection:
+) -> Estimate:
     """One worker alone."""
     name, devices, node_size, node_bytes_per_s = machine
     chip = device(name)
@@ -156,12 +156,12 @@ def _step(
     cluster = of_device(chip, devices, node_size, node_bytes_per_s, precision=precision, measured=True)
     if layout is None:
         found = search(
-            model, Layout(workers=1, global_batch=batch, precision=precision), cluster, Algorithm(method)
+            model, Layout(workers=1, global_batch=batch, precision=precision), cluster, Strategy(method)
         )
         layout = found[0].layout if found else None
     elif wrong := problems(model, layout, devices):
         raise InvalidInputs("cluster", wrong)
-    if layout is None or not (one := project(model, layout, cluster, Algorithm(method))).memory.fits:
+    if layout is None or not (one := estimate(model, layout, cluster, Strategy(method))).memory.fits:
         got = f"{float(model.parameters):.3g} parameters, a batch of {batch}"
         raise TooLarge(
             "cluster.model",
@@ -172,7 +172,7 @@ def _step(
     return one
 
 
-def _in_words(one: Projection) -> str:
+def _in_words(one: Estimate) -> str:
     layout = one.layout
     degrees = [
         f"{name} {getattr(layout, name):g}"

@@ -1,4 +1,4 @@
-"""From a TOML file to projections: what ``decentral project`` reads.
+"""From a TOML file to projections: what ``decentral estimate`` reads.
 
 Tables: ``model``, ``cluster``, ``parallelism``, one or more ``[[algorithm]]``, and ``stragglers``, ``failures``, ``data``,
 ``prices``, ``training``, ``search`` where there is something to say. No JAX, unless the model is a problem to be measured.
@@ -20,11 +20,11 @@ import numpy as np
 from decentral.config import schema as grammar
 from decentral.config.overrides import read_tables
 from decentral.config.schema import AtLeastOne, Count, NotNegative, Positive, Share
-from decentral.cost.algorithms import METHODS, Algorithm
-from decentral.cost.cluster import Cluster, of_device
+from decentral.cost.algorithms import METHODS, Strategy
+from decentral.cost.cluster import Machine, of_device
 from decentral.cost.conventions import CONVENTIONS, applicable
+from decentral.cost.estimation import Conditions, Estimate, estimate
 from decentral.cost.layout import Layout, problems
-from decentral.cost.projection import Conditions, Projection, project
 from decentral.cost.stragglers import Spread
 from decentral.cost.trust import Trust, trust_of
 from decentral.cost.workload import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
@@ -73,7 +73,7 @@ KEYS = {"device.dtype": "parallelism.precision", "device.name": "cluster.device"
 
 
 @dataclass(frozen=True)
-class Plan:
+class Scenario:
     """A file, read: what is to be projected.
 
     Attributes:
@@ -90,22 +90,22 @@ class Plan:
 
     name: str
     model: Workload
-    cluster: Cluster
+    cluster: Machine
     layouts: tuple[Layout, ...]
-    algorithms: tuple[Algorithm, ...]
+    algorithms: tuple[Strategy, ...]
     conditions: Conditions
     convention: str
     devices: tuple[int, ...] = ()
     notes: tuple[str, ...] = ()
 
-    def projections(self) -> list[Projection]:
+    def estimates(self) -> list[Estimate]:
         """One for each algorithm."""
         return [
-            project(self.model, layout, self.cluster, algorithm, self.conditions)
+            estimate(self.model, layout, self.cluster, algorithm, self.conditions)
             for layout, algorithm in zip(self.layouts, self.algorithms, strict=True)
         ]
 
-    def trust(self, one: Projection) -> list[Trust]:
+    def trust(self, one: Estimate) -> list[Trust]:
         """What measurements say of a projection."""
         if not isinstance(self.model, Transformer):
             return [Trust(f"{type(self.model).__name__} workloads", 0, 0, None, None)]
@@ -118,23 +118,23 @@ Measure = Callable[[Any, list[str]], Workload]
 """A function that turns a ``[problem]`` table into a workload. It needs JAX, which this package does not import."""
 
 
-def load_plan(
+def load_scenario(
     source: str | Path | Mapping[str, Any], *, overrides: Sequence[str] = (), measure: Measure | None = None
-) -> Plan:
+) -> Scenario:
     """Read, override and check a file.
 
     Args:
-        source: a TOML file, the name of a packaged projection, or the tables themselves.
+        source: a TOML file, the name of a packaged cost scenario, or the tables themselves.
         overrides: ``"dotted.key=TOML value"``.
         measure: :func:`decentral.spec.build.measured_workload`, which is needed for a file with a ``[problem]`` table.
 
     Raises:
         InvalidInputs: everything that is wrong, at once.
     """
-    where = "projection" if isinstance(source, Mapping) else str(source)
-    tables = read_tables(source, overrides=overrides, room="projections")
+    where = "scenario" if isinstance(source, Mapping) else str(source)
+    tables = read_tables(source, overrides=overrides, category="cost_scenarios")
     if {"topology", "protocol", "stop"} & tables.keys():
-        raise InvalidInput("SPEC", where, "a projection", "This one is a run's: decentral run takes it.")
+        raise InvalidInput("SPEC", where, "a cost scenario", "This one is a run's: decentral run takes it.")
     wrong = [f"{key}: unknown table. {suggest(key, TABLES)}" for key in tables if key not in TABLES]
     if "evidence" in tables:
         wrong = ["evidence: no longer read. Leave it out, and compare the samples that simulated runs need."]
@@ -151,7 +151,7 @@ def load_plan(
     if layout is not None:
         # What can be checked is, also where the model or the cluster is wrong.
         there = machine.get("devices") if isinstance(machine, Mapping) else None
-        for algorithm, one in algorithms or [(Algorithm(), layout)]:
+        for algorithm, one in algorithms or [(Strategy(), layout)]:
             found = problems(model, one, there if type(there) is int else None)
             wrong += found or _impossible(algorithm, one, model)
     if not wrong:
@@ -163,7 +163,7 @@ def load_plan(
         raise InvalidInputs(where, dict.fromkeys(wrong))
     name = tables.get("name") or (where if isinstance(source, Mapping) else Path(where).stem)
     kinds, layouts = zip(*algorithms, strict=True)
-    return Plan(
+    return Scenario(
         str(name), model, cluster, layouts, kinds, Conditions(**conditions), convention, tuple(devices), tuple(notes)
     )  # fmt: skip
 
@@ -182,7 +182,7 @@ def _checked(key: str, table: Any, types: Mapping[str, Any], wrong: list[str]) -
     return grammar.read(key, table, grammar.table_type(key, more=types), grammar.arguments, wrong) or {}
 
 
-def _impossible(algorithm: Algorithm, layout: Layout, model: Workload | None) -> list[str]:
+def _impossible(algorithm: Strategy, layout: Layout, model: Workload | None) -> list[str]:
     """What an algorithm, a layout and a model cannot be together."""
     kind, n = algorithm.kind, float(layout.n_workers)
     if kind == "fsdp" and layout.sharding != "zero_3":
@@ -203,7 +203,7 @@ def _model(
 ) -> Workload | None:
     if "problem" in tables:
         if "model" in tables:
-            wrong.append("model: a projection has a [model] or a [problem], not both")
+            wrong.append("model: a cost scenario has a [model] or a [problem], not both")
         if measure is None:
             advice = "Pass measure=decentral.spec.build.measured_workload, or use the command."
             raise InvalidInput(
@@ -287,7 +287,7 @@ def _alone(read: Callable[[list[str]], Any]) -> Any:
     return found
 
 
-def _cluster(table: Any, precision: str, wrong: list[str], notes: list[str]) -> Cluster | None:
+def _cluster(table: Any, precision: str, wrong: list[str], notes: list[str]) -> Machine | None:
     """A known cluster by name, with what is said otherwise; or one that is all said."""
     if not isinstance(table, Mapping):
         raise InvalidInput("cluster", table, "a table [cluster]")
@@ -320,7 +320,7 @@ def _cluster_of(
     measured: bool = False,
     latency_s: NotNegative = 0.0,
     name: str = "",
-) -> Cluster:
+) -> Machine:
     return of_device(
         _device(device), devices, node_size, node_bytes_per_s, precision=precision, measured=measured, latency_s=latency_s,
         name=name,
@@ -350,20 +350,20 @@ def _device(given: str | dict[str, Any]) -> Device:
     return replace(base, **changes, sources=("the user's",), tag="assumed")
 
 
-def _algorithms(given: Any, layout: Layout, wrong: list[str]) -> list[tuple[Algorithm, Layout]]:
+def _algorithms(given: Any, layout: Layout, wrong: list[str]) -> list[tuple[Strategy, Layout]]:
     """Each with its layout: algorithms have workers of their own."""
     given = [given] if isinstance(given, Mapping) else given
     if not isinstance(given, list) or not given:
         wrong.append("algorithm: allowed: one or more tables [[algorithm]] with a kind")
         return []
-    kind = grammar.table_type("algorithm", Algorithm, {"workers": Count}, types=TYPES, number=NotNegative)
+    kind = grammar.table_type("algorithm", Strategy, {"workers": Count}, types=TYPES, number=NotNegative)
     found = []
     for table in given:
         numbers = grammar.read("algorithm", table, kind, grammar.arguments, wrong)
         if numbers is None:
             continue
         own = replace(layout, workers=numbers.pop("workers", None))
-        algorithm = Algorithm(**numbers)
+        algorithm = Strategy(**numbers)
         wrong += algorithm.problems()
         if algorithm.kind in METHODS:
             if algorithm.kind in ("petra", "dfa"):  # they have schedules of their own
@@ -379,23 +379,23 @@ def _algorithms(given: Any, layout: Layout, wrong: list[str]) -> list[tuple[Algo
 def _conditions(tables: Mapping[str, Any], nodes: float, wrong: list[str]) -> dict[str, Any]:
     """Arguments of ``Conditions``, and the ``convention``."""
     found = {"spread": _built("stragglers", tables.get("stragglers", {}), Spread, wrong)}
-    for room, types in CONDITIONS.items():
-        numbers = _checked(room, tables.get(room, {}), types, wrong)
+    for category, types in CONDITIONS.items():
+        numbers = _checked(category, tables.get(category, {}), types, wrong)
         if "storage" in numbers:
             name = numbers.pop("storage")
-            found |= attempt(lambda: _storage(name, room, nodes), wrong) or {}  # noqa: B023  called now
+            found |= attempt(lambda: _storage(name, category, nodes), wrong) or {}  # noqa: B023  called now
         found |= numbers
     return found
 
 
-def _storage(name: Any, room: str, nodes: float) -> dict[str, float]:
+def _storage(name: Any, category: str, nodes: float) -> dict[str, float]:
     """Bandwidths of a storage that comes with the package, of a drive in each node or of a file system for all."""
-    found = storage(name, f"{room}.storage")
+    found = storage(name, f"{category}.storage")
     rate, key = found.write_bytes_per_s, "storage_bytes_per_s" if found.shared else "node_write_bytes_per_s"
-    if room == "data":
+    if category == "data":
         rate, key = found.read_bytes_per_s, "read_bytes_per_s"
     if rate is None:
-        told = f"Give {room}.{key} instead: how fast {found.name} is in this direction is not known."
-        raise InvalidInput(f"{room}.storage", name, "a storage with a known bandwidth", told)
+        told = f"Give {category}.{key} instead: how fast {found.name} is in this direction is not known."
+        raise InvalidInput(f"{category}.storage", name, "a storage with a known bandwidth", told)
     # Of reading, what all nodes get together: each has its own drive, or its own link to an object store.
-    return {key: rate if found.shared or room != "data" else rate * nodes}
+    return {key: rate if found.shared or category != "data" else rate * nodes}

@@ -110,6 +110,6 @@ def applicable(model: Workload, *, recomputed: bool) -> list[str]:
     ]
 
 
-def utilisation(samples_per_s: Any, flops: Any, devices: Any, peak_flops: Any) -> Any:
+def utilization(samples_per_s: Any, flops: Any, devices: Any, peak_flops: Any) -> Any:
     """MFU (or HFU): FLOP/s as counted over the peak of all devices; ``flops`` of a sample or token, peak in FLOP/s."""
     return samples_per_s * flops / (devices * np.asarray(peak_flops, float))

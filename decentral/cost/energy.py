@@ -30,15 +30,15 @@ def load_power_w(device: Device) -> float:
     return LOAD_OVER_TDP * device.power_w
 
 
-def power_w(load_w: ArrayLike, utilisation: ArrayLike = 1.0, idle_w: ArrayLike | None = None) -> np.ndarray:
+def power_w(load_w: ArrayLike, utilization: ArrayLike = 1.0, idle_w: ArrayLike | None = None) -> np.ndarray:
     """Mean watts: idle power, and the rest in the share of the time that there is work.
 
     Args:
         load_w: under load.
-        utilisation: share of the time under load.
+        utilization: share of the time under load.
         idle_w: without; None: 0.3 of ``load_w``.
     """
-    load_w, share = check_numbers("load_w", load_w, 0), check_numbers("utilisation", utilisation, 0, 1)
+    load_w, share = check_numbers("load_w", load_w, 0), check_numbers("utilization", utilization, 0, 1)
     idle_w = IDLE_OVER_LOAD * load_w if idle_w is None else check_numbers("idle_w", idle_w, 0)
     return idle_w + share * (load_w - idle_w)
 

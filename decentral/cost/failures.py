@@ -57,7 +57,7 @@ def synchronous_goodput(
         )
 
 
-def decentralised_goodput(worker_mtbf_s: ArrayLike, down_s: ArrayLike, lost_s: ArrayLike = 0.0) -> np.ndarray:
+def decentralized_goodput(worker_mtbf_s: ArrayLike, down_s: ArrayLike, lost_s: ArrayLike = 0.0) -> np.ndarray:
     """Share of useful time where a failure stops its worker alone: 1 - E[workers down] / n, whatever n.
 
     Args:

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.cluster import MEMORY_FRACTION, Cluster
+from decentral.cost.cluster import MEMORY_FRACTION, Machine
 from decentral.cost.layout import Layout
 from decentral.cost.moe import TILE
-from decentral.cost.workload import Linear, ResNet, Transformer
+from decentral.cost.workload import MatrixProduct, ResNet, Transformer
 
 KERNELS, SPARSE_KERNELS = 16, 24
 """Of a layer, forward, where they are fused, and what routing adds; backward twice as many (assumed)."""
@@ -70,7 +70,7 @@ class Work:
         attention_s: attention between tokens, beyond what its products would take at the ceiling.
         moved_s: work that only moves bytes.
         launch_s: between kernels.
-        quantise_s: casts of operands to 8 bits.
+        quantize_s: casts of operands to 8 bits.
         weight_s: of all this, gradients of parameters.
     """
 
@@ -80,13 +80,13 @@ class Work:
     attention_s: Any = 0.0
     moved_s: Any = 0.0
     launch_s: Any = 0.0
-    quantise_s: Any = 0.0
+    quantize_s: Any = 0.0
     weight_s: Any = 0.0
 
     @property
     def total_s(self) -> Any:
         """All of it."""
-        return self.products_s + self.attention_s + self.moved_s + self.launch_s + self.quantise_s
+        return self.products_s + self.attention_s + self.moved_s + self.launch_s + self.quantize_s
 
     def __add__(self, other: Work) -> Work:
         return Work(*(a + b for a, b in zip(_parts(self), _parts(other), strict=True)))
@@ -100,7 +100,7 @@ def _parts(work: Work) -> tuple:
 
 
 def shape_efficiency(
-    rows: Any, inputs: Any, outputs: Any, cluster: Cluster, epilogue: float, count: Any = 1
+    rows: Any, inputs: Any, outputs: Any, cluster: Machine, epilogue: float, count: Any = 1
 ) -> Any:
     """Of the largest product's FLOP/s, what ``count`` products of (rows, inputs) x (inputs, outputs) in one kernel reach.
 
@@ -130,7 +130,7 @@ def product(
     rows: Any,
     inputs: Any,
     outputs: Any,
-    cluster: Cluster,
+    cluster: Machine,
     constants: Constants,
     *,
     low: bool = False,
@@ -159,16 +159,16 @@ def product(
     return Work(flops / peak, at_ceiling, np.maximum(shaped, moved))
 
 
-def quantise_s(numbers: Any, payload_bytes: float, cluster: Cluster) -> Any:
+def quantize_s(numbers: Any, payload_bytes: float, cluster: Machine) -> Any:
     """Seconds to cast ``numbers`` of 2 bytes to 8 bits twice, along rows and along columns: the backward pass needs both."""
     return numbers * (2 + 2 * payload_bytes) / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
 
 
 def linear(
-    one: Linear,
+    one: MatrixProduct,
     rows: Any,
     tp: Any,
-    cluster: Cluster,
+    cluster: Machine,
     constants: Constants,
     payload_bytes: float | None = None,
     ranks: Any = 1,
@@ -194,13 +194,13 @@ def linear(
     backward = product(each, outputs, inputs, cluster, constants, low=low, count=count) + weight
     if payload_bytes is not None:
         casts = [each * inputs + inputs * outputs, each * outputs]
-        cast_s = [quantise_s(count * numbers, payload_bytes, cluster) for numbers in casts]
-        forward, backward = forward + Work(quantise_s=cast_s[0]), backward + Work(quantise_s=cast_s[1])
+        cast_s = [quantize_s(count * numbers, payload_bytes, cluster) for numbers in casts]
+        forward, backward = forward + Work(quantize_s=cast_s[0]), backward + Work(quantize_s=cast_s[1])
     return forward, backward + Work(weight_s=weight.products_s)
 
 
 def attention(
-    model: Transformer, micro_batch: Any, tp: Any, cp: Any, cluster: Cluster, constants: Constants
+    model: Transformer, micro_batch: Any, tp: Any, cp: Any, cluster: Machine, constants: Constants
 ) -> tuple[Work, Work]:
     """Forward and backward work of attention between the tokens of a micro-batch, in one layer on one device."""
     rows = np.asarray(micro_batch, float) * model.sequence
@@ -229,7 +229,7 @@ def attention(
 
 
 def elementwise(
-    model: Transformer, rows: Any, layout: Layout, cluster: Cluster, constants: Constants
+    model: Transformer, rows: Any, layout: Layout, cluster: Machine, constants: Constants
 ) -> tuple[Work, Work]:
     """Norms, residual sums and the activation function of one layer, forward and backward.
 
@@ -259,7 +259,7 @@ def elementwise(
 
 
 def loss(
-    model: Transformer, rows: Any, tp: Any, fused: bool, cluster: Cluster, constants: Constants
+    model: Transformer, rows: Any, tp: Any, fused: bool, cluster: Machine, constants: Constants
 ) -> tuple[Work, Work]:
     """Output matrix and cross-entropy, forward and backward.
 
@@ -272,18 +272,18 @@ def loss(
     return forward + Work(moved_s=seconds / 2), backward + Work(moved_s=seconds / 2)
 
 
-def images(model: ResNet, batch: Any, cluster: Cluster, constants: Constants) -> tuple[Work, Work]:
+def images(model: ResNet, batch: Any, cluster: Machine, constants: Constants) -> tuple[Work, Work]:
     """A residual network on ``batch`` images, each convolution a product over its pixels."""
     forward, backward = Work(), Work()
     batch = np.asarray(batch, float)
     for channels, out, kernel, side in model.convolutions():
-        one = linear(Linear("", channels * kernel**2, out, ""), batch * side**2, 1, cluster, constants)
+        one = linear(MatrixProduct("", channels * kernel**2, out, ""), batch * side**2, 1, cluster, constants)
         forward, backward = forward + one[0], backward + one[1]
     moved = batch * model.forward_bytes / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
     return forward + Work(moved_s=moved), backward + Work(moved_s=2 * moved)
 
 
-def measured(flops: Any, moved_bytes: Any, cluster: Cluster, constants: Constants) -> Work:
+def measured(flops: Any, moved_bytes: Any, cluster: Machine, constants: Constants) -> Work:
     """A function whose FLOPs and bytes a compiler counted: bound by one or by the other."""
     at_ceiling = flops / (cluster.ceiling_flops * constants.sustained)
     moved = moved_bytes / (cluster.memory_bytes_per_s * MEMORY_FRACTION)

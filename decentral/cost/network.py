@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.cluster import Cluster
+from decentral.cost.cluster import Machine
 from decentral.hardware import HARDWARE
 
 _TUNING = HARDWARE["links"]["nccl_tuning_constants"]
@@ -25,12 +25,12 @@ BASE_S = _TUNING["base_latency_us"]["Simple"] * 1e-6
 """To start a collective."""
 
 
-def _hop_s(algorithm: str, cluster: Cluster) -> tuple[float, Any]:
+def _hop_s(algorithm: str, cluster: Machine) -> tuple[float, Any]:
     inside, outside = (_HOPS[f"{link}_{algorithm}"]["Simple"] * 1e-6 for link in ("nvlink", "net"))
     return inside, outside + cluster.latency_s
 
 
-def _payload_s(payload: Any, per_node: Any, nodes: Any, cluster: Cluster) -> Any:
+def _payload_s(payload: Any, per_node: Any, nodes: Any, cluster: Machine) -> Any:
     """Seconds for ``payload`` bytes over the slower of the links a ring crosses."""
     per_node = np.asarray(per_node, float)
     inside = np.where(per_node > 1, payload / cluster.scaleup_bytes_per_s, 0.0)
@@ -39,7 +39,7 @@ def _payload_s(payload: Any, per_node: Any, nodes: Any, cluster: Cluster) -> Any
     return np.maximum(inside, outside)
 
 
-def _ring_s(size: Any, n: Any, per_node: Any, cluster: Cluster, passes: int) -> Any:
+def _ring_s(size: Any, n: Any, per_node: Any, cluster: Machine, passes: int) -> Any:
     n, per_node = np.asarray(n, float), np.minimum(np.asarray(per_node, float), n)
     nodes = n / per_node
     payload_s = _payload_s(passes * (n - 1) / n * size, per_node, nodes, cluster)
@@ -49,7 +49,7 @@ def _ring_s(size: Any, n: Any, per_node: Any, cluster: Cluster, passes: int) -> 
     return np.where(n > 1, BASE_S + hops_s + payload_s, 0.0)
 
 
-def _tree_s(size: Any, n: Any, per_node: Any, cluster: Cluster) -> Any:
+def _tree_s(size: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
     n, per_node = np.asarray(n, float), np.minimum(np.asarray(per_node, float), n)
     nodes = n / per_node
     payload_s = _payload_s(2.0 * size / TREE_FRACTION, per_node, nodes, cluster)
@@ -58,17 +58,17 @@ def _tree_s(size: Any, n: Any, per_node: Any, cluster: Cluster) -> Any:
     return np.where(n > 1, BASE_S + hops_s + payload_s, 0.0)
 
 
-def all_reduce_s(size: Any, n: Any, per_node: Any, cluster: Cluster) -> Any:
+def all_reduce_s(size: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
     """Sum of ``size`` bytes over ``n`` ranks, on every one: the quicker of a ring and a double binary tree."""
     return np.minimum(_ring_s(size, n, per_node, cluster, 2), _tree_s(size, n, per_node, cluster))
 
 
-def gather_s(size: Any, n: Any, per_node: Any, cluster: Cluster) -> Any:
+def gather_s(size: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
     """All-gather of ``size`` bytes from ``n`` shards, or the reduce-scatter that undoes it: a ring."""
     return _ring_s(size, n, per_node, cluster, 1)
 
 
-def all_to_all_s(inside: Any, outside: Any, n: Any, per_node: Any, cluster: Cluster) -> Any:
+def all_to_all_s(inside: Any, outside: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
     """Every one of ``n`` ranks sends ``inside`` bytes to others of its node and ``outside`` bytes to other nodes.
 
     Each device has its share of the node's NICs, whoever else sends; both kinds of links are busy at once.
@@ -81,7 +81,7 @@ def all_to_all_s(inside: Any, outside: Any, n: Any, per_node: Any, cluster: Clus
     return np.where(n > 1, BASE_S + np.where(n > per_node, outside_s, inside_s) + sent_s, 0.0)
 
 
-def send_s(size: Any, sharing: Any, cluster: Cluster, *, crosses: Any = True) -> Any:
+def send_s(size: Any, sharing: Any, cluster: Machine, *, crosses: Any = True) -> Any:
     """``size`` bytes from one rank to another, both ways at once, while ``sharing`` ranks of the node do the same.
 
     ``crosses``: between nodes; else inside one.

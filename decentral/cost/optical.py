@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.cost.checks import check_numbers
-from decentral.cost.cluster import MEMORY_FRACTION, Cluster
+from decentral.cost.cluster import MEMORY_FRACTION, Machine
 from decentral.cost.energy import power_w
 from decentral.cost.kernels import Constants, product
 from decentral.errors import InvalidInput, suggest
@@ -87,7 +87,7 @@ class RandomProjection:
 
 
 @dataclass(frozen=True)
-class Host:
+class OpticalHost:
     """What a computer does for its optical unit, one vector after the other, while no frame is taken.
 
     Attributes:
@@ -103,9 +103,9 @@ class Host:
     power_w: Any = 0.0
 
 
-NO_HOST = Host()
+NO_HOST = OpticalHost()
 """The unit alone, as if frames were ready."""
-MEASURED_HOST = Host(vector_s=49e-6, component_s=0.64e-9)
+MEASURED_HOST = OpticalHost(vector_s=49e-6, component_s=0.64e-9)
 """Derived from 561 us a vector (10,000 to 10,000) and 1,123 us (810,000 to 10,000), outputs of lightonml's notebooks, with frames
 of 500 us and bytes after them. Of 782 us for 25,088 to 315,000 it explains 724. What such a computer draws is not known."""
 
@@ -133,13 +133,13 @@ class Rivals:
     """
 
     unit: OpticalDevice
-    cluster: Cluster
+    cluster: Machine
     constants: Constants = Constants()  # noqa: RUF009 - frozen
     units: Any = 1
     devices: Any = 1
     overlap: bool = True
     exposure_s: Any = 0.0
-    host: Host = NO_HOST
+    host: OpticalHost = NO_HOST
     matrix: str = "stored"
     watts: Any = None
     link_bytes_per_s: Any = np.inf
@@ -373,7 +373,7 @@ def project_on_each(task: RandomProjection, rivals: Rivals) -> dict[str, Project
 _PROJECT = {"optical": optical, "dense": dense, "hadamard": hadamard}
 
 
-def _bandwidth(cluster: Cluster) -> Any:
+def _bandwidth(cluster: Machine) -> Any:
     return cluster.memory_bytes_per_s * MEMORY_FRACTION
 
 

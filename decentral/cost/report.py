@@ -1,4 +1,4 @@
-"""What ``decentral project`` prints: one set of numbers, as JSON or as text."""
+"""What ``decentral cost`` prints: one set of numbers, as JSON or as text."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.algorithms import METHODS, Algorithm
-from decentral.cost.config import Plan
+from decentral.cost.algorithms import METHODS, Strategy
+from decentral.cost.config import Scenario
 from decentral.cost.conventions import flops_per_token
+from decentral.cost.estimation import Estimate, feedback_task, sensitivity
+from decentral.cost.layout_search import LayoutCandidate, pareto, search
 from decentral.cost.optical import verdict
-from decentral.cost.projection import Projection, feedback_task, sensitivity
 from decentral.cost.scaling import LAWS
-from decentral.cost.search import Candidate, pareto, search
 from decentral.cost.workload import Transformer
 from decentral.errors import InvalidInput
 
@@ -51,86 +51,87 @@ SHOWN = 15
 
 
 @dataclass(frozen=True)
-class Projected:
+class CostReport:
     """A plan's projections with what belongs beside them.
 
     Attributes:
-        plan: what was asked.
-        projections: one for each algorithm.
+        scenario: what was asked.
+        estimates: one for each algorithm.
         best: the layout of highest MFU of this model, batch and cluster, synchronous; None where no legal layout fits.
         tried: how many legal layouts fit.
         found: legal layouts of the first algorithm that fit, quickest first; None where nobody asked for a search.
         sensitivity: algorithm -> number of the hardware -> d log(time of a step) / d log(number), where it was asked for.
     """
 
-    plan: Plan
-    projections: list[Projection]
-    best: Candidate | None
+    scenario: Scenario
+    estimates: list[Estimate]
+    best: LayoutCandidate | None
     tried: int
-    found: list[Candidate] | None = None
+    found: list[LayoutCandidate] | None = None
     sensitivity: dict[str, dict[str, float]] | None = None
 
 
-def carry_out(plan: Plan, *, searched: bool = False, sensitive: bool = False) -> Projected:
+def evaluate_scenario(scenario: Scenario, *, searched: bool = False, sensitive: bool = False) -> CostReport:
     """Project a plan, and look for the best attainable MFU.
 
     Args:
-        plan: what is asked.
+        scenario: what is asked.
         searched: list the legal layouts of the first algorithm, too.
         sensitive: say how much each number of the hardware matters, too.
 
     Raises:
         InvalidInput: nothing gets anywhere: failures come more often than the job restarts.
     """
-    done = plan.projections()
+    done = scenario.estimates()
     seconds = [_number(one.step_s) for one in done]
     if not all(0 < one < np.inf for one in seconds):
         often = "Failures come more often than the job restarts or saves its state."
-        advice = often if plan.conditions.device_mtbf_s else ""
-        raise InvalidInput("projection", seconds, "steps of finite time", advice)
+        advice = often if scenario.conditions.device_mtbf_s else ""
+        raise InvalidInput("scenario", seconds, "steps of finite time", advice)
     islands = {None} | {one.layout.workers for one in done if one.algorithm.kind in SYNCHRONOUS}
     tried = [
         candidate
         for workers in islands
         for candidate in search(
-            plan.model, replace(plan.layouts[0], workers=workers), plan.cluster, Algorithm("ddp"), plan.conditions
+            scenario.model, replace(scenario.layouts[0], workers=workers), scenario.cluster, Strategy("ddp"), scenario.conditions
         )
     ]  # fmt: skip
     best = max(tried, key=lambda one: one.mfu, default=None)
-    asked = plan.model, plan.layouts[0], plan.cluster, plan.algorithms[0], plan.conditions
-    return Projected(
-        plan, done, best, len(tried), search(*asked, devices=plan.devices) if searched else None,
+    asked = scenario.model, scenario.layouts[0], scenario.cluster, scenario.algorithms[0], scenario.conditions
+    return CostReport(
+        scenario, done, best, len(tried), search(*asked, devices=scenario.devices) if searched else None,
         {one.algorithm.label: sensitivity(one) for one in done} if sensitive else None,
     )  # fmt: skip
 
 
-def data(done: Projected) -> dict[str, Any]:
+def data(done: CostReport) -> dict[str, Any]:
     """Everything as plain numbers, for JSON: units in the keys."""
-    plan, cluster = done.plan, done.plan.cluster
+    scenario, cluster = done.scenario, done.scenario.cluster
     found: dict[str, Any] = {
-        "name": plan.name,
+        "name": scenario.name,
         "cluster": {
             "device": cluster.device.name, "devices": cluster.devices, "node_size": cluster.node_size,
             "peak_flops_per_s": cluster.peak_flops,
             "node_bytes_per_s": _number(cluster.node_bytes_per_s) if np.isfinite(cluster.node_bytes_per_s) else None,
         },
-        "model": {"parameters": _number(plan.model.parameters), "active_parameters": _number(plan.model.active_parameters)},
-        "mfu_convention": plan.convention,
-        "best_attainable": None if done.best is None else _candidate(plan, done.best),
-        "notes": list(plan.notes),
-        "algorithms": {one.algorithm.label: _numbers(plan, one) for one in done.projections},
+        "model": {"parameters": _number(scenario.model.parameters),
+            "active_parameters": _number(scenario.model.active_parameters)},
+        "mfu_convention": scenario.convention,
+        "best_attainable": None if done.best is None else _candidate(scenario, done.best),
+        "notes": list(scenario.notes),
+        "algorithms": {one.algorithm.label: _numbers(scenario, one) for one in done.estimates},
     }  # fmt: skip
     if done.found is not None:
         found["search"] = {
             "legal": len(done.found),
-            "pareto": [_candidate(plan, one) for one in pareto(done.found)],
+            "pareto": [_candidate(scenario, one) for one in pareto(done.found)],
         }
     return found if done.sensitivity is None else found | {"sensitivity": done.sensitivity}
 
 
-def _numbers(plan: Plan, one: Projection) -> dict[str, Any]:
+def _numbers(scenario: Scenario, one: Estimate) -> dict[str, Any]:
     """Of one algorithm; None for what is not known or does not apply."""
-    powered, trusted, n = one.power_known, plan.trust(one), _number(one.layout.n_workers)
+    powered, trusted, n = one.power_known, scenario.trust(one), _number(one.layout.n_workers)
     staleness = METHODS[one.algorithm.kind].staleness
     if staleness == "delay_steps":
         staleness = f"{_number(one.algorithm.get('delay_steps')):g} steps"
@@ -148,8 +149,8 @@ def _numbers(plan: Plan, one: Projection) -> dict[str, Any]:
         "step_s": _number(one.step_s),
         "step_s_interval": interval,
         "samples_per_s": _number(one.samples_per_s),
-        "tokens_per_s": _number(one.tokens_per_s) if isinstance(plan.model, Transformer) else None,
-        "mfu": _mfu(plan, one),
+        "tokens_per_s": _number(one.tokens_per_s) if isinstance(scenario.model, Transformer) else None,
+        "mfu": _mfu(scenario, one),
         "hfu": _number(one.hfu),
         "mfu_by_convention": _each(one.conventions()),
         "batch_over_asked": _number(one.exchange.batch),
@@ -170,20 +171,20 @@ def _numbers(plan: Plan, one: Projection) -> dict[str, Any]:
     }
 
 
-def _mfu(plan: Plan, one: Projection | Candidate) -> float:
+def _mfu(scenario: Scenario, one: Estimate | LayoutCandidate) -> float:
     """In the plan's convention."""
-    if not isinstance(plan.model, Transformer):
+    if not isinstance(scenario.model, Transformer):
         return _number(one.mfu)
     again = one.layout.recompute == "full"
-    counted = flops_per_token(plan.model, plan.convention, embedding=False, recomputed=again)
-    return _number(one.mfu * counted / (3 * plan.model.forward_flops))
+    counted = flops_per_token(scenario.model, scenario.convention, embedding=False, recomputed=again)
+    return _number(one.mfu * counted / (3 * scenario.model.forward_flops))
 
 
-def _candidate(plan: Plan, one: Candidate) -> dict[str, Any]:
+def _candidate(scenario: Scenario, one: LayoutCandidate) -> dict[str, Any]:
     names = (*DEGREES, "schedule", "sharding", "recompute", "sequence_parallel")
     values = {name: getattr(one.layout, name) for name in names}
     return {
-        "devices": one.devices, "tokens_per_s": one.tokens_per_s, "mfu": _mfu(plan, one), "memory_bytes": one.memory_bytes,
+        "devices": one.devices, "tokens_per_s": one.tokens_per_s, "mfu": _mfu(scenario, one), "memory_bytes": one.memory_bytes,
         "device_s_per_million_tokens": one.device_s,
         "layout": {name: value if isinstance(value, str | bool) else int(value) for name, value in values.items()},
     }  # fmt: skip
@@ -201,21 +202,21 @@ def _each(values: Mapping[str, Any]) -> dict[str, float]:
 # -- as text ----------------------------------------------------------------------------------------------------------------
 
 
-def counted(plan: Plan) -> str:
+def counted(scenario: Scenario) -> str:
     """What throughput counts."""
-    return "tokens" if isinstance(plan.model, Transformer) else "samples"
+    return "tokens" if isinstance(scenario.model, Transformer) else "samples"
 
 
-def text(done: Projected) -> str:
+def text(done: CostReport) -> str:
     """The report, for a terminal: on one screen."""
-    plan, numbers = done.plan, data(done)
+    scenario, numbers = done.scenario, data(done)
     algorithms, known = numbers["algorithms"], {}
     for name, one in algorithms.items():
         for words in one["trust"]:
             known.setdefault(words, []).append(name)
     lines = [
         *_head(done, numbers),
-        *_table(algorithms, _rows(plan, algorithms)),
+        *_table(algorithms, _rows(scenario, algorithms)),
         "",
         _best(numbers["best_attainable"], done.tried),
         *_too_large(algorithms),
@@ -223,18 +224,18 @@ def text(done: Projected) -> str:
         "How sure:",
         *(f"  {', '.join(names)}: {words}" for words, names in known.items()),
     ]
-    if any(one.algorithm.kind not in SYNCHRONOUS for one in done.projections):
+    if any(one.algorithm.kind not in SYNCHRONOUS for one in done.estimates):
         lines.append("  What averages rarely has a high MFU whatever it learns: a simulated run shows that.")
-    lines += [f"  {note}" for note in plan.notes]
-    lines += [f"\n{words}" for words in (*_optical(done), *_other_counts(plan, algorithms))]
+    lines += [f"  {note}" for note in scenario.notes]
+    lines += [f"\n{words}" for words in (*_optical(done), *_other_counts(scenario, algorithms))]
     lines += [
         "",
-        "Ask on: --why, --search, --against KEY=VALUE, --most KEY, --sensitivity (decentral project --help)",
+        "Ask on: --why, --search, --against KEY=VALUE, --most KEY, --sensitivity (decentral cost --help)",
     ]
     return "\n".join(lines) + "\n"
 
 
-def why(done: Projected) -> str:
+def why(done: CostReport) -> str:
     """Where a step's time goes, and what the best layout would reach."""
     numbers = data(done)
     algorithms = numbers["algorithms"]
@@ -255,13 +256,13 @@ def why(done: Projected) -> str:
     return "\n".join(lines) + "\n"
 
 
-def layouts(done: Projected) -> str:
+def layouts(done: CostReport) -> str:
     """The legal layouts that nothing beats."""
     numbers = data(done)
-    return "\n".join([*_head(done, numbers), *_search(numbers["search"], counted(done.plan))]) + "\n"
+    return "\n".join([*_head(done, numbers), *_search(numbers["search"], counted(done.scenario))]) + "\n"
 
 
-def sensitivities(done: Projected) -> str:
+def sensitivities(done: CostReport) -> str:
     """What each number of the hardware is worth."""
     numbers, found = data(done), done.sensitivity or {}
     hardware = dict.fromkeys(name for one in found.values() for name in one)
@@ -270,7 +271,7 @@ def sensitivities(done: Projected) -> str:
     return "\n".join([*_head(done, numbers), told, *_table(numbers["algorithms"], cells)]) + "\n"
 
 
-def against(done: Projected, changed: Projected, words: str) -> str:
+def against(done: CostReport, changed: CostReport, words: str) -> str:
     """The same plan with something else in it, beside it.
 
     Args:
@@ -296,7 +297,7 @@ def against(done: Projected, changed: Projected, words: str) -> str:
     return "\n".join([*_head(done, data(done)), *_table(("as it is", words, ""), rows)]) + "\n"
 
 
-def most(load: Callable[..., Plan], key: str) -> str:
+def most(load: Callable[..., Scenario], key: str) -> str:
     """How much of something fits into memory: it is doubled until it does not, or halved until it does.
 
     Args:
@@ -306,9 +307,9 @@ def most(load: Callable[..., Plan], key: str) -> str:
     Raises:
         InvalidInput: no such number, or nothing of it fits.
     """
-    plan = load()
+    scenario = load()
     room, *names = key.split(".")
-    value: Any = {"model": plan.model, "parallelism": plan.layouts[0]}.get(room)
+    value: Any = {"model": scenario.model, "parallelism": scenario.layouts[0]}.get(room)
     for name in names:
         value = getattr(value, name, None)
     if not isinstance(value, int | float) or isinstance(value, bool) or value < 1 or value % 1:
@@ -319,14 +320,15 @@ def most(load: Callable[..., Plan], key: str) -> str:
     def fits(value: int) -> bool:
         nonlocal limit
         try:
-            plan = load(f"{key}={value}")
+            scenario = load(f"{key}={value}")
         except InvalidInput as error:
             limit = str(error).splitlines()[-1].strip()
             lines.append(f"{key} = {value:,}: cannot be")
             return False
-        one = plan.projections()[0]
+        one = scenario.estimates()[0]
         lines.append(
-            f"{key} = {value:,}: {_number(plan.model.parameters) / 1e9:.3g} B parameters, step {_seconds(_number(one.step_s))}, "
+            f"{key} = {value:,}: {_number(scenario.model.parameters) / 1e9:.3g} B parameters, step "
+            f"{_seconds(_number(one.step_s))}, "
             f"memory {one.memory.verdict}"
         )
         limit = limit if one.memory.fits else "memory"
@@ -347,21 +349,21 @@ def most(load: Callable[..., Plan], key: str) -> str:
     )
 
 
-def _head(done: Projected, numbers: Mapping[str, Any]) -> list[str]:
+def _head(done: CostReport, numbers: Mapping[str, Any]) -> list[str]:
     """Model, machine and layout."""
-    plan, lay = done.plan, done.plan.layouts[0]
+    scenario, lay = done.scenario, done.scenario.layouts[0]
     total, active = numbers["model"].values()
     size = f"{total / 1e9:.3g} B parameters" if total >= 1e8 else f"{total:,.0f} parameters"
     size += f", {active / 1e9:.3g} B active" if active < 0.99 * total else ""
     device, devices, node_size, _, rate = numbers["cluster"].values()
     network = "" if rate is None else f", {rate * 8 / 1e9:,.0f} Gb/s achieved per node"
-    name = f" ({plan.cluster.name})" if plan.cluster.name else ""
+    name = f" ({scenario.cluster.name})" if scenario.cluster.name else ""
     degrees = ", ".join(f"{key} {_number(getattr(lay, key)):g}" for key in ("tp", "pp", "cp", "dp", "ep"))
     experts = (
         f", experts cut by {_number(lay.etp):g}, sent by {lay.dispatcher}" if active < 0.99 * total else ""
     )
     return [
-        f"{plan.name}: {size}",
+        f"{scenario.name}: {size}",
         f"{devices} {device}, {node_size} to a node{network}{name}",
         f"{degrees}{experts}; batch {_number(lay.global_batch):g} in micro-batches of {_number(lay.micro_batch):g}; "
         f"{lay.precision}, sharding {lay.sharding}, recompute {lay.recompute}, schedule {lay.schedule}",
@@ -378,9 +380,9 @@ def _too_large(algorithms: Mapping[str, dict[str, Any]]) -> list[str]:
     ]
 
 
-def _rows(plan: Plan, algorithms: Mapping[str, dict[str, Any]]) -> dict[str, list[str]]:
+def _rows(scenario: Scenario, algorithms: Mapping[str, dict[str, Any]]) -> dict[str, list[str]]:
     """What is said -> a cell for each algorithm; without what is known of none."""
-    node = _number(plan.cluster.node_size)
+    node = _number(scenario.cluster.node_size)
 
     def worker(one: Mapping[str, Any]) -> str:
         size = one["devices_per_worker"]
@@ -396,8 +398,8 @@ def _rows(plan: Plan, algorithms: Mapping[str, dict[str, Any]]) -> dict[str, lis
         "numbers sent between them": lambda one: f"{one['message_bits']:g} bits",
         "step": lambda one: _seconds(one["step_s"]),
         "  80 % of measurements": lambda one: " - ".join(map(_seconds, one["step_s_interval"] or ())) or "not known",
-        f"{counted(plan)}/s": lambda one: f"{one['tokens_per_s'] or one['samples_per_s']:,.0f}",
-        f"MFU ({plan.convention})" if isinstance(plan.model, Transformer) else "MFU": lambda one: _percent(one["mfu"]),
+        f"{counted(scenario)}/s": lambda one: f"{one['tokens_per_s'] or one['samples_per_s']:,.0f}",
+        f"MFU ({scenario.convention})" if isinstance(scenario.model, Transformer) else "MFU": lambda one: _percent(one["mfu"]),
         "batch / batch asked for": lambda one: f"{one['batch_over_asked']:.2f}",
         "memory of a device": lambda one: f"{sum(one['memory_bytes'].values()) / 1e9:.1f} GB",
         "sent by a device per step": lambda one: _bytes(sum(one[sent].values())),
@@ -441,14 +443,14 @@ def _best(best: Mapping[str, Any] | None, tried: int) -> str:
     )
 
 
-def _optical(done: Projected) -> list[str]:
+def _optical(done: CostReport) -> list[str]:
     """Of each algorithm that has optical units, what its projections take there and on their digital rivals.
 
     A number of an optical unit depends on its generation, the batch, the mode and the kind of rows, and on whom it is compared
     with: none is reported without them.
     """
     lines = []
-    for one in done.projections:
+    for one in done.estimates:
         if one.algorithm.kind == "dfa" and one.algorithm.get("projector") == "optical":
             task, rivals = feedback_task(one)
             try:
@@ -461,11 +463,11 @@ def _optical(done: Projected) -> list[str]:
     return lines
 
 
-def _other_counts(plan: Plan, algorithms: Mapping[str, dict[str, Any]]) -> list[str]:
+def _other_counts(scenario: Scenario, algorithms: Mapping[str, dict[str, Any]]) -> list[str]:
     """Loss as scaling laws have it, and MFU in other conventions, of a transformer."""
-    if not isinstance(plan.model, Transformer):
+    if not isinstance(scenario.model, Transformer):
         return []
-    lines, tokens, active = [], plan.conditions.tokens, _number(plan.model.active_parameters)
+    lines, tokens, active = [], scenario.conditions.tokens, _number(scenario.model.active_parameters)
     if tokens is not None:
         laws = ", ".join(f"{name} {float(law.loss(active, tokens)):.3f}" for name, law in LAWS.items())
         lines.append(

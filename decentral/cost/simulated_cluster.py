@@ -12,8 +12,10 @@ from decentral.timing.cluster import (
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Projected(Cluster):
-    """Machines that train a large model, for which a run's problem stands: :func:`decentral.cost.cluster_config.projected`.
+class CostModelCluster(Cluster):
+    """Machines that train a large model, for which a run's problem stands.
+
+    :func:`decentral.cost.cluster_config.cost_model_cluster`.
 
     Attributes:
         workers: how many.

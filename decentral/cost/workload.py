@@ -23,7 +23,7 @@ RESNETS = {
 """Depth -> kind of block, blocks of each group (He et al., arXiv 1512.03385, table 1)."""
 
 
-class Linear(NamedTuple):
+class MatrixProduct(NamedTuple):
     """A matrix product of a layer for one token: ``inputs`` numbers in, ``outputs`` out.
 
     Attributes:
@@ -159,48 +159,51 @@ class Transformer:
         """Length of a head's value."""
         return self.latent.value_dim if self.latent else self.query_dim
 
-    def attention_linears(self) -> list[Linear]:
+    def attention_linears(self) -> list[MatrixProduct]:
         """Projections of one layer."""
         h, a = self.hidden, self.heads
-        output = Linear("attention output", a * self.value_dim, h, "inputs")
+        output = MatrixProduct("attention output", a * self.value_dim, h, "inputs")
         if self.latent is None:
-            return [Linear("query, key, value", h, (a + 2 * self.kv) * self.query_dim, "outputs"), output]
+            return [
+                MatrixProduct("query, key, value", h, (a + 2 * self.kv) * self.query_dim, "outputs"),
+                output,
+            ]
         low = self.latent
         queries = a * (low.nope_dim + low.rope_dim)
         # 0: straight from the residual stream
         rank = np.where(np.asarray(low.query_rank) > 0, low.query_rank, h)
         return [
-            Linear("query down", h, low.query_rank, ""),
-            Linear("query up", rank, queries, "outputs"),
-            Linear("key, value down", h, low.kv_rank + low.rope_dim, ""),
-            Linear("key, value up", low.kv_rank, a * (low.nope_dim + low.value_dim), "outputs"),
+            MatrixProduct("query down", h, low.query_rank, ""),
+            MatrixProduct("query up", rank, queries, "outputs"),
+            MatrixProduct("key, value down", h, low.kv_rank + low.rope_dim, ""),
+            MatrixProduct("key, value up", low.kv_rank, a * (low.nope_dim + low.value_dim), "outputs"),
             output,
         ]
 
-    def _ffn(self, name: str, width: Any, tokens: Any = 1, experts: Any = 1) -> list[Linear]:
+    def _ffn(self, name: str, width: Any, tokens: Any = 1, experts: Any = 1) -> list[MatrixProduct]:
         up = (1 + np.asarray(self.gated, int)) * width
         return [
-            Linear(f"{name} up", self.hidden, up, "outputs", tokens, experts),
-            Linear(f"{name} down", width, self.hidden, "inputs", tokens, experts),
+            MatrixProduct(f"{name} up", self.hidden, up, "outputs", tokens, experts),
+            MatrixProduct(f"{name} down", width, self.hidden, "inputs", tokens, experts),
         ]
 
-    def dense_linears(self) -> list[Linear]:
+    def dense_linears(self) -> list[MatrixProduct]:
         """All products of a dense layer."""
         return [*self.attention_linears(), *self._ffn("ffn", self.ffn)]
 
-    def sparse_linears(self) -> list[Linear]:
+    def sparse_linears(self) -> list[MatrixProduct]:
         """All products of a sparse layer, as the model needs them (capacity that stays empty is the hardware's)."""
         assert self.moe is not None
         moe = self.moe
         shared = self._ffn("shared", moe.shared_ffn)
         return [
             *self.attention_linears(),
-            Linear("router", self.hidden, moe.experts, ""),
+            MatrixProduct("router", self.hidden, moe.experts, ""),
             *shared,
             *self._ffn("expert", moe.ffn, moe.top_k, moe.experts),
         ]
 
-    def kinds(self) -> list[tuple[Any, list[Linear]]]:
+    def kinds(self) -> list[tuple[Any, list[MatrixProduct]]]:
         """``(how many layers, their products)``, dense layers first."""
         if self.moe is None:
             return [(self.layers, self.dense_linears())]
@@ -208,9 +211,9 @@ class Transformer:
         return [(dense, self.dense_linears()), (np.asarray(self.layers) - dense, self.sparse_linears())]
 
     @property
-    def logits(self) -> Linear:
+    def logits(self) -> MatrixProduct:
         """The output matrix."""
-        return Linear("logits", self.hidden, self.vocab, "outputs")
+        return MatrixProduct("logits", self.hidden, self.vocab, "outputs")
 
     # -- parameters -------------------------------------------------------------------------------------------------------
 

@@ -20,10 +20,10 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from decentral.engine.arrays import as_stored, element_of, unwrap_keys
+from decentral.engine.batching import assign_slots, closed_position, group_entries, lasting_banks
 from decentral.engine.edge_weights import EdgeWeights
 from decentral.engine.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor, Draw, meet, reduce, step
 from decentral.engine.ops import AVERAGE, Op
-from decentral.engine.plan import assign_slots, closed_position, group_entries, lasting_banks
 from decentral.engine.trace import Trace
 
 BLOCKS, EVERYWHERE = P("workers"), P()
@@ -36,7 +36,7 @@ Banks = dict[str, Any]
 """Bank name -> pytree whose leaves have the elements as their first axis."""
 
 
-class Context(NamedTuple):
+class ExecutionContext(NamedTuple):
     """What the instructions look up and never change.
 
     Attributes:
@@ -97,13 +97,13 @@ class Program:
             return tree
         return lax.with_sharding_constraint(tree, NamedSharding(self.mesh, spec))
 
-    def algorithm_of(self, context: Context, replica) -> Any:
+    def algorithm_of(self, context: ExecutionContext, replica) -> Any:
         """The algorithm with the hyper-parameters of one replica."""
         if not self.per_replica:
             return context.algorithm
         return jax.tree.map(lambda leaf: leaf[replica], context.algorithm)
 
-    def actor(self, context: Context, state, worker, elapsed, count, kind: str = "") -> Actor:
+    def actor(self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "") -> Actor:
         """The operand of one event; ``kind``: of the stage it is, where it is one."""
         algorithm = self.algorithm_of(context, context.replica_of[worker])
         if context.update_weights is not None:
@@ -142,7 +142,9 @@ class Program:
         unit = None if context.feedback_keys is None else context.feedback_keys[worker]
         return actor._replace(batch=batch, stage=stages.kinds[kind], loss=stages.loss, layer=layer, unit=unit)
 
-    def apply(self, op: Op, banks: Banks, context: Context, states: tuple, operands, elapsed, count) -> tuple:
+    def apply(
+        self, op: Op, banks: Banks, context: ExecutionContext, states: tuple, operands, elapsed, count
+    ) -> tuple:
         """Compute one event. Return the new value of every written operand, and None for the others.
 
         The values are cast to the dtypes of ``banks``, whose contents are not read.
@@ -172,7 +174,7 @@ class Program:
         return [op for op in self.ops if op.name in self.occurs and op.is_group]
 
 
-def row_step(program: Program, banks: Banks, row: dict, context: Context) -> Banks:
+def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContext) -> Banks:
     """Execute one row: gather every operand, apply each op to its events at once, scatter every result.
 
     One gather and one scatter per bank and leaf. With a scatter per op, XLA could not prove that the later gather does
@@ -212,7 +214,7 @@ def row_step(program: Program, banks: Banks, row: dict, context: Context) -> Ban
 
 
 def results_of(
-    program: Program, banks: Banks, row: dict, taken: dict, context: Context
+    program: Program, banks: Banks, row: dict, taken: dict, context: ExecutionContext
 ) -> dict[tuple[str, int], Any]:
     """What the events of a row make of their operands: ``(op, number of the operand)`` -> values, None where it writes none.
 
@@ -300,18 +302,18 @@ def indices_of(
     return places, indices
 
 
-def scan_rows(program: Program, banks: Banks, rows: dict, context: Context) -> Banks:
+def scan_rows(program: Program, banks: Banks, rows: dict, context: ExecutionContext) -> Banks:
     """All rows of a chunk by ``lax.scan``: pure, vmaps, differentiates."""
     return lax.scan(lambda state, row: (row_step(program, state, row, context), None), banks, rows)[0]
 
 
-def group_step(program: Program, banks: Banks, row: dict, context: Context) -> Banks:
+def group_step(program: Program, banks: Banks, row: dict, context: ExecutionContext) -> Banks:
     """The group ops that end a section: every replica's at once.
 
     Args:
         program: what to run.
         banks: the state.
-        row: for each group op what :meth:`decentral.engine.plan.Plan.group_rows` says, for one section.
+        row: for each group op what :meth:`decentral.engine.batching.BatchPlan.group_rows` says, for one section.
         context: data and hyper-parameters.
     """
     banks = dict(banks)
@@ -334,7 +336,7 @@ def group_step(program: Program, banks: Banks, row: dict, context: Context) -> B
     return banks
 
 
-def _step(program: Program, states, group: dict, context: Context, loaded):
+def _step(program: Program, states, group: dict, context: ExecutionContext, loaded):
     """A ``step``, or a ``reduce`` at points that were ``loaded`` into slots."""
 
     def of_replica(state, replica, elapsed, count, slot, sender, weight, entry_count):
@@ -358,7 +360,7 @@ def _step(program: Program, states, group: dict, context: Context, loaded):
     return jax.vmap(of_replica)(states, replicas, *columns)
 
 
-def _meet(op: Op, program: Program, states, group: dict, context: Context):
+def _meet(op: Op, program: Program, states, group: dict, context: ExecutionContext):
     n, replicas = program.n_workers, group["active"].shape[0]
     number, elapsed = jnp.arange(n * replicas), group["elapsed"].reshape(-1)
     count = jnp.repeat(group["count"], n)
@@ -521,7 +523,7 @@ class EagerClock:
         return elapsed_s / self.unit_s, count
 
     def group_row(self, event: int, dtype) -> dict[str, dict[str, np.ndarray]]:
-        """What ``Plan.group_rows`` says, for a section that ends with this event alone."""
+        """What ``BatchPlan.group_rows`` says, for a section that ends with this event alone."""
         trace, replicas = self.trace, len(self.trace.replicas)
         code, replica = trace.op[event], int(trace.replica_of_event[event])
         op, first = trace.ops[code], replica * trace.n_workers
@@ -564,7 +566,7 @@ def run_events(
     trace: Trace,
     first: int,
     last: int,
-    context: Context,
+    context: ExecutionContext,
     clock: EagerClock,
     dtype,
 ) -> Banks:

@@ -122,11 +122,11 @@ class Local:
 
 
 def gradient(worker: Actor) -> tuple[Any]:
-    """A local gradient at one instant: flow to now, evaluate at ``point``, ``update``."""
+    """A local gradient at one instant: flow to now, evaluate at ``query_point``, ``update``."""
     algorithm, state = worker.algorithm, worker.state
     if not algorithm.reads_before_flow:
         state = algorithm.flow(state, worker.elapsed)
-    slope = worker.oracle(algorithm.point(state), worker.stream(Draw.GRADIENT), worker.count)
+    slope = worker.oracle(algorithm.query_point(state), worker.stream(Draw.GRADIENT), worker.count)
     if algorithm.reads_before_flow:
         state = algorithm.flow(state, worker.elapsed)
     return (algorithm.update(state, slope, worker.draw(Draw.UPDATE)),)
@@ -170,7 +170,7 @@ def gradient_start(worker: Actor, slot: None) -> tuple[None, Any]:
     algorithm, state = worker.algorithm, worker.state
     if not algorithm.reads_before_flow:
         state = algorithm.flow(state, worker.elapsed)
-    return None, algorithm.point(state)
+    return None, algorithm.query_point(state)
 
 
 def gradient_commit(worker: Actor, point) -> tuple[Any, None]:
@@ -230,7 +230,7 @@ def nothing(*operands) -> tuple[None, ...]:
 def pull(worker: Actor, server: Actor, slot: None) -> tuple[None, None, Any]:
     """A worker takes the server's parameters."""
     algorithm = server.algorithm
-    return None, None, algorithm.point(algorithm.flow(server.state, server.elapsed))
+    return None, None, algorithm.query_point(algorithm.flow(server.state, server.elapsed))
 
 
 def evaluate(worker: Actor, point) -> tuple[None, Any]:
@@ -308,27 +308,31 @@ def reset(worker: Actor) -> tuple[Any]:
 
 
 def forward(worker: Actor, stage: Actor, *slots) -> tuple[Any, ...]:
-    """Activations pass a stage: ``(worker, stage, token or nothing for the first stage, token, stash)``."""
-    token, samples = (slots[0], None) if len(slots) == 3 else (None, worker.batch(stage.count)[0])
-    outputs, stash = stage.algorithm.forward(stage.stage, stage.state, token, samples)
+    """Activations pass a stage: ``(worker, stage, activation or nothing for the first stage, activation, stash)``."""
+    activation, samples = (slots[0], None) if len(slots) == 3 else (None, worker.batch(stage.count)[0])
+    outputs, stash = stage.algorithm.forward(stage.stage, stage.state, activation, samples)
     return (*(None,) * len(slots), outputs, stash)
 
 
-def turn(worker: Actor, stage: Actor, token, slot: None) -> tuple[Any, ...]:
-    """Forward and backward at the last stage: ``(worker, stage, token, cotoken)``."""
+def turn(worker: Actor, stage: Actor, activation, slot: None) -> tuple[Any, ...]:
+    """Forward and backward at the last stage: ``(worker, stage, activation, activation_gradient)``."""
     labels = worker.batch(stage.count)[1]
-    state, cotoken = stage.algorithm.turn(stage.stage, stage.loss, stage.state, token, labels, stage.count)
-    return None, state, None, cotoken
+    state, activation_gradient = stage.algorithm.forward_backward(
+        stage.stage, stage.loss, stage.state, activation, labels, stage.count
+    )
+    return None, state, None, activation_gradient
 
 
-def backward(worker: Actor, stage: Actor, cotoken, stash, *slots) -> tuple[Any, ...]:
-    """Gradients pass a stage: ``(worker, stage, cotoken, stash, cotoken or nothing for the first stage)``."""
+def backward(worker: Actor, stage: Actor, activation_gradient, stash, *slots) -> tuple[Any, ...]:
+    """Gradients pass a stage: ``(worker, stage, activation_gradient, stash, activation_gradient or nothing)``."""
     inputs = None if slots else worker.batch(stage.count)[0]
-    state, down = stage.algorithm.backward(stage.stage, stage.state, cotoken, stash, stage.count, inputs)
+    state, down = stage.algorithm.backward(
+        stage.stage, stage.state, activation_gradient, stash, stage.count, inputs
+    )
     return (None, state, None, None, *((down,) * len(slots)))
 
 
-class Projection(NamedTuple):
+class FeedbackArguments(NamedTuple):
     """Which projection of an error a stage gets: arguments of a feedback.
 
     Attributes:
@@ -342,10 +346,10 @@ class Projection(NamedTuple):
     key: jax.Array
 
 
-def error(worker: Actor, stage: Actor, token, stash: None, slot: None) -> tuple[Any, ...]:
-    """Forward at the last stage, which tells all what went wrong: ``(worker, stage, token, stash, error)``."""
+def error(worker: Actor, stage: Actor, activation, stash: None, slot: None) -> tuple[Any, ...]:
+    """Forward at the last stage, which tells all what went wrong: ``(worker, stage, activation, stash, error)``."""
     labels = worker.batch(stage.count)[1]
-    wrong, kept = stage.algorithm.error(stage.stage, stage.loss, stage.state, token, labels)
+    wrong, kept = stage.algorithm.forward_error(stage.stage, stage.loss, stage.state, activation, labels)
     return None, None, None, kept, wrong
 
 
@@ -353,10 +357,12 @@ def update(worker: Actor, stage: Actor, error, stash) -> tuple[Any, ...]:
     """A stage learns from the error: ``(worker, stage, error, stash)``."""
     projection = None
     if stage.layer is not None:
-        projection = Projection(stage.layer, stage.unit, stage.stream(Draw.GRADIENT))
+        projection = FeedbackArguments(stage.layer, stage.unit, stage.stream(Draw.GRADIENT))
     # the first stage alone looks at them: for others XLA leaves them out
     samples = worker.batch(stage.count)[0]
-    state = stage.algorithm.learn(stage.stage, stage.state, error, stash, stage.count, samples, projection)
+    state = stage.algorithm.feedback_update(
+        stage.stage, stage.state, error, stash, stage.count, samples, projection
+    )
     return None, state, None, None
 
 
@@ -416,7 +422,7 @@ def step(members: Callable, server: Actor, weight: jax.Array):
     """
     algorithm = server.algorithm
     state = algorithm.flow(server.state, server.elapsed)
-    mean = _mean(members(algorithm.point(state)), weight)
+    mean = _mean(members(algorithm.query_point(state)), weight)
     return algorithm.update(state, mean, server.draw(Draw.UPDATE))
 
 

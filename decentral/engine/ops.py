@@ -39,7 +39,7 @@ SERVER, UNKNOWN = -1, -2
 """Instead of an operand's place, or of a worker's number: the server; who gets a message that has not arrived."""
 
 
-class Message(NamedTuple):
+class OpMessage(NamedTuple):
     """What an op puts on the wire.
 
     Attributes:
@@ -74,7 +74,7 @@ class Op:
             gradient, or changes a state and sends nothing.
         sends: its messages. By default workers that read each other's states send them to each other, and one that opens
             slots has put a message into each. Empty, though there are ``messages``: who gets them is not known.
-        meeting: how workers meet by it, a key of ``decentral.protocol.base.MEETINGS``; empty where they do not.
+        meeting: how workers meet by it, a key of ``decentral.protocol.base.COMMUNICATION_PATTERNS``; empty where they do not.
     """
 
     name: str
@@ -82,7 +82,7 @@ class Op:
     gradients: int = 0
     messages: int = 0
     computes: str = _FOLLOWS
-    sends: tuple[Message, ...] = _FOLLOWS
+    sends: tuple[OpMessage, ...] = _FOLLOWS
     meeting: str = ""
 
     def __post_init__(self) -> None:
@@ -91,10 +91,10 @@ class Op:
             quiet = self.messages or slots or self.is_group or self.is_mark
             object.__setattr__(self, "computes", "" if quiet and not self.gradients else "before")
         if self.sends is _FOLLOWS:
-            opened = [Message(0, UNKNOWN, k) for k in slots if self.operands[k].opens]
+            opened = [OpMessage(0, UNKNOWN, k) for k in slots if self.operands[k].opens]
             workers = [k for k, operand in enumerate(self.operands) if operand.bank == "worker"]
             pairs = [
-                Message(one, other)
+                OpMessage(one, other)
                 for one, other in itertools.permutations(workers, 2)
                 if self.operands[one].reads and self.operands[other].writes
             ]
@@ -199,7 +199,7 @@ GRADIENT_START = Op(
 GRADIENT_COMMIT = Op("gradient_commit", (_WORKER, _closes("gradient")), gradients=1)
 EXCHANGE_START = Op(
     "exchange_start", (_WORKER, _WORKER, _opens("pair"), _opens("pair")), messages=2,
-    sends=(Message(1, 0, slot=2), Message(0, 1, slot=3)), meeting="exchange",
+    sends=(OpMessage(1, 0, slot=2), OpMessage(0, 1, slot=3)), meeting="exchange",
 )  # fmt: skip
 OFFER = Op("offer", (_WORKER, _opens("pair")))
 """One end of an exchange between real processes takes its message, at its own time."""
@@ -214,11 +214,11 @@ RECEIVE = Op("receive", (_WORKER, _closes("message")))
 DROP = Op("drop", (_WHOSE, _closes("message", reads=False)))
 PULL = Op(
     "pull", (_WHOSE, Operand("server", writes=False), _opens("gradient")), messages=1,
-    sends=(Message(SERVER, 0),), meeting="gradient",
+    sends=(OpMessage(SERVER, 0),), meeting="gradient",
 )  # fmt: skip
 EVALUATE = Op(
     "evaluate", (_WHOSE, Operand("gradient")), messages=1,
-    computes="before", sends=(Message(0, SERVER, slot=1),),
+    computes="before", sends=(OpMessage(0, SERVER, slot=1),),
 )  # fmt: skip
 PUSH = Op("push", (_WHOSE, _SERVER, _closes("gradient")), gradients=1, computes="")
 ABANDON = Op("abandon", (_WHOSE, _closes("gradient", reads=False)))
@@ -232,47 +232,47 @@ GATHER = Op("gather", (_WHOSE, _GROUP), meeting="average")
 """The same mean of messages that cannot be added up on the way: everyone's goes to everyone."""
 MIX = Op("mix", (_WHOSE, _GROUP), meeting="mix")
 SYNC = Op(
-    "sync", (_WORKER, _SERVER), messages=2, sends=(Message(0, SERVER), Message(SERVER, 0)), meeting="sync"
+    "sync", (_WORKER, _SERVER), messages=2, sends=(OpMessage(0, SERVER), OpMessage(SERVER, 0)), meeting="sync"
 )
 """A worker with a state of its own sends its message to a server, which answers; all at one instant."""
-UPLOAD = Op("upload", (_WORKER, _opens("message")), messages=1, sends=(Message(0, SERVER, slot=1),))
+UPLOAD = Op("upload", (_WORKER, _opens("message")), messages=1, sends=(OpMessage(0, SERVER, slot=1),))
 """The same where messages take time: the worker's message is on its way to the server."""
 ANSWER = Op(
     "answer", (_WHOSE, _SERVER, _closes("message"), _opens("reply")), messages=1,
-    sends=(Message(SERVER, 0, slot=3),), meeting="sync",
+    sends=(OpMessage(SERVER, 0, slot=3),), meeting="sync",
 )  # fmt: skip
 """It is there, and the server's reply is on its way back."""
 COLLECT = Op("collect", (_WHOSE, _SERVER, _closes("message"), _opens("held")), meeting="sync")
 """The first half of an answer that waits for a quorum: the message is there."""
 RESPOND = Op(
-    "respond", (_WHOSE, _SERVER, _closes("held"), _opens("reply")), messages=1, sends=(Message(SERVER, 0, slot=3),)
+    "respond", (_WHOSE, _SERVER, _closes("held"), _opens("reply")), messages=1, sends=(OpMessage(SERVER, 0, slot=3),)
 )  # fmt: skip
 """And the second: the reply is on its way back."""
 ACCEPT = Op("accept", (_WORKER, _closes("reply")))
 """The reply meets the state that the worker has by then."""
-RELAY = Op("relay", (_WHOSE, _SERVER, _opens("message")), messages=1, sends=(Message(0, SERVER, slot=2),))
+RELAY = Op("relay", (_WHOSE, _SERVER, _opens("message")), messages=1, sends=(OpMessage(0, SERVER, slot=2),))
 """A server of some workers, at the place of the first of them, sends a message of its own to the server above it."""
 ADOPT = Op("adopt", (_WHOSE, _SERVER, _closes("reply")))
 """And has the reply, as workers ``accept`` theirs."""
 UPLOAD_AGAIN = Op(
     "upload_again", (_WHOSE, Operand("message", reads=False, writes=False)), messages=1,
-    sends=(Message(0, SERVER, slot=1),),
+    sends=(OpMessage(0, SERVER, slot=1),),
 )  # fmt: skip
 """A message to a server was lost, and is sent once more."""
 ANSWER_AGAIN = Op(
     "answer_again", (_WHOSE, Operand("reply", reads=False, writes=False)), messages=1,
-    sends=(Message(SERVER, 0, slot=1),),
+    sends=(OpMessage(SERVER, 0, slot=1),),
 )  # fmt: skip
 """The same of a server's reply."""
 COPY = Op("copy", (Operand("worker", reads=False), Operand("worker", writes=False)), computes="")
 RESET = Op("reset", (Operand("worker", reads=False),), computes="")
 SUBMIT = Op(
-    "submit", (_WHOSE,), messages=2, computes="before", sends=(Message(SERVER, 0), Message(0, SERVER))
+    "submit", (_WHOSE,), messages=2, computes="before", sends=(OpMessage(SERVER, 0), OpMessage(0, SERVER))
 )
 """A gradient computed at parameters pulled from the server, and sent; whether it counts is said by a ``step``."""
 WORK = Op("work", (_WHOSE,), computes="before")
 """A computation whose gradient is thrown away, unless a ``step`` takes it."""
-HOP = Op("hop", (_WHOSE, _WHOSE), messages=1, sends=(Message(0, 1),))
+HOP = Op("hop", (_WHOSE, _WHOSE), messages=1, sends=(OpMessage(0, 1),))
 """Parameters, or a sum of gradients for a ``step``, have gone from one worker to the next."""
 REQUEST = Op("request", (_WHOSE, _UNIT))
 """A worker's request arrives at an optical unit; it was on the way, and waiting for the link, for as long as the event lasts."""
@@ -384,11 +384,16 @@ def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, mess
     instruction = name.partition(":")[0]
     if instruction == "exchange":
         return Op(
-            name, operands, messages=2, computes="", sends=(Message(1, 2), Message(2, 1)), meeting="exchange"
+            name,
+            operands,
+            messages=2,
+            computes="",
+            sends=(OpMessage(1, 2), OpMessage(2, 1)),
+            meeting="exchange",
         )
     computes = {"forward": "after", "error": "after", "release": ""}.get(instruction, "before")
     goes = [k for k, o in enumerate(operands) if o.opens and not o.bank.startswith("stash:")]
-    return Op(name, operands, gradients, messages, computes, tuple(Message(0, UNKNOWN, k) for k in goes))
+    return Op(name, operands, gradients, messages, computes, tuple(OpMessage(0, UNKNOWN, k) for k in goes))
 
 
 def read_op(entry: dict) -> Op:

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.execute import KEPT_PROGRAMS, Context, Program
+from decentral.engine.execute import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.engine.metrics import better_direction
 
 AT_ONCE = 256
@@ -59,7 +59,7 @@ def recorder(program: Program, bank: str, per_problem: bool, evaluate: bool, nor
 
     losses = _loss_recorder(program.problem, per_problem, norm)
 
-    def record(banks, elapsed, context: Context, targets) -> Metrics:
+    def record(banks, elapsed, context: ExecutionContext, targets) -> Metrics:
         own, models = states(banks, elapsed, context, targets)
         if not evaluate:
             return own
@@ -111,7 +111,7 @@ def measures(program: Program, bank: str, per_problem: bool, evaluate: bool):
     of_states = _of_states(program, bank, per_problem, evaluate)
     of_models = _of_models(program.problem, per_problem)
 
-    def measure(banks, elapsed, context: Context, targets) -> dict[str, jax.Array]:
+    def measure(banks, elapsed, context: ExecutionContext, targets) -> dict[str, jax.Array]:
         metrics, models = of_states(banks, elapsed, context, targets)
         if not evaluate:
             return metrics
@@ -197,7 +197,7 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         models: Any = _Models(mean, jax.tree.map(lambda x: x[recorded], flowed)) if evaluate else None
         return metrics, models
 
-    def aligned(means, shards, context: Context, targets):
+    def aligned(means, shards, context: ExecutionContext, targets):
         feedback = context.algorithm.feedback
         if context.feedback_keys is None or not feedback.is_random:
             return {}
@@ -214,14 +214,14 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         )
         return {f"alignment_{layer}": values for layer, values in enumerate(cosines.T)}
 
-    def measure(banks, elapsed, context: Context, targets) -> tuple[dict[str, jax.Array], Any]:
+    def measure(banks, elapsed, context: ExecutionContext, targets) -> tuple[dict[str, jax.Array], Any]:
         states = held(banks, bank, elapsed.shape[0])
         replicas = context.replica_of.shape[0] // program.n_workers
 
         def estimates(state, elapsed, replica):
             algorithm = program.algorithm_of(context, replica)
             told = algorithm.messages_sent(state), algorithm.metrics(state)
-            return algorithm.estimate(state), algorithm.estimate(algorithm.flow(state, elapsed)), *told
+            return algorithm.eval_params(state), algorithm.eval_params(algorithm.flow(state, elapsed)), *told
 
         replica = jnp.repeat(jnp.arange(replicas), elapsed.shape[0] // replicas)
         stored, flowed, sent, own = jax.vmap(estimates)(states, elapsed, replica)

@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.engine.batching import SlotBook, group_entries, sampled_events
 from decentral.engine.ops import EXCHANGE
-from decentral.engine.plan import SlotBook, group_entries, sampled_events
-from decentral.engine.trace import ColumnHash, Meetings, Replica, Trace, among, in_order, joined
+from decentral.engine.trace import ColumnHash, PairCounts, Replica, Trace, among, in_order, joined
 from decentral.protocol.base import Source
-from decentral.topology.network import Topology
+from decentral.topology.base import Topology
 
 WINDOW_EVENTS = 2**20
 """Events that are planned together (at least eight per worker): about 200 MB of trace and plan. Where an event has many gradients
@@ -87,7 +87,7 @@ class Stream:
         totals: see :func:`count_events`.
         slots: sizes of the banks of slots.
         group_entries: as of a plan.
-        sample: the beginning, for :func:`decentral.engine.plan.choose_widths`.
+        sample: the beginning, for :func:`decentral.engine.batching.choose_widths`.
     """
 
     lasting, has_stages = Trace.lasting, Trace.has_stages
@@ -105,7 +105,7 @@ class Stream:
 
     def _read(self, marks: Marks) -> None:
         """The first pass."""
-        book, hashes, self.meetings = SlotBook(), [ColumnHash() for _ in self.replicas], Meetings()
+        book, hashes, self.pair_counts = SlotBook(), [ColumnHash() for _ in self.replicas], PairCounts()
         self.events = np.zeros(len(marks.values), np.int64)
         self.gradients_of_workers = np.zeros(1, np.int64)
         self.group_entries: dict[str, int] = {}
@@ -122,7 +122,7 @@ class Stream:
                 times_s.append(piece.time_s[marks.values[here] - self._length - 1])
             self.events += before
             self.gradients_of_workers = self.gradients_of_workers + piece.gradients_of_workers
-            self.meetings.add(piece)
+            self.pair_counts.add(piece)
             book.assign(piece)
             for name, entries in group_entries(piece).items():
                 self.group_entries[name] = max(self.group_entries.get(name, 0), entries)
@@ -165,7 +165,7 @@ class Stream:
         """As of a trace."""
         return len({replica.horizon_s for replica in self.replicas}) == 1
 
-    def realised_rates(self) -> dict[str, float]:
+    def realized_rates(self) -> dict[str, float]:
         """As of a trace."""
         span = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
         sums = {name: float(values.sum()) for name, values in self.totals.items()}
@@ -175,13 +175,13 @@ class Stream:
             "message": sums["messages"] / span,
         }
 
-    def realised_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
+    def realized_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
         """As of a trace."""
-        return self.meetings.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
+        return self.pair_counts.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
 
     @property
     def sections(self) -> int:
-        """Sections between two records, at most: see :mod:`decentral.engine.plan`."""
+        """Sections between two records, at most: see :mod:`decentral.engine.batching`."""
         groups = [op.is_group for op in self.ops]
         return int(self.totals["ops"][groups].sum(0).max(initial=0)) + 1
 

@@ -21,7 +21,7 @@ from decentral import files
 from decentral.engine.groups import GROUP_COLUMNS, NO_GROUPS, Groups
 from decentral.engine.ops import EXCHANGE, MIX, Op, op_of, read_op
 from decentral.errors import InvalidInput, InvalidInputs, check_integer, check_number, suggest
-from decentral.topology.network import Topology
+from decentral.topology.base import Topology
 
 FORMAT_VERSION = 2
 MOST_IDLE = 2**22
@@ -406,10 +406,10 @@ class Trace:
         """The hash of every replica's own events."""
         return tuple(self.replica(index).hash for index in range(len(self.replicas)))
 
-    def realised_rates(self) -> dict[str, float]:
+    def realized_rates(self) -> dict[str, float]:
         """Per worker and second: ``gradient`` (applied), ``exchange`` (counts for both of its workers), ``message``.
 
-        :meth:`realised_topology` has the Laplacian and its constants.
+        :meth:`realized_topology` has the Laplacian and its constants.
         """
         span = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
         exchanges = sum(self.counts[op.name] for op in self.ops if op.meeting == EXCHANGE.meeting)
@@ -435,13 +435,13 @@ class Trace:
         return np.stack([self.workers_at(rows, place) for place in ends], axis=1)
 
     @cached_property
-    def meetings(self) -> Meetings:
+    def pair_counts(self) -> PairCounts:
         """How often workers met."""
-        found = Meetings()
+        found = PairCounts()
         found.add(self)
         return found
 
-    def realised_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
+    def realized_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
         """The graph with the rates at which pairs of workers met, whose Laplacian and chi_1, chi_2 are those that happened.
 
         Exchanges that came about count (half of one for each end that was not cancelled), and entries of mixing matrices (both
@@ -454,7 +454,7 @@ class Trace:
         Returns:
             None where workers do not meet in pairs, or too rarely to connect the graph.
         """
-        return self.meetings.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
+        return self.pair_counts.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
 
     def save(self, path: str | os.PathLike) -> None:
         """Write an ``.npz`` that NumPy alone can read; the file appears whole or not at all."""
@@ -535,8 +535,8 @@ class Trace:
             return trace
 
 
-class Meetings:
-    """How often pairs of workers met, from consecutive pieces of a trace: see :meth:`Trace.realised_topology`.
+class PairCounts:
+    """How often pairs of workers met, from consecutive pieces of a trace: see :meth:`Trace.realized_topology`.
 
     Attributes:
         pairs: int64 ``(pairs,)``, sorted: lower worker << 32 | higher worker.
@@ -593,7 +593,7 @@ class Meetings:
         if not len(ends) or not horizon_s:
             return None
         try:
-            return Topology("realised", n, ends, times * unit_s / horizon_s)
+            return Topology("realized", n, ends, times * unit_s / horizon_s)
         except InvalidInput:
             return None
 

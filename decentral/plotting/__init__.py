@@ -4,14 +4,14 @@ from typing import TYPE_CHECKING
 
 from decentral.plotting.coordinate_check import plot_coordinate_check
 from decentral.plotting.cost import breakdown_figure
-from decentral.plotting.metrics import STYLE, colours, paper_style, plot_metric, save_figure, styles
+from decentral.plotting.metrics import STYLE, colors, paper_style, plot_metric, save_figure, styles
 from decentral.plotting.topology import topology_figure
 
 if TYPE_CHECKING:
     from decentral.plotting.gantt import gantt_figure
 
 __all__ = [
-    "STYLE", "breakdown_figure", "colours", "gantt_figure", "paper_style", "plot_coordinate_check", "plot_metric", "save_figure",
+    "STYLE", "breakdown_figure", "colors", "gantt_figure", "paper_style", "plot_coordinate_check", "plot_metric", "save_figure",
     "styles", "topology_figure",
 ]  # fmt: skip
 

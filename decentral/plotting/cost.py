@@ -12,7 +12,7 @@ from decentral.plotting.metrics import STYLE
 if TYPE_CHECKING:
     from decentral.plotting.figure import ShownFigure
 
-COLOURS = {
+COLORS = {
     "peak": "#3f90da",
     "ceiling": "#92dadd",
     "shape": "#b9d7ee",
@@ -53,7 +53,7 @@ def breakdown_figure(
 
     from decentral.plotting.figure import ShownFigure
 
-    words = {part: part for part in COLOURS} if words is None else words
+    words = {part: part for part in COLORS} if words is None else words
     with matplotlib.rc_context(STYLE):
         figure = ShownFigure(figsize=(9.0, 1.6 + 0.55 * len(parts)), layout="constrained")
         axes = figure.add_subplot()
@@ -67,9 +67,7 @@ def breakdown_figure(
         left = np.zeros(len(parts))
         for part in shown:
             widths = np.array([float(np.asarray(of.get(part, 0))) for of in parts.values()]) * scale
-            axes.barh(
-                range(len(parts)), widths, left=left, color=COLOURS[part], height=0.7, label=words[part]
-            )
+            axes.barh(range(len(parts)), widths, left=left, color=COLORS[part], height=0.7, label=words[part])
             left += widths
         for place, total in enumerate(totals.values()):
             axes.text(total * scale, place, f"  {total * scale:.3g} {unit}", va="center", fontsize=8)

@@ -14,12 +14,12 @@ from decentral.analysis.activity import (
     Outcome,
     Staleness,
     Traffic,
-    Utilisation,
+    Utilization,
     activity,
     bytes_per_link,
     served,
     staleness,
-    utilisation,
+    utilization,
 )
 from decentral.analysis.events import where
 from decentral.analysis.pipeline import broadcasts_errors, changes_of
@@ -206,7 +206,7 @@ def gantt_figure(
             "Communicating while computing counts as computing in the shares."
             * (trace.duration_s is not None)
         )
-        _draw_shares(figure.add_subplot(grid[0, 6:], sharey=bars), utilisation(trace), chart.workers)
+        _draw_shares(figure.add_subplot(grid[0, 6:], sharey=bars), utilization(trace), chart.workers)
         _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
         traffic = bytes_per_link(trace, message_bytes or 1, model_bytes)
         _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, "B" if message_bytes else "")
@@ -230,11 +230,11 @@ def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
     for lane in chart.lanes:
         bars = lane.bars.where(lane.bars.start_s <= until_s)
         width, top = bars.end_s - bars.start_s, bars.worker + lane.top - 0.5
-        colours = np.where(bars.outcome == Outcome.LOST, _LOST, lane.colour)
+        colors = np.where(bars.outcome == Outcome.LOST, _LOST, lane.colour)
         # A white edge tells neighbours apart, and would hide a narrow bar.
         is_wide = width > until_s / 200
         axes.bar(
-            bars.start_s, lane.height, np.maximum(width, until_s / 500), top, align="edge", color=colours,
+            bars.start_s, lane.height, np.maximum(width, until_s / 500), top, align="edge", color=colors,
             linewidth=np.where(is_wide, 0.5, 0.0), edgecolor="white",
         )  # fmt: skip
     rows = len(chart.names)
@@ -257,12 +257,12 @@ def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
     ends = np.stack([lines.start_s, lines.sender + 0.26, lines.end_s, lines.receiver + 0.26], axis=1).reshape(
         -1, 2, 2
     )
-    colours = np.where(lines.outcome == Outcome.LOST, _LOST, "#404040")
-    axes.add_collection(LineCollection(list(ends), colors=list(colours), linewidths=0.7, alpha=0.7))
+    colors = np.where(lines.outcome == Outcome.LOST, _LOST, "#404040")
+    axes.add_collection(LineCollection(list(ends), colors=list(colors), linewidths=0.7, alpha=0.7))
     return "A thin line joins who sent a message and who got it."
 
 
-def _draw_shares(axes: Axes, busy: Utilisation, drawn: np.ndarray) -> None:
+def _draw_shares(axes: Axes, busy: Utilization, drawn: np.ndarray) -> None:
     """How each drawn worker spent the whole run, and the mean over all workers."""
     axes.set_title("Share of the whole run")
     if not (busy.idle_share < 1).any():

@@ -153,7 +153,7 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
     return {name: dict(zip(("color", "linestyle"), taken[name], strict=True)) for name in names}
 
 
-def colours(names: Iterable[str]) -> dict[str, str]:
+def colors(names: Iterable[str]) -> dict[str, str]:
     """The colours of :func:`styles`: with more than ten algorithms some repeat."""
     return {name: look["color"] for name, look in styles(names).items()}
 

@@ -52,7 +52,7 @@ class DataSet:
     classes: int
     name: str = ""
     kinds: np.ndarray | None = None
-    language: Markov | None = None
+    language: MarkovLanguage | None = None
     joined: Callable[[np.ndarray, np.ndarray], Pair] | None = None
 
     @classmethod
@@ -267,7 +267,7 @@ LARGEST = 2048
 """Contexts of a Markov language: their probabilities are the solution of a dense linear system."""
 
 
-class Markov(NamedTuple):
+class MarkovLanguage(NamedTuple):
     """A language: every token is drawn given the ``order`` tokens before it.
 
     Attributes:
@@ -281,7 +281,7 @@ class Markov(NamedTuple):
     entropy_rate: float
 
     @classmethod
-    def of(cls, table: np.ndarray) -> Markov:
+    def of(cls, table: np.ndarray) -> MarkovLanguage:
         """The language of a table of positive probabilities."""
         vocabulary, order = table.shape[-1], table.ndim - 1
         size = vocabulary**order
@@ -357,7 +357,7 @@ def markov(
     drawn = random_generator(seed, "markov table").dirichlet(
         np.full(vocabulary, concentration), (vocabulary,) * order
     )
-    language = Markov.of(drawn)
+    language = MarkovLanguage.of(drawn)
 
     def samples(number: int, purpose: str) -> tuple[np.ndarray, np.ndarray]:
         tokens = language.sequences(number, length + 1, random_generator(seed, purpose))

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from decentral.errors import check_choice
 from decentral.problem.base import PyTree
 
-INITIALISATIONS: dict[str, Callable[..., Any]] = {
+INITIALIZATIONS: dict[str, Callable[..., Any]] = {
     "pytorch": lambda: jax.nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform"),
     **{
         name: getattr(jax.nn.initializers, name)
@@ -29,15 +29,15 @@ Layer = Callable[[jax.Array, tuple[int, ...]], dict[str, jax.Array]]
 """(key, shape) -> {"weight", "bias"}; the last axis counts outputs."""
 
 
-def layers(initialisation: str) -> Layer:
-    """The parameters of layers, drawn as one of ``INITIALISATIONS`` says."""
-    draw = INITIALISATIONS[check_choice("problem.initialisation", initialisation, INITIALISATIONS)]()
+def layers(initialization: str) -> Layer:
+    """The parameters of layers, drawn as one of ``INITIALIZATIONS`` says."""
+    draw = INITIALIZATIONS[check_choice("problem.initialization", initialization, INITIALIZATIONS)]()
 
     def layer(key: jax.Array, shape: tuple[int, ...]) -> dict[str, jax.Array]:
         first, second = jax.random.split(key)
         weight = draw(first, shape, jnp.float32)
         bias = jnp.zeros(shape[-1], jnp.float32)
-        if initialisation == "pytorch":
+        if initialization == "pytorch":
             limit = (weight.size // shape[-1]) ** -0.5
             bias = jax.random.uniform(second, bias.shape, jnp.float32, -limit, limit)
         return {"weight": weight, "bias": bias}

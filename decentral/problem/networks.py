@@ -166,16 +166,16 @@ class Linear(NamedTuple):
 
 
 def linear(
-    initialisation: str, precision: str = "float32", parametrization: str = "standard", mup_bias: float = 1.0
+    initialization: str, precision: str = "float32", parametrization: str = "standard", mup_bias: float = 1.0
 ) -> Linear:
     """The layers of a network by the words of a spec. The last is never rounded; in µP it begins at 0 and is over its fan_in."""
     apply = functools.partial(dense, multiply=product(precision))
     if check_choice("problem.parametrization", parametrization, PARAMETRIZATIONS) == "standard":
-        draw = layers(initialisation)
+        draw = layers(initialization)
         return Linear(draw, apply, draw, dense)
-    if initialisation != "pytorch":
+    if initialization != "pytorch":
         raise InvalidInput(
-            "problem.initialisation", initialisation, "nothing with parametrization = 'mup', which has its own",
+            "problem.initialization", initialization, "nothing with parametrization = 'mup', which has its own",
             "Leave it out.",
         )  # fmt: skip
 
@@ -381,7 +381,7 @@ def mlp(
     activation: str = "relu",
     blocks: int = 0,
     reversible: bool = False,
-    initialisation: str = "pytorch",
+    initialization: str = "pytorch",
     precision: str = "float32",
     parametrization: str = "standard",
 ) -> Chain:
@@ -415,7 +415,7 @@ def mlp(
         batch_size: samples per gradient; None: full gradients. Pipelines and direct feedback alignment need one.
         sampling: "replacement": the samples of a batch are drawn with replacement; "shuffle": each worker goes through
             its samples epoch by epoch, each time in a new random order; see ``decentral.problem.sampling``.
-        initialisation: one of ``decentral.problem.layers.INITIALISATIONS``; "pytorch" is PyTorch's default.
+        initialization: one of ``decentral.problem.layers.INITIALIZATIONS``; "pytorch" is PyTorch's default.
         precision: "float32": nothing is rounded; "bfloat16", "mxfp8" or "fp8_tensor": the operands of the hidden layers'
             products are, see ``decentral.problem.precision``.
         parametrization: "standard", or "mup": so that hyper-parameters transfer between widths; give the optimizer the same.
@@ -423,7 +423,7 @@ def mlp(
         seed: drives the split and the partition (the starting point is drawn from the run's seed).
         dtype: "float32" or "float64" (needs x64).
     """
-    own = linear(initialisation, precision, parametrization)
+    own = linear(initialization, precision, parametrization)
     if own.is_mup and not hidden:
         raise InvalidInput("problem.hidden", [], "at least one hidden layer in µP", "It is about its width.")
     return fully_connected(
@@ -434,7 +434,7 @@ def mlp(
 
 
 @network(labelled)
-def cnn(samples: DataSet, *, channels: tuple[int, ...] = (16, 32), initialisation: str = "pytorch") -> Chain:
+def cnn(samples: DataSet, *, channels: tuple[int, ...] = (16, 32), initialization: str = "pytorch") -> Chain:
     """A small convolutional network with softmax cross-entropy, a stage for each layer.
 
     Convolution 3 x 3 (zero padding), ReLU and max-pooling by 2, as often as there are channels; then one dense layer.
@@ -452,7 +452,7 @@ def cnn(samples: DataSet, *, channels: tuple[int, ...] = (16, 32), initialisatio
             "problem.data", f"samples of shape {tuple(samples.shape)}",
             f"images of at least {2 ** len(channels)} points a side", "Take an MLP, or fewer channels.",
         )  # fmt: skip
-    layer, widths = layers(initialisation), (depth, *channels)
+    layer, widths = layers(initialization), (depth, *channels)
     left = math.prod(side // 2 ** len(channels) for side in space) * widths[-1]
     shapes = [(3, 3, *pair) for pair in itertools.pairwise(widths)]
     kinds = {
@@ -473,7 +473,7 @@ def revnet(
     *,
     widths: tuple[int, ...] = (8, 16),
     blocks: tuple[int, ...] = (2, 2),
-    initialisation: str = "pytorch",
+    initialization: str = "pytorch",
 ) -> Chain:
     """A RevNet: stem, groups of reversible residual blocks, head; each group but the first begins with a down-sampling block.
 
@@ -494,7 +494,7 @@ def revnet(
         raise InvalidInput(
             "problem.data", f"samples of shape {samples.shape}", "images: digits, mnist, cifar10"
         )
-    layer, depth, (_, split, joined) = layers(initialisation), samples.shape[-1], streams(reversible=True)
+    layer, depth, (_, split, joined) = layers(initialization), samples.shape[-1], streams(reversible=True)
     kinds = {
         "stem": Stage(
             lambda key: {"conv": layer(key, (3, 3, depth, 2 * widths[0])), "norm": neutral(2 * widths[0])},
@@ -504,10 +504,10 @@ def revnet(
     order = ["stem"]
     for group, (width, number) in enumerate(zip(widths, blocks, strict=True)):
         own = [f"block_{group}"] * number
-        kinds[own[0]] = residual_block(width, initialisation=initialisation)
+        kinds[own[0]] = residual_block(width, initialization=initialization)
         if group:
             own[0] = f"down_{group}"
-            kinds[own[0]] = down_sampling_block(widths[group - 1], width, initialisation=initialisation)
+            kinds[own[0]] = down_sampling_block(widths[group - 1], width, initialization=initialization)
         order += own
     kinds["head"] = Stage(
         lambda key: layer(key, (2 * widths[-1], samples.classes)),
@@ -516,22 +516,22 @@ def revnet(
     return Chain(kinds, (*order, "head"))
 
 
-def residual_block(width: int, *, initialisation: str = "pytorch") -> Stage:
+def residual_block(width: int, *, initialization: str = "pytorch") -> Stage:
     """RevNet's BasicBlock on streams (batch, rows, columns, ``width``), batch norm with the statistics of the batch.
 
     F = relu(norm(conv(relu(norm(conv(x)))))), convolutions 3 x 3 with bias: {"conv_1", "norm_1", "conv_2", "norm_2"}.
     """
-    layer = layers(initialisation)
+    layer = layers(initialization)
     return residual(lambda key: _branch_init(layer, key, width, width), _branch, reversible=True)
 
 
-def down_sampling_block(inputs: int, outputs: int, *, initialisation: str = "pytorch") -> Stage:
+def down_sampling_block(inputs: int, outputs: int, *, initialization: str = "pytorch") -> Stage:
     """(x, xt) -> (S(xt) + F(x), S(x)), not reversible: F is that of ``residual_block`` with stride 2 in its first convolution.
 
     S = norm(conv(x)), 1 x 1 with stride 2, is the same for both streams (as in the stages PETRA's engine was recorded on).
     ``inputs`` and ``outputs`` count the channels of a stream.
     """
-    layer = layers(initialisation)
+    layer = layers(initialization)
 
     def init(key: jax.Array) -> PyTree:
         first, second = jax.random.split(key)
@@ -570,7 +570,7 @@ def transformer(
     heads: int = 2,
     blocks: int = 2,
     reversible: bool = False,
-    initialisation: str = "pytorch",
+    initialization: str = "pytorch",
     precision: str = "float32",
     parametrization: str = "standard",
 ) -> Chain:
@@ -597,7 +597,7 @@ def transformer(
         partition: as of ``mlp``; a sequence's class is its most frequent token.
         others: as of ``mlp``; ``seed`` drives the language too.
     """
-    own = linear(initialisation, precision, parametrization, mup_bias=0.0)
+    own = linear(initialization, precision, parametrization, mup_bias=0.0)
 
     def init(key: jax.Array) -> PyTree:
         first, second = jax.random.split(key)
@@ -621,7 +621,7 @@ def moe(
     expert_width: int = 32,
     balance: float = 0.01,
     reversible: bool = False,
-    initialisation: str = "pytorch",
+    initialization: str = "pytorch",
     precision: str = "float32",
 ) -> Chain:
     """The transformer with a mixture of experts in the place of each MLP.
@@ -655,7 +655,7 @@ def moe(
     balance = check_number("problem.balance", balance)
     if check_integer("problem.top_k", top_k) > check_integer("problem.experts", experts):
         raise InvalidInput("problem.top_k", top_k, f"1 to the {experts} experts")
-    own = linear(initialisation, precision)
+    own = linear(initialization, precision)
 
     def init(key: jax.Array) -> PyTree:
         first, second, third = jax.random.split(key, 3)

@@ -43,7 +43,7 @@ def gcn(
     *,
     graph: str = "karate",
     hidden: tuple[int, ...] = (16,),
-    initialisation: str = "glorot_normal",
+    initialization: str = "glorot_normal",
 ) -> Chain:
     """A graph convolutional network that says the class of each node: tanh(A X W + b), and A X W + b at the end.
 
@@ -70,7 +70,7 @@ def gcn(
     def convolved(p: PyTree, x: jax.Array) -> jax.Array:
         return dense(p, jnp.einsum("ij,bjf->bif", jnp.asarray(mixing, x.dtype), x))
 
-    own = linear(initialisation)._replace(apply=convolved, apply_last=convolved)
+    own = linear(initialization)._replace(apply=convolved, apply_last=convolved)
     return fully_connected(len(edges), hidden, samples.classes, own, encode=lambda x: x)
 
 
@@ -98,7 +98,7 @@ def coordinates(
     *,
     frequencies: int = 4,
     hidden: tuple[int, ...] = (64, 64),
-    initialisation: str = "lecun_normal",
+    initialization: str = "lecun_normal",
 ) -> Chain:
     """A network from a place in a picture to its brightness: what view synthesis does with rays, in two dimensions.
 
@@ -118,7 +118,7 @@ def coordinates(
         turns = (x[..., None] * jnp.asarray(powers, x.dtype)).reshape(len(x), -1)
         return jnp.concatenate([x, jnp.sin(turns), jnp.cos(turns)], -1)
 
-    inputs, own = 2 + 4 * len(powers), linear(initialisation)
+    inputs, own = 2 + 4 * len(powers), linear(initialization)
     chain = fully_connected(inputs, hidden, samples.classes, own, encode=encoded)
     return dataclasses.replace(
         chain, loss=mean_squared, derived=lambda means: {"psnr": -10 * jnp.log10(means["loss"])}
@@ -157,7 +157,7 @@ def recommender(
     items: int = 80,
     embedding: int = 16,
     hidden: tuple[int, ...] = (32,),
-    initialisation: str = "lecun_normal",
+    initialization: str = "lecun_normal",
 ) -> Chain:
     """Embeddings of a user and an item and a network on both, which says whether the one likes the other.
 
@@ -178,7 +178,7 @@ def recommender(
     def looked_up(p: PyTree, x: jax.Array) -> jax.Array:
         return jnp.concatenate([one_hot(x[:, 0], p["users"]), one_hot(x[:, 1], p["items"])], -1)
 
-    chain = fully_connected(2 * embedding, hidden, samples.classes, linear(initialisation))
+    chain = fully_connected(2 * embedding, hidden, samples.classes, linear(initialization))
     return Chain({"tables": Stage(tables, looked_up)} | chain.kinds, ("tables", *chain.order))
 
 

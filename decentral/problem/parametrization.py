@@ -1,6 +1,6 @@
 """Maximal-update parametrization (µP): what each tensor of a model is, and the factor its update gets for it.
 
-With it the best hyper-parameters of a small width are those of a large one: at initialisation and after every step,
+With it the best hyper-parameters of a small width are those of a large one: at initialization and after every step,
 pre-activations neither vanish nor grow with the width.
 """
 

@@ -14,7 +14,7 @@ from decentral.problem.base import Problem
 from decentral.problem.finite_sum import AT_ONCE, FiniteSum
 
 
-class Counted(NamedTuple):
+class SampleWorkload(NamedTuple):
     """One sample's share of a worker's gradient.
 
     Attributes:
@@ -38,7 +38,7 @@ def computed_samples(problem: Problem) -> float:
     return max(float(problem.samples_of_workers.max()), 1.0)
 
 
-def measure(problem: Problem) -> Counted:
+def measure(problem: Problem) -> SampleWorkload:
     """Of the function that a simulated worker runs: ``product_flops``, and bytes by XLA's cost analysis of it, compiled."""
     samples = seen = computed_samples(problem)
     chunk = problem
@@ -47,7 +47,7 @@ def measure(problem: Problem) -> Counted:
         chunk, seen = dataclasses.replace(problem, batch_size=AT_ONCE), AT_ONCE
     analysis: Any = _traced(chunk).lower().compile().cost_analysis()
     counts = (analysis[0] if isinstance(analysis, list | tuple) else analysis) or {}
-    return Counted(
+    return SampleWorkload(
         parameters_of(problem), product_flops(problem) / samples, counts.get("bytes accessed", 0.0) / seen
     )
 

@@ -1,7 +1,16 @@
 """Processes that turn a topology and its timing into a trace. No JAX here."""
 
 from decentral.protocol.all_reduce import AllReduce
-from decentral.protocol.base import MEETINGS, STOPS, Demand, Gradients, Network, Protocol, Stop, Time
+from decentral.protocol.base import (
+    COMMUNICATION_PATTERNS,
+    STOPS,
+    Environment,
+    Protocol,
+    Requirements,
+    Stop,
+    StopAtGradients,
+    StopAtTime,
+)
 from decentral.protocol.context import Context, Message, Timer
 from decentral.protocol.federated import Federated
 from decentral.protocol.mailbox import Mailbox
@@ -31,17 +40,15 @@ PROTOCOLS = {
 """Every protocol by the name a spec uses."""
 
 __all__ = [
-    "MEETINGS",
+    "COMMUNICATION_PATTERNS",
     "PROTOCOLS",
     "STOPS",
     "AllReduce",
     "Context",
-    "Demand",
+    "Environment",
     "Federated",
-    "Gradients",
     "Mailbox",
     "Message",
-    "Network",
     "Node",
     "NodeProtocol",
     "Overlapped",
@@ -50,11 +57,13 @@ __all__ = [
     "Protocol",
     "Recorded",
     "Rendezvous",
+    "Requirements",
     "Rounds",
     "Server",
     "SpanningTree",
     "Stop",
-    "Time",
+    "StopAtGradients",
+    "StopAtTime",
     "Timer",
     "rounds_of_counts",
 ]

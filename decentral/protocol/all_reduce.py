@@ -21,7 +21,7 @@ from decentral.errors import (
     check_number,
     suggest,
 )
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.collectives import (
     COLLECTIVES,
@@ -111,9 +111,9 @@ class AllReduce(ClusterProtocol):
         **MEAN_LINKS,
         **ONE_COPY,
         **LINKS_TIME,
-        "no_sync": ("it needs accumulate above 1", lambda self, network: self.accumulate > 1),
+        "no_sync": ("it needs accumulate above 1", lambda self, environment: self.accumulate > 1),
     }
-    meets: ClassVar = "gradient"
+    pattern: ClassVar = "gradient"
     waits: ClassVar = True
     first: int | None = None
     overlap: float = 0.0
@@ -158,52 +158,57 @@ class AllReduce(ClusterProtocol):
                 "All workers have to be in the all-reduce after each micro-batch.",
             )  # fmt: skip
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """Return the rates of a run, after checking that ``first`` does not exceed the number of workers."""
         if self.first is not None:
             check_integer("protocol.first", self.first, 1, topology.n)
-        return super().network(topology, demand, cluster)
+        return super().environment(topology, requirements, cluster)
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected events per gradient. A round has one ``step``, and one ``work`` per stopped worker."""
-        n = network.topology.n
+        n = environment.topology.n
         return (1 + n - (self.first or n)) / ((self.first or self.per_round or n) * self.accumulate)
 
-    def steps(self, network: Network, seed: int) -> np.ndarray:
+    def steps(self, environment: Environment, seed: int) -> np.ndarray:
         """Return the number of gradients that each worker computes before an all-reduce, shape ``(n,)``."""
-        n = network.topology.n
+        n = environment.topology.n
         if self.batches == "speed":
-            return shares(network.cluster_or_default.speed_of(n, seed), self.per_round or n)
+            return shares(environment.cluster_or_default.speed_of(n, seed), self.per_round or n)
         return np.full(n, self.accumulate if self.no_sync else 1)
 
-    def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:
+    def run(
+        self, environment: Environment, seed: int, horizon_s: float, events: int
+    ) -> Generator[Trace, None, None]:
         """Simulate one run, see :meth:`ClusterProtocol.run <decentral.protocol.cluster_protocol.ClusterProtocol.run>`.
 
         Raises:
             RunFailed: An all-reduce waits for a partition that never ends.
         """
-        return _AllReduceRun(self, network, seed, horizon_s, events).pieces()
+        return _AllReduceRun(self, environment, seed, horizon_s, events).pieces()
 
 
 class _AllReduceRun(SynchronousRun):
     """One run of :class:`AllReduce`."""
 
     def __init__(
-        self, protocol: AllReduce, network: Network, seed: int, horizon_s: float, events: int
+        self, protocol: AllReduce, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> None:
-        n, demand = network.topology.n, network.demand
+        n, requirements = environment.topology.n, environment.requirements
         self.quorum, self.overlap = protocol.first or n, protocol.overlap
         self.all_reduces_per_step = parts = 1 if protocol.no_sync else protocol.accumulate
         self.step_op = dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
         ops = (WORK, self.step_op) if self.quorum < n else (self.step_op,)
-        super().__init__(network, seed, horizon_s, ops, events)
-        self.steps = protocol.steps(network, seed)
+        super().__init__(environment, seed, horizon_s, ops, events)
+        self.steps = protocol.steps(environment, seed)
         self.most_steps, self.equal_steps = int(self.steps.max()), protocol.batches == "equal"
-        self.optimizer_ns = round((protocol.optimizer_s + demand.optimizer_s) * 1e9)
+        self.optimizer_ns = round((protocol.optimizer_s + requirements.optimizer_s) * 1e9)
         self.collective = Collective(
-            self.cluster, n, protocol.collective, demand.model_bytes, seed, protocol.collective_s
+            self.cluster, n, protocol.collective, requirements.model_bytes, seed, protocol.collective_s
         )
 
     def rounds(self) -> Iterator[int]:

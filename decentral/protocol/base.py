@@ -24,7 +24,7 @@ from decentral.timing.compute import LONGEST_NS, MOST_EVENTS
 from decentral.timing.faults import Faults
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 
-MEETINGS = {
+COMMUNICATION_PATTERNS = {
     "exchange": "pairs of neighbours, each with its own message",
     "mix": "all neighbours at once: a weighted mean of their messages",
     "push_sum": "all out-neighbours at once: shares of a sum and of its weight, on a directed graph",
@@ -66,13 +66,13 @@ def kind_of(name: str) -> str:
 
 
 @dataclass(frozen=True)
-class Demand:
+class Requirements:
     """What an algorithm asks of a protocol.
 
     Attributes:
-        exchanges_per_s: exchanges per worker and unit of time where the protocol leaves the choice open; an exchange counts
-            for both of its workers.
-        meetings: how its workers may meet, keys of ``MEETINGS``, best first.
+        exchanges_per_time_unit: exchanges per worker and unit of time where the protocol leaves the choice open; an exchange
+            counts for both of its workers.
+        patterns: how its workers may meet, keys of ``COMMUNICATION_PATTERNS``, best first.
         local_steps: gradients between two meetings, where the protocol has rounds and leaves it open; of a pipeline,
             batches to an update.
         fixed_weights: ``mix`` must use the same matrix every time, without losses or crashes: workers keep copies of what their
@@ -97,7 +97,7 @@ class Demand:
         reply_bytes: bytes of a server's answer to a message; ``simulate`` fills it in.
         model_bytes: bytes of the parameters, and of a gradient; ``simulate`` fills it in.
         stages: the stages that workers hold between them, one each, where a model is a pipeline; ``simulate`` fills it in.
-        token_bytes: bytes that go up, and down, between each two neighbouring stages; ``simulate`` fills it in.
+        activation_bytes: bytes that go up, and down, between each two neighbouring stages; ``simulate`` fills it in.
         error_bytes: bytes of the error that the last stage sends to each of the others; ``simulate`` fills it in.
         service: what a gradient asks of the topology's optical units; ``simulate`` fills it in.
         optimizer_share: of the seconds of a gradient by backpropagation, those that a step of a learned optimizer adds to each.
@@ -106,8 +106,8 @@ class Demand:
             when a gradient reaches a server; ``simulate`` fills it in.
     """
 
-    exchanges_per_s: float = 1.0
-    meetings: tuple[str, ...] = ("exchange", "mix", "push")
+    exchanges_per_time_unit: float = 1.0
+    patterns: tuple[str, ...] = ("exchange", "mix", "push")
     local_steps: int = 1
     fixed_weights: bool = False
     common_state: bool = False
@@ -126,7 +126,7 @@ class Demand:
     reply_bytes: int = 0
     model_bytes: int = 0
     stages: tuple[StageShape, ...] = ()
-    token_bytes: tuple[tuple[int, int], ...] = ()
+    activation_bytes: tuple[tuple[int, int], ...] = ()
     error_bytes: int = 0
     service: Service | None = None
     optimizer_share: float = 0.0
@@ -138,12 +138,12 @@ class Demand:
         Raises:
             InvalidInput: there is none.
         """
-        for meeting in self.meetings:
+        for meeting in self.patterns:
             if meeting in offered:
                 return meeting
         one_sided = ("push",) if self.conserved_sum else ()  # see check_sum
-        meetings = [name for name in self.meetings if name not in one_sided]
-        fitting = dict.fromkeys(typed for name in meetings for typed in _OFFERED_BY[name])
+        patterns = [name for name in self.patterns if name not in one_sided]
+        fitting = dict.fromkeys(typed for name in patterns for typed in _OFFERED_BY[name])
         if self.independent_clocks:
             fitting.pop("Rendezvous()", None)
         kinds = []
@@ -151,7 +151,7 @@ class Demand:
             kind, _, arguments = typed.rstrip(")").partition("(")
             kind = repr(kind_of(kind))
             kinds.append(f"{kind} with {arguments.replace('=', ' = ')}" if arguments else kind)
-        words = "; or ".join(MEETINGS[name] for name in meetings)
+        words = "; or ".join(COMMUNICATION_PATTERNS[name] for name in patterns)
         raise InvalidInput(
             "protocol",
             "poisson, the default" if protocol == "poisson" else protocol,
@@ -182,7 +182,7 @@ class Demand:
 
 
 @dataclass(frozen=True)
-class Network:
+class Environment:
     """The clocks a run has: what step sizes are computed from, and what a timeline is made of.
 
     Attributes:
@@ -191,7 +191,7 @@ class Network:
             an upper bound (:func:`decentral.protocol.service.gradient_rate`).
         time_unit_s: seconds in a unit of time: what ``flow`` counts in. With a cluster it is the mean time between two
             gradients of a worker, so that the theory's constants, which have it as 1, hold.
-        demand: what the algorithm asked for.
+        requirements: what the algorithm asked for.
         cluster: compute times, links and failures; None for ideal clocks.
         worst: for a graph that changes, the largest chi_1 and chi_2 of any of its graphs, which are not those of
             ``topology``, its mean.
@@ -208,7 +208,7 @@ class Network:
     topology: Topology | DirectedTopology
     gradients_per_s: float = 1.0
     time_unit_s: float = 1.0
-    demand: Demand = Demand()
+    requirements: Requirements = Requirements()
     cluster: Cluster | None = None
     worst: tuple[float, float] | None = None
     schedule: Schedule | None = None
@@ -223,7 +223,7 @@ class Network:
         """The exchange weights and the graph constants that account for the cluster's delays, speeds and faults."""
         return DelayedGossip(self)
 
-    def for_seed(self, seed: int) -> Network:
+    def for_seed(self, seed: int) -> Environment:
         """Return the network with the speeds and latencies that a seed draws. Seeds that draw the same share one object."""
         cluster = self.cluster_or_default
         is_random = cluster.speed_sigma or cluster.slow_workers or cluster.links.latency_sigma
@@ -247,7 +247,7 @@ class Network:
         labels = tuple(map(str, self.topology.labels))
         return dataclasses.replace(replica, labels=labels or replica.labels, unit_s=self.time_unit_s)
 
-    def with_unit(self, unit_s: float) -> Network:
+    def with_time_unit(self, unit_s: float) -> Environment:
         """The same per unit of time, which has so many seconds."""
         rate = self.gradients_per_s * self.time_unit_s / unit_s
         return dataclasses.replace(self, gradients_per_s=rate, time_unit_s=unit_s)
@@ -257,17 +257,22 @@ class Network:
         """Everything a timeline depends on, to be compared: two algorithms with equal clocks run on one trace."""
         rates = getattr(self.topology, "edge_rates", np.zeros(0)).tobytes()
         # Exchanges are in the rates; sums are only asked after.
-        demand = dataclasses.replace(
-            self.demand, exchanges_per_s=0.0, conserved_sum=False, independent_clocks=False
+        requirements = dataclasses.replace(
+            self.requirements, exchanges_per_time_unit=0.0, conserved_sum=False, independent_clocks=False
         )
         if self.cluster is None or self.cluster.faults == Faults():
-            demand = dataclasses.replace(demand, common_state=False)
+            requirements = dataclasses.replace(requirements, common_state=False)
         if self.cluster is None:  # messages take no time
-            demand = dataclasses.replace(
-                demand, message_bytes=0, reply_bytes=0, model_bytes=0, token_bytes=(), error_bytes=0
+            requirements = dataclasses.replace(
+                requirements,
+                message_bytes=0,
+                reply_bytes=0,
+                model_bytes=0,
+                activation_bytes=(),
+                error_bytes=0,
             )
-        units = () if self.demand.service is None else self.topology.units
-        return self.gradients_per_s, self.time_unit_s, rates, demand, self.cluster, units
+        units = () if self.requirements.service is None else self.topology.optical_units
+        return self.gradients_per_s, self.time_unit_s, rates, requirements, self.cluster, units
 
     @property
     def exchanges_per_s(self) -> float:
@@ -318,7 +323,7 @@ class Network:
 
 
 @dataclass(frozen=True)
-class Time:
+class StopAtTime:
     """Stop after so many simulated seconds."""
 
     time_s: float
@@ -329,7 +334,7 @@ class Time:
 
 
 @dataclass(frozen=True)
-class Gradients:
+class StopAtGradients:
     """Stop at the time of the ``gradients``-th gradient, counted over all workers."""
 
     gradients: int
@@ -340,7 +345,7 @@ class Gradients:
         object.__setattr__(self, "gradients", check_integer("stop.gradients", whole, 1, MOST_EVENTS))
 
 
-Stop = Time | Gradients
+Stop = StopAtTime | StopAtGradients
 """When a run ends."""
 
 
@@ -351,13 +356,15 @@ def as_stop(value: Any) -> Stop:
         InvalidInput: it is neither.
     """
     if isinstance(value, Real):
-        return Time(value)  # type: ignore[arg-type]
+        return StopAtTime(value)  # type: ignore[arg-type]
     if not isinstance(value, Stop):
-        raise InvalidInput("stop", value, "simulated seconds, decentral.Time or decentral.Gradients")
+        raise InvalidInput(
+            "stop", value, "simulated seconds, decentral.StopAtTime or decentral.StopAtGradients"
+        )
     return value
 
 
-STOPS = {"time": Time, "gradients": Gradients}
+STOPS = {"time": StopAtTime, "gradients": StopAtGradients}
 """Every way to stop by the name a spec uses."""
 
 
@@ -366,24 +373,27 @@ class Protocol(TypingProtocol):
 
     Protocols are frozen dataclasses of plain values. Each says when the messages of a meeting are taken and which state
     they meet (``atomic``, ``paired`` or ``stale``), and which sums it conserves. One whose gradients can queue for the optical
-    units of a topology has a class attribute ``serves_units = True``.
+    units of a topology has a class attribute ``serves_optical_units = True``.
     """
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
-        """The clocks this protocol gives to an algorithm that asks for ``demand``.
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
+        """The clocks this protocol gives to an algorithm that asks for ``requirements``.
 
         Raises:
             InvalidInput: it cannot serve that demand, or on that topology.
         """
         ...
 
-    def timeline(self, network: Network, stop: Stop, seed: int) -> Trace:
+    def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """The events of one run; a pure function of its arguments."""
         ...
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """Expected number of events for each gradient, for the estimate of memory."""
         ...
 
@@ -391,8 +401,8 @@ class Protocol(TypingProtocol):
 class Source(TypingProtocol):
     """One seed's events, to be drawn piece by piece, as often as asked, and never kept. A trace is one too.
 
-    A protocol that can draw so has a method ``stream(network, stop, seed) -> Source``. Its pieces, one after the other, are its
-    ``timeline``.
+    A protocol that can draw so has a method ``stream(environment, stop, seed) -> Source``. Its pieces, one after the other, are
+    its ``timeline``.
     """
 
     @property
@@ -433,22 +443,22 @@ def _before_failure(build: Callable[[float], S], horizon_s: float, gradients: in
         return taken, found
 
 
-def until(stop: Stop, network: Network, build: Callable[[float], S]) -> S:
+def until(stop: Stop, environment: Environment, build: Callable[[float], S]) -> S:
     """The events up to the stop: by time at once, by number of gradients from ever longer horizons.
 
     Args:
         stop: when.
-        network: how many gradients to expect.
+        environment: how many gradients to expect.
         build: ``build(horizon_s)``; a longer horizon only appends events.
 
     Raises:
         InvalidInput: the workers take no gradient, or stop taking any.
         RunFailed: workers wait for ever before the stop.
     """
-    if isinstance(stop, Time):
+    if isinstance(stop, StopAtTime):
         return build(float(stop.time_s))
-    faults, n = network.cluster_or_default.faults, network.topology.n
-    rate = network.gradients_per_s * n
+    faults, n = environment.cluster_or_default.faults, environment.topology.n
+    rate = environment.gradients_per_s * n
     if rate <= 0:
         raise InvalidInput("stop.gradients", stop.gradients, "a stop by time where workers take no gradients")
     all_down_s = faults.all_down_s(n).tolist()

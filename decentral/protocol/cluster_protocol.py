@@ -14,7 +14,7 @@ import numpy as np
 
 from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import ProtocolError
-from decentral.protocol.base import Demand, Network, Stop, kind_of, until
+from decentral.protocol.base import Environment, Requirements, Stop, kind_of, until
 from decentral.protocol.service import gradient_rate
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import check_draws, to_ns
@@ -37,37 +37,40 @@ class ClusterProtocol:
     traces and stops by gradient count from it.
 
     Attributes:
-        meets: The communication pattern that the protocol offers to algorithms, a key of
-            :data:`~decentral.protocol.MEETINGS`.
+        pattern: The communication pattern that the protocol offers to algorithms, a key of
+            :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
         waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
-        serves_units: Whether gradients can queue for the optical units of a topology.
+        serves_optical_units: Whether gradients can queue for the optical units of a topology.
     """
 
-    meets: ClassVar[str] = "push"
+    pattern: ClassVar[str] = "push"
     waits: ClassVar[bool] = False
-    serves_units: ClassVar[bool] = False
+    serves_optical_units: ClassVar[bool] = False
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """Return the rates of a run, assuming that workers never wait for messages and discard no gradient.
 
         Raises:
             InvalidInput: The algorithm does not support this protocol's communication pattern.
         """
         name, cluster = kind_of(type(self).__name__), Cluster() if cluster is None else cluster
-        demand.choose(name, (self.meets,))
-        demand.check_sum(cluster, name if self.meets == "push" else "")
-        rate = gradient_rate(topology, demand.service, cluster)
-        return Network(topology, rate, 1 / rate, demand, cluster)
+        requirements.choose(name, (self.pattern,))
+        requirements.check_sum(cluster, name if self.pattern == "push" else "")
+        rate = gradient_rate(topology, requirements.service, cluster)
+        return Environment(topology, rate, 1 / rate, requirements, cluster)
 
     def run(
-        self, network: Network, seed: int, horizon_s: float, events: int
+        self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
         """Simulate one run up to a horizon.
 
         Args:
-            network: Topology, cluster and the algorithm's requirements.
+            environment: Topology, cluster and the algorithm's requirements.
             seed: Seed of all random streams.
             horizon_s: End of the run in simulated seconds. A later horizon only appends events.
             events: Approximate number of events per piece.
@@ -77,29 +80,29 @@ class ClusterProtocol:
         """
         raise NotImplementedError
 
-    def timeline(self, network: Network, stop: Stop, seed: int) -> Trace:
+    def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """Return the trace of one run up to the stop."""
-        return self._source(network, stop, seed, keeps=True).whole()
+        return self._source(environment, stop, seed, keeps=True).whole()
 
-    def stream(self, network: Network, stop: Stop, seed: int) -> Pieces:
+    def stream(self, environment: Environment, stop: Stop, seed: int) -> Pieces:
         """Return the same events as :meth:`timeline`, as a source that generates them piece by piece.
 
         A stop by gradient count needs one extra simulation to find the last event.
         """
-        return self._source(network, stop, seed, keeps=False)
+        return self._source(environment, stop, seed, keeps=False)
 
-    def _source(self, network: Network, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
-        source = Pieces(partial(self.run, network, int(seed)), int(seed), keeps)
+    def _source(self, environment: Environment, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
+        source = Pieces(partial(self.run, environment, int(seed)), int(seed), keeps)
 
         def up_to(horizon_s: float) -> Pieces:
             if keeps and not self.waits:
-                n = network.topology.n
-                all_down_s = network.cluster_or_default.faults.all_down_s(n).clip(max=horizon_s)
-                draws = (horizon_s - np.diff(all_down_s).sum()) * network.gradients_per_s * n
+                n = environment.topology.n
+                all_down_s = environment.cluster_or_default.faults.all_down_s(n).clip(max=horizon_s)
+                draws = (horizon_s - np.diff(all_down_s).sum()) * environment.gradients_per_s * n
                 check_draws("stop", stop, draws, "Or do not keep the events: record.trace = false.")
             return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
 
-        return until(stop, network, up_to)
+        return until(stop, environment, up_to)
 
 
 @dataclass(frozen=True)

@@ -14,20 +14,23 @@ COLLECTIVES = ("ring", "tree")
 _CACHED_RANKS = 2**18
 """A bound on the total size of the sets of workers whose durations a :class:`Collective` remembers."""
 MEAN_LINKS: Needs = {
-    "cluster.links.jitter": ("an all-reduce takes the mean time of each step", lambda self, network: False),
+    "cluster.links.jitter": (
+        "an all-reduce takes the mean time of each step",
+        lambda self, environment: False,
+    ),
 }
 """What all-reduces do not look at."""
 ONE_COPY: Needs = {
     "cluster.faults.on_return": (
         "there is one copy of the parameters, and nothing to restore",
-        lambda self, network: False,
+        lambda self, environment: False,
     ),
 }
 """What has no meaning where workers have no parameters of their own."""
 LINKS_TIME: Needs = {
     "collective": (
         "collective_s says how long an all-reduce takes",
-        lambda self, network: self.collective_s is None,
+        lambda self, environment: self.collective_s is None,
     )
 }
 """Of a protocol that may be told the time of its all-reduces."""

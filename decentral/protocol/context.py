@@ -14,12 +14,12 @@ import numpy as np
 
 from decentral.engine.ops import DROP, RECEIVE, SEND, Op
 from decentral.errors import ProtocolError
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.faults import Partitions
-from decentral.timing.tapes import Purpose, four_uniforms
+from decentral.timing.random_streams import Purpose, four_uniforms
 from decentral.timing.transport import Link, Transport
-from decentral.topology import neighbours
+from decentral.topology import neighbors
 
 if TYPE_CHECKING:
     from decentral.protocol.node import Node, NodeProtocol
@@ -74,20 +74,20 @@ class Timer:
         self.canceled = True
 
 
-class Environment:
+class SharedContext:
     """The description of a run that all contexts of one process share."""
 
-    def __init__(self, protocol: NodeProtocol, network: Network, seed: int) -> None:
-        self.protocol, self.network, self.seed = protocol, network, seed
-        self.cluster, self.n_workers = network.cluster_or_default, network.topology.n
+    def __init__(self, protocol: NodeProtocol, environment: Environment, seed: int) -> None:
+        self.protocol, self.environment, self.seed = protocol, environment, seed
+        self.cluster, self.n_workers = environment.cluster_or_default, environment.topology.n
         self.partitions = Partitions(self.cluster.faults, self.n_workers)
-        self.places = [*range(self.n_workers), *protocol.server_places(network)]
-        self._first, self._neighbors = neighbours(network.topology)
+        self.places = [*range(self.n_workers), *protocol.server_places(environment)]
+        self._first, self._neighbors = neighbors(environment.topology)
 
     @cached_property
     def transport(self) -> Transport:
         """The protocol's links and the transmissions on them."""
-        return Transport(self.protocol.links(self.network, self.seed), self.cluster, self.seed)
+        return Transport(self.protocol.links(self.environment, self.seed), self.cluster, self.seed)
 
     def neighbors_of(self, rank: int) -> tuple[int, ...]:
         """Return the workers that a worker can send to, in ascending order. Other nodes have none."""
@@ -105,7 +105,7 @@ class Context(ABC):
     Attributes:
         rank: Number of this node. Workers are 0 to ``n_workers - 1``, and servers follow.
         n_workers: Number of workers.
-        network: Topology, cluster and the algorithm's requirements.
+        environment: Topology, cluster and the algorithm's requirements.
         is_up: False while the worker is in an outage.
         is_computing: Whether a gradient has been requested and is not finished.
         is_live: Whether this is a live run with real processes.
@@ -114,12 +114,12 @@ class Context(ABC):
     is_live: bool
     node: Node
 
-    def __init__(self, environment: Environment, rank: int) -> None:
-        self.environment, self.rank = environment, rank
-        self.protocol, self.network, self.n_workers = (
-            environment.protocol,
-            environment.network,
-            environment.n_workers,
+    def __init__(self, shared: SharedContext, rank: int) -> None:
+        self.shared, self.rank = shared, rank
+        self.protocol, self.environment, self.n_workers = (
+            shared.protocol,
+            shared.environment,
+            shared.n_workers,
         )
         self.is_up, self.is_computing = True, False
         self._computes_after_outage = False
@@ -141,12 +141,12 @@ class Context(ABC):
     @cached_property
     def neighbors(self) -> tuple[int, ...]:
         """The ranks of the workers that this worker can send to, in ascending order. It is empty for a single worker."""
-        return self.environment.neighbors_of(self.rank)
+        return self.shared.neighbors_of(self.rank)
 
     @cached_property
     def random(self) -> np.random.Generator:
         """This node's random stream. It depends only on the run's seed and the rank, so runs are reproducible."""
-        key = self.environment.seed | int(Purpose.NODE) << 64
+        key = self.shared.seed | int(Purpose.NODE) << 64
         return np.random.Generator(np.random.Philox(key=key, counter=(self.rank + 1) << 64))
 
     @abstractmethod
@@ -205,7 +205,7 @@ class Context(ABC):
             ProtocolError: The message has no model, or it was applied or discarded before.
         """
         self._close(message, "discard")
-        if self.network.demand.returns_lost:
+        if self.environment.requirements.returns_lost:
             self.return_to_sender(message)
         else:
             self.execute(DROP, self.rank, message.slot, took_ns=self.now_ns - message.sent_ns)
@@ -267,7 +267,7 @@ class Context(ABC):
             return self._links[to]
         except (KeyError, TypeError):
             is_rank = isinstance(to, int | np.integer) and 0 <= to < 2**31
-            link = self.environment.transport.open(self.rank, int(to)) if is_rank else None
+            link = self.shared.transport.open(self.rank, int(to)) if is_rank else None
         if link is None:
             shown = ", ".join(map(str, self.neighbors[:10])) + ", ..." * (len(self.neighbors) > 10)
             raise ProtocolError(f"There is no link to {to!r}. The neighbors are: {shown or 'none'}.")
@@ -276,16 +276,16 @@ class Context(ABC):
 
     def healed_ns(self, first: int, second: int) -> int:
         """Return the first time, from now on, at which no partition separates two nodes."""
-        places = self.environment.places
-        return self.environment.partitions.healed_ns(self.now_ns, places[first], places[second])
+        places = self.shared.places
+        return self.shared.partitions.healed_ns(self.now_ns, places[first], places[second])
 
     def can_reach(self, to: int) -> bool:
         """Return whether this node and another one are on the same side of every partition now."""
-        return not self.environment.partitions.intervals or self.healed_ns(self.rank, to) == self.now_ns
+        return not self.shared.partitions.intervals or self.healed_ns(self.rank, to) == self.now_ns
 
     def uniforms(self, purpose: Purpose) -> Iterator[float]:
         """Return this worker's stream of uniform draws on [0, 1) for one of the package's purposes."""
-        stream = self.environment.seed, int(purpose), self.rank, self.rank
+        stream = self.shared.seed, int(purpose), self.rank, self.rank
         return itertools.chain.from_iterable(map(partial(four_uniforms, *stream), itertools.count()))
 
     def push(self, link: Link, slot: Slot, tag: Any) -> Message:

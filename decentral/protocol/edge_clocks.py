@@ -15,7 +15,7 @@ import numpy as np
 
 from decentral.engine.ops import EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT_COMMIT, GRADIENT_START, Op
 from decentral.engine.trace import Trace
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.context import Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
@@ -34,7 +34,7 @@ class ClockedWorker(ExchangeWorker):
     def on_start(self) -> None:
         """Start the first gradient, unless the protocol is gossip alone."""
         self.announce()
-        if self.ctx.network.gradients_per_s:
+        if self.ctx.environment.gradients_per_s:
             self.ctx.compute()
 
     def on_crash(self) -> None:
@@ -56,15 +56,17 @@ class EdgeClocks(ExchangeCoordinator):
         self._first = list(itertools.islice(self._ticks, 1))
 
     def _all_ticks(self) -> Iterator[tuple[int, list[int]]]:
-        network = self.ctx.network
-        topology = network.undirected
+        environment = self.ctx.environment
+        topology = environment.undirected
         if topology.n == 1:
             return
         clocks, count = (
-            self.protocol.edge_clocks(network, self.ctx.environment.seed),
+            self.protocol.edge_clocks(environment, self.ctx.shared.seed),
             max(_BLOCK_TICKS, topology.n),
         )
-        span_ns = _span_ns(max(count, len(topology.edges) // 4), topology.total_rate / network.time_unit_s)
+        span_ns = _span_ns(
+            max(count, len(topology.edges) // 4), topology.total_rate / environment.time_unit_s
+        )
         for border_ns in _borders(span_ns, LONGEST_NS):
             ticks_ns, edge = _in_order(*clocks.until(border_ns, count))
             yield from zip(ticks_ns.tolist(), topology.edges[edge].tolist(), strict=True)
@@ -76,30 +78,30 @@ class EdgeClocks(ExchangeCoordinator):
 
     def _tick(self, ends: list[int]) -> None:
         ctx, (low, high) = self.ctx, ends
-        is_separated = ctx.environment.partitions.intervals and ctx.healed_ns(low, high) > ctx.now_ns
+        is_separated = ctx.shared.partitions.intervals and ctx.healed_ns(low, high) > ctx.now_ns
         if self.is_up[low] and self.is_up[high] and not is_separated:
             self.pair(low, high)
         if (following := next(self._ticks, None)) is not None:
             ctx.call_at(following[0], self._tick, following[1])
 
 
-def fixed_delays_ns(network: Network, seed: int) -> np.ndarray | None:
+def fixed_delays_ns(environment: Environment, seed: int) -> np.ndarray | None:
     """Return the delays of every edge's messages to its lower and its higher end, int64 of shape ``(edges, 2)``.
 
     Returns:
         None if a message or a gradient can queue or fail, so that the run needs the event loop.
     """
-    cluster, topology = network.cluster_or_default, network.undirected
-    if cluster.faults != Faults() or network.demand.service is not None:
+    cluster, topology = environment.cluster_or_default, environment.undirected
+    if cluster.faults != Faults() or environment.requirements.service is not None:
         return None
     if cluster.links == Links():
         return np.broadcast_to(np.int64(0), topology.edges.shape)
-    table = EdgeLinks(cluster.links, topology, network.demand.message_bytes, seed).table
+    table = EdgeLinks(cluster.links, topology, environment.requirements.message_bytes, seed).table
     return None if table.transmission_ns.any() else table.latency_ns.reshape(2, -1)[::-1].T.copy()
 
 
 def independent_pieces(
-    network: Network,
+    environment: Environment,
     seed: int,
     clocks: Any,
     delays_ns: np.ndarray,
@@ -110,7 +112,7 @@ def independent_pieces(
     """Yield the trace that the event loop would produce, for a run in which nothing can queue or fail.
 
     Args:
-        network: Topology, cluster and edge rates.
+        environment: Topology, cluster and edge rates.
         seed: Seed of the compute times.
         clocks: The edge clocks, which are read like :class:`~decentral.timing.PoissonClocks`.
         delays_ns: The result of :func:`fixed_delays_ns`.
@@ -118,13 +120,13 @@ def independent_pieces(
         horizon_s: End of the run.
         events: Approximate number of events per piece.
     """
-    topology, horizon_ns = network.undirected, horizon_of(horizon_s)
+    topology, horizon_ns = environment.undirected, horizon_of(horizon_s)
     gradients, exchanges = (
-        _Gradients(network, seed, ops, horizon_s),
+        _Gradients(environment, seed, ops, horizon_s),
         _Exchanges(topology.edges, delays_ns, ops),
     )
-    ticks_per_s = topology.total_rate / network.time_unit_s
-    events_per_s = 2 * topology.n * network.gradients_per_s + 3 * ticks_per_s
+    ticks_per_s = topology.total_rate / environment.time_unit_s
+    events_per_s = 2 * topology.n * environment.gradients_per_s + 3 * ticks_per_s
     # Every piece reads every clock, so pieces must not be much smaller than the graph.
     span_ns = _span_ns(max(events, topology.n + len(topology.edges)), events_per_s)
     for border_ns in _borders(span_ns, horizon_ns):
@@ -173,12 +175,12 @@ def _in_order(time_ns: np.ndarray, owner: np.ndarray) -> tuple[np.ndarray, np.nd
 class _Gradients:
     """The gradients of workers that compute back to back."""
 
-    def __init__(self, network: Network, seed: int, ops: tuple[Op, ...], horizon_s: float) -> None:
-        n, cluster = network.topology.n, network.cluster_or_default
+    def __init__(self, environment: Environment, seed: int, ops: tuple[Op, ...], horizon_s: float) -> None:
+        n, cluster = environment.topology.n, environment.cluster_or_default
         self._compute, self._seed, self._n, self._horizon_s = cluster.compute, seed, n, horizon_s
         self._speeds = cluster.speed_of(n, seed)
         self._start, self._commit = ops.index(GRADIENT_START), ops.index(GRADIENT_COMMIT)
-        self._workers = np.arange(n if network.gradients_per_s else 0)
+        self._workers = np.arange(n if environment.gradients_per_s else 0)
         self._drawn, self._drawn_until_ns = np.zeros((2, len(self._workers)), np.int64)
         self._open_slot, self._started = self._workers.copy(), 0
         self._pending = [np.zeros(0, np.int64)] * 3

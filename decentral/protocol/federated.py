@@ -26,7 +26,7 @@ from decentral.engine.ops import (
     Op,
 )
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.server import server_place, star_links
@@ -51,7 +51,7 @@ class Endpoint(Node):
 
     def place_of(self, rank: int) -> int:
         """Return the worker to which the trace attributes a client's events."""
-        return self.ctx.environment.places[rank]
+        return self.ctx.shared.places[rank]
 
     def send_reliably(self, to: int, slot: Slot | None, client: int) -> None:
         """Send the content of a slot as soon as no partition is in the way."""
@@ -111,7 +111,7 @@ class Client(Endpoint):
         """Apply the server's reply by ``op``."""
         self.record(op, self.ctx.now_ns - message.tag[1])
         self.slot = None
-        if self.ctx.network.demand.restarts:
+        if self.ctx.environment.requirements.restarts:
             self.done = 0
 
 
@@ -278,16 +278,16 @@ class Federated(NodeProtocol):
     needs: ClassVar[Needs] = {
         "cluster.faults.on_return": (
             "a worker goes on with the parameters that it had",
-            lambda self, network: False,
+            lambda self, environment: False,
         ),
-        "steps": ("workers are equally fast", lambda self, network: network.cluster.unequal),
+        "steps": ("workers are equally fast", lambda self, environment: environment.cluster.unequal),
         "overlap": (
             "messages take no time",
-            lambda self, network: not self._is_instant(network, 0),
+            lambda self, environment: not self._is_instant(environment, 0),
         ),
-        "region_steps": ("it needs regions", lambda self, network: self.regions > 1),
+        "region_steps": ("it needs regions", lambda self, environment: self.regions > 1),
     }
-    meets: ClassVar = "sync"
+    pattern: ClassVar = "sync"
     local_steps: int | None = None
     steps: str = "equal"
     overlap: bool = False
@@ -311,43 +311,50 @@ class Federated(NodeProtocol):
     def _holds(self) -> bool:
         return self.quorum > 1 or self.grace_s > 0
 
-    def _steps(self, demand: Demand) -> int:
-        return demand.local_steps if self.local_steps is None else self.local_steps
+    def _steps(self, requirements: Requirements) -> int:
+        return requirements.local_steps if self.local_steps is None else self.local_steps
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """Return the rates of a run, after checking that the regions and the quorum suit the topology and the algorithm."""
         check_integer("protocol.regions", self.regions, 1, topology.n)
         check_integer("protocol.quorum", self.quorum, 1, topology.n)
-        network = super().network(topology, demand, cluster)
-        if self.regions > 1 and demand.one_server:
+        environment = super().environment(topology, requirements, cluster)
+        if self.regions > 1 and requirements.one_server:
             raise InvalidInput("protocol.regions", self.regions, "1: this algorithm has one server")
-        if self._holds and "quorum" not in demand.meetings:
+        if self._holds and "quorum" not in requirements.patterns:
             got = f"quorum = {self.quorum}, grace_s = {self.grace_s:g}"
             raise InvalidInput("protocol", got, "neither: this algorithm's server answers at once")
-        return network
+        return environment
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """A start and a commit; a message that is sent, answered, and whose answer is taken."""
-        return 2 + 2 * (network.demand.service is not None) + (3 + self._holds) / self._steps(network.demand)
+        return (
+            2
+            + 2 * (environment.requirements.service is not None)
+            + (3 + self._holds) / self._steps(environment.requirements)
+        )
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of local gradients and of messages to and from servers."""
         return (*_OPS, COLLECT, RESPOND) if self._holds else _OPS
 
-    def banks(self, network: Network) -> tuple[tuple[str, int], ...]:
+    def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
         """Return the number of servers, if there are several."""
         return (("server", self.regions + 1),) if self.regions > 1 else ()
 
-    def _region_of(self, network: Network) -> np.ndarray:
+    def _region_of(self, environment: Environment) -> np.ndarray:
         """Return each worker's server, where 0 is the global one and regions count from 1.
 
         Raises:
             InvalidInput: The regions cannot be made of whole sites, nor of equally many parts of each site.
         """
-        n, regions = network.topology.n, self.regions
-        sites = network.cluster_or_default.links.site_of(np.arange(n))
+        n, regions = environment.topology.n, self.regions
+        sites = environment.cluster_or_default.links.site_of(np.arange(n))
         _, site, sizes = np.unique(sites, return_inverse=True, return_counts=True)
         if regions <= len(sizes):
             return site * regions // len(sizes) + (regions > 1)
@@ -362,33 +369,44 @@ class Federated(NodeProtocol):
         position = np.argsort(np.argsort(site, kind="stable")) - (np.cumsum(sizes) - sizes)[site]
         return site * parts + position * parts // sizes[site] + 1
 
-    def server_places(self, network: Network) -> Sequence[int]:
+    def server_places(self, environment: Environment) -> Sequence[int]:
         """Return the places of the global server, whose rank is n, and of the regional servers, which follow."""
-        first_workers = np.unique(self._region_of(network), return_index=True)[1].tolist()
-        return [server_place(network), *(first_workers if self.regions > 1 else ())]
+        first_workers = np.unique(self._region_of(environment), return_index=True)[1].tolist()
+        return [server_place(environment), *(first_workers if self.regions > 1 else ())]
 
-    def links(self, network: Network, seed: int) -> LinkTable:
+    def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links between each worker or regional server and the server above it."""
-        n, demand, places = network.topology.n, network.demand, self.server_places(network)
+        n, requirements, places = (
+            environment.topology.n,
+            environment.requirements,
+            self.server_places(environment),
+        )
         clients = [*range(n), *range(n + 1, n + len(places))]
-        servers = [*(n + self._region_of(network)).tolist(), *[n] * (len(places) - 1)]
-        return star_links(network, clients, servers, places, (demand.message_bytes, demand.reply_bytes), seed)
+        servers = [*(n + self._region_of(environment)).tolist(), *[n] * (len(places) - 1)]
+        return star_links(
+            environment,
+            clients,
+            servers,
+            places,
+            (requirements.message_bytes, requirements.reply_bytes),
+            seed,
+        )
 
-    def _is_instant(self, network: Network, seed: int) -> bool:
+    def _is_instant(self, environment: Environment, seed: int) -> bool:
         """Return whether every message gets its reply at the instant at which it is sent."""
-        links, faults = self.links(network, seed), network.cluster_or_default.faults
+        links, faults = self.links(environment, seed), environment.cluster_or_default.faults
         delayed = (
             links.latency_ns.any() or links.transmission_ns.any() or faults.mean_loss or faults.partitions
         )
         return not (delayed or self._holds)
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers, the global server and the regional servers."""
-        n = network.topology.n
-        speeds, region = network.cluster_or_default.speed_of(n, seed), self._region_of(network)
+        n = environment.topology.n
+        speeds, region = environment.cluster_or_default.speed_of(n, seed), self._region_of(environment)
         shares = speeds / speeds.max() if self.steps == "speed" else np.ones(n)
-        steps = np.maximum(np.floor(self._steps(network.demand) * shares + 1e-9), 1)
-        instant = self.regions == 1 and self._is_instant(network, seed)
+        steps = np.maximum(np.floor(self._steps(environment.requirements) * shares + 1e-9), 1)
+        instant = self.regions == 1 and self._is_instant(environment, seed)
         nodes: dict[int, Callable[[Context], Node]] = {
             worker: partial(
                 FederatedWorker, server=n + int(region[worker]), steps=int(steps[worker]), instant=instant

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from decentral.errors import InvalidInput, check_number, suggest
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
@@ -27,7 +27,7 @@ class MailboxWorker(Node):
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
         self.rate = self.protocol.messages_per_gradient if ctx.neighbors else 0.0
-        self.tag = "request" if self.protocol.replies(ctx.network.demand) else None
+        self.tag = "request" if self.protocol.replies(ctx.environment.requirements) else None
         self.gradients = 0
         self.peers = self._peers()
 
@@ -99,38 +99,41 @@ class Mailbox(NodeProtocol):
         if self.reply is not None and not isinstance(self.reply, bool):
             raise InvalidInput("protocol.reply", self.reply, "true, false or none")
 
-    def replies(self, demand: Demand) -> bool:
+    def replies(self, requirements: Requirements) -> bool:
         """Return whether messages get a reply under an algorithm with these requirements."""
-        return demand.reply if self.reply is None else self.reply
+        return requirements.reply if self.reply is None else self.reply
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """The topology, where it is undirected with rates: a message is half an exchange, a message with its reply a whole one.
 
         Raises:
             InvalidInput: the algorithm cannot meet by pushing, or there is no way back for replies.
         """
-        demand.choose("mailbox", ("push",))
+        requirements.choose("mailbox", ("push",))
         cluster = cluster or Cluster()
-        demand.check_sum(cluster, "mailbox")
-        rate = gradient_rate(topology, demand.service, cluster)
+        requirements.check_sum(cluster, "mailbox")
+        rate = gradient_rate(topology, requirements.service, cluster)
         clocked: Any = topology
         if isinstance(topology, Topology):
             sends = 1 / np.maximum(topology.degrees, 1)  # one worker has none
             used = topology.edge_rates > 0
             rates = np.where(used, sends[topology.edges[:, 0]] + sends[topology.edges[:, 1]], 0.0)
-            exchanges = self.messages_per_gradient / 2 * (1 + self.replies(demand))
+            exchanges = self.messages_per_gradient / 2 * (1 + self.replies(requirements))
             clocked = topology.with_edge_rates(rates).with_total_rate(exchanges * topology.n)
-        elif self.replies(demand):
+        elif self.replies(requirements):
             arcs = {tuple(arc) for arc in topology.arcs.tolist()}
             for i, j in topology.arcs.tolist():
                 if (j, i) not in arcs:
                     advice = "Take an undirected topology, or reply = false."
                     raise InvalidInput("topology", f"{i} sends to {j}", "a way back for replies", advice)
-        return Network(clocked, rate, 1 / rate, demand, cluster)
+        return Environment(clocked, rate, 1 / rate, requirements, cluster)
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """A start and a commit; a send and a receive for each message; where a unit is asked request and service."""
-        asks = network.demand.service is not None
-        return 2 + 2 * asks + 2 * self.messages_per_gradient * (1 + self.replies(network.demand))
+        asks = environment.requirements.service is not None
+        return 2 + 2 * asks + 2 * self.messages_per_gradient * (1 + self.replies(environment.requirements))

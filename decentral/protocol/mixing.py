@@ -14,8 +14,8 @@ from decentral.protocol.round_log import RoundLog
 from decentral.protocol.synchronous import NEVER, SynchronousRun
 from decentral.timing import Cluster, Purpose
 from decentral.timing.compute import LONGEST_NS
+from decentral.timing.random_streams import uniform_runs
 from decentral.timing.sharing import NO_RESOURCE, finish_times_ns
-from decentral.timing.tapes import uniform_runs
 from decentral.timing.transport import LinkTable
 from decentral.topology import Schedule
 

@@ -23,7 +23,7 @@ from decentral.engine.ops import (
 )
 from decentral.engine.trace import Trace
 from decentral.errors import ProtocolError, RunFailed
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.context import Context, Message
 from decentral.protocol.simulator import Simulator
@@ -157,7 +157,7 @@ class NodeProtocol(ClusterProtocol):
         ...             self.ctx.set_timer(self.protocol.period_s)
     """
 
-    serves_units: ClassVar[bool] = True
+    serves_optical_units: ClassVar[bool] = True
     runs_live: ClassVar[bool] = True
     Worker: ClassVar[type[Node]]
 
@@ -169,9 +169,12 @@ class NodeProtocol(ClusterProtocol):
                     "Move it into the nested class Worker(decentral.Node)."
                 )
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """Return the rates of a run. How often the nodes use each edge is unknown unless a subclass declares it here.
 
         Raises:
@@ -186,11 +189,11 @@ class NodeProtocol(ClusterProtocol):
                         f"{kind.__name__} redefines the setting {name}, which has no effect without the decorator "
                         "@dataclasses.dataclass(frozen=True) on that class."
                     )
-        network = super().network(topology, demand, cluster)
-        has_server = len(self.server_places(network)) > 0
-        return dataclasses.replace(network, rates_are_known=self.meets != "push", has_server=has_server)
+        environment = super().environment(topology, requirements, cluster)
+        has_server = len(self.server_places(environment)) > 0
+        return dataclasses.replace(environment, rates_are_known=self.pattern != "push", has_server=has_server)
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return, for each rank, a function that creates the node from its context.
 
         Raises:
@@ -202,32 +205,32 @@ class NodeProtocol(ClusterProtocol):
                 f"{type(self).__name__} does not define its workers. "
                 "Add a nested class with the handlers: class Worker(decentral.Node)."
             )
-        return dict.fromkeys(range(network.topology.n), worker)
+        return dict.fromkeys(range(environment.topology.n), worker)
 
-    def server_places(self, network: Network) -> Sequence[int]:
+    def server_places(self, environment: Environment) -> Sequence[int]:
         """Return, for each of the ranks from ``n`` on, the worker whose side of a partition that server is on."""
         return ()
 
-    def links(self, network: Network, seed: int) -> LinkTable:
+    def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links between the nodes. By default they are the edges of the topology."""
-        cluster, size = network.cluster_or_default, network.demand.message_bytes
-        return LinkTable.of_graph(cluster.links, network.topology, size, seed)
+        cluster, size = environment.cluster_or_default, environment.requirements.message_bytes
+        return LinkTable.of_graph(cluster.links, environment.topology, size, seed)
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of the trace, without those of optical units."""
         return PUSH_OPS
 
-    def unrecorded_ops(self, network: Network) -> tuple[Op, ...]:
+    def unrecorded_ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops that nodes execute but that the trace omits, because another event includes their effect."""
         return ()
 
-    def banks(self, network: Network) -> tuple[tuple[str, int], ...]:
+    def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
         """Return the trace's banks of state besides the workers and one server, as in :attr:`Trace.banks <decentral.Trace>`."""
         return ()
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of events per gradient, which is used to estimate memory."""
-        return 4.0 + 2 * (network.demand.service is not None)
+        return 4.0 + 2 * (environment.requirements.service is not None)
 
     def diagnose(self, run: Simulator) -> str | None:
         """Inspect a simulation that has reached its end, and return the text of a warning or None.
@@ -256,7 +259,7 @@ class NodeProtocol(ClusterProtocol):
         return None
 
     def run(
-        self, network: Network, seed: int, horizon_s: float, events: int
+        self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
         """Simulate one run up to a horizon, see :meth:`ClusterProtocol.run`.
 
@@ -264,7 +267,7 @@ class NodeProtocol(ClusterProtocol):
             ProtocolError: A handler raised an exception or misused its context.
             RunFailed: The nodes wait for each other forever.
         """
-        simulator = Simulator(self, network, seed, horizon_s)
+        simulator = Simulator(self, environment, seed, horizon_s)
         try:
             yield from simulator.run(events)
         except Exception as error:

@@ -13,7 +13,7 @@ from decentral.engine.groups import Groups
 from decentral.engine.ops import LOAD, REDUCE
 from decentral.engine.trace import Replica, Trace
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer
-from decentral.protocol.base import Gradients, Network, Stop
+from decentral.protocol.base import Environment, Stop, StopAtGradients
 from decentral.protocol.cluster_protocol import ClusterProtocol, Pieces
 from decentral.protocol.collectives import (
     COLLECTIVES,
@@ -71,7 +71,7 @@ class Overlapped(ClusterProtocol):
     """
 
     needs: ClassVar[Needs] = {**MEAN_LINKS, **ONE_COPY, **LINKS_TIME}
-    meets: ClassVar = "batches"
+    pattern: ClassVar = "batches"
     waits: ClassVar = True
     group: int = 1
     warm_up: int = 0
@@ -85,44 +85,51 @@ class Overlapped(ClusterProtocol):
         check_choice("protocol.collective", self.collective, COLLECTIVES)
         check_times(self.collective_s, self.optimizer_s)
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """Return an upper bound on the events per gradient: a ``load`` and a ``reduce`` for one group of every worker."""
-        return 2 / (network.topology.n * self.group)
+        return 2 / (environment.topology.n * self.group)
 
-    def _source(self, network: Network, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
+    def _source(self, environment: Environment, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
         """Return the source of all events up to the stop.
 
         Raises:
             InvalidInput: The run would stop before every worker has contributed one gradient.
         """
-        n = network.topology.n
-        if isinstance(stop, Gradients) and stop.gradients < n:
+        n = environment.topology.n
+        if isinstance(stop, StopAtGradients) and stop.gradients < n:
             raise InvalidInput(
                 "stop.gradients", stop.gradients, f"at least {n}, the number of workers",
                 "Each gives a micro-batch to the first collective.",
             )  # fmt: skip
-        return super()._source(network, stop, seed, keeps=keeps)
+        return super()._source(environment, stop, seed, keeps=keeps)
 
-    def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:
+    def run(
+        self, environment: Environment, seed: int, horizon_s: float, events: int
+    ) -> Generator[Trace, None, None]:
         """Simulate one run, see :meth:`ClusterProtocol.run <decentral.protocol.cluster_protocol.ClusterProtocol.run>`.
 
         Raises:
             RunFailed: An all-reduce waits for a partition that never ends.
         """
-        return _OverlappedRun(self, network, seed, horizon_s, events).pieces()
+        return _OverlappedRun(self, environment, seed, horizon_s, events).pieces()
 
 
 class _OverlappedRun(SynchronousRun):
     """One run of :class:`Overlapped`."""
 
     def __init__(
-        self, protocol: Overlapped, network: Network, seed: int, horizon_s: float, events: int
+        self, protocol: Overlapped, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> None:
-        super().__init__(network, seed, horizon_s, (LOAD, REDUCE), events)
+        super().__init__(environment, seed, horizon_s, (LOAD, REDUCE), events)
         self.group, self.warm_up = protocol.group, protocol.warm_up
-        self.optimizer_ns = round((protocol.optimizer_s + network.demand.optimizer_s) * 1e9)
+        self.optimizer_ns = round((protocol.optimizer_s + environment.requirements.optimizer_s) * 1e9)
         self.collective = Collective(
-            self.cluster, self.n, protocol.collective, network.demand.model_bytes, seed, protocol.collective_s
+            self.cluster,
+            self.n,
+            protocol.collective,
+            environment.requirements.model_bytes,
+            seed,
+            protocol.collective_s,
         )
 
     def rounds(self) -> Iterator[int]:

@@ -15,7 +15,7 @@ import numpy as np
 from decentral.cost.pipeline import dfa_times
 from decentral.engine.ops import Op, StageShape, feedback_ops, pipeline_ops
 from decentral.errors import InvalidInput, check_choice, check_integer, check_number
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.context import Context
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
@@ -80,7 +80,7 @@ class Pipeline(NodeProtocol):
       batches.
 
     A forward pass counts its message at its start. Each link transmits its messages in order, and concurrent messages
-    share links and NICs max-min fairly. Their sizes are the demand's ``token_bytes``, or ``message_bytes`` if it has none.
+    share links and NICs max-min fairly. Their sizes are the demand's ``activation_bytes``, or ``message_bytes`` if it has none.
 
     Gossip: a stage meets the same stage of other pipelines, where the topology joins the two workers. Exchanges are
     *atomic*, at the end of a pass, and take no time; the sum of what the algorithm conserves is conserved.
@@ -108,7 +108,7 @@ class Pipeline(NodeProtocol):
             its rate (``decentral.cost.optical``). 0: none.
 
     Raises:
-        InvalidInput: from ``network``: the number of workers is no multiple of the stages, an edge between two stages is
+        InvalidInput: from ``environment``: the number of workers is no multiple of the stages, an edge between two stages is
             missing, or something goes wrong in the cluster (a pipeline stops for good where one stage does).
 
     References:
@@ -116,7 +116,7 @@ class Pipeline(NodeProtocol):
         Narayanan et al.: PipeDream (SOSP 2019), the last two recalled.
     """
 
-    serves_units: ClassVar = False
+    serves_optical_units: ClassVar = False
     runs_live: ClassVar = False
     schedule: str = "petra"
     window: int | str | None = None
@@ -172,10 +172,10 @@ class Pipeline(NodeProtocol):
         turn = self.forward + backward if self.turn is None else self.turn
         return self.forward, backward + (again if self.reconstruct is None else self.reconstruct), turn
 
-    def _charged(self, demand: Demand) -> tuple[float, float, float]:
+    def _charged(self, requirements: Requirements) -> tuple[float, float, float]:
         """:attr:`costs`, and the stage's own learned optimizer: a gradient by backpropagation takes three forward passes."""
         forward, backward, turn = self.costs
-        own = 3 * self.forward * demand.optimizer_share
+        own = 3 * self.forward * requirements.optimizer_share
         return forward, backward + own, turn + own
 
     @property
@@ -192,14 +192,14 @@ class Pipeline(NodeProtocol):
             return 1
         return stages + 1 if self._dfa else 2 * stages - 1
 
-    def batches_per_unit(self, stages: int, demand: Demand = Demand()) -> float:  # noqa: B008  frozen
+    def batches_per_unit(self, stages: int, requirements: Requirements = Requirements()) -> float:  # noqa: B008  frozen
         """Batches of a pipeline in a compute time, in the long run: equal stages, constant times, instant messages.
 
         Where two streams do not wait for each other it is the least of one by the longest pass and a window by a batch's
         way up and down; a flush takes a batch's way and the longest pass for each further batch. Of ``dfa``
         :func:`decentral.cost.pipeline.dfa_times` says it.
         """
-        forward, backward, turn = self._charged(demand)
+        forward, backward, turn = self._charged(requirements)
         if self._dfa:
             streams = 2 if self._two_streams else 1
             longest = max(forward, backward) if streams == 2 else forward + backward
@@ -213,9 +213,12 @@ class Pipeline(NodeProtocol):
             return self.micro_batches / (way + (self.micro_batches - 1) * longest)
         return min(1 / longest, self._window(stages) / way)
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """The clocks: batches of all pipelines per worker, as :meth:`batches_per_unit`; slower stages make it fewer.
 
         A time unit is the mean time between two batches, per worker.
@@ -224,14 +227,14 @@ class Pipeline(NodeProtocol):
             InvalidInput: see the class; the algorithm's model is no pipeline; its stages do not fit each other.
         """
         if self._dfa:
-            demand.choose("pipeline, schedule dfa", ("feedback",))
+            requirements.choose("pipeline, schedule dfa", ("feedback",))
         else:
-            demand.choose("pipeline", ("stages",))
-        check_stages(demand.stages)
-        stages, n = len(demand.stages), topology.n
-        if self.micro_batches not in (None, demand.local_steps):
+            requirements.choose("pipeline", ("stages",))
+        check_stages(requirements.stages)
+        stages, n = len(requirements.stages), topology.n
+        if self.micro_batches not in (None, requirements.local_steps):
             raise InvalidInput(
-                "protocol.micro_batches", self.micro_batches, f"{demand.local_steps}, the algorithm's batches to an update",
+                "protocol.micro_batches", self.micro_batches, f"{requirements.local_steps}, the algorithm's batches to an update",
                 "A flush is one update: set the algorithm's accumulate to as many.",
             )  # fmt: skip
         if not isinstance(topology, Topology):
@@ -258,54 +261,56 @@ class Pipeline(NodeProtocol):
         if cluster.faults != Faults():
             advice = "A batch that is lost stops its pipeline for good."
             raise InvalidInput("cluster.faults", cluster.faults, "none with protocol pipeline", advice)
-        batches_per_s = self.batches_per_unit(stages, demand) * cluster.gradient_rate(n)
+        batches_per_s = self.batches_per_unit(stages, requirements) * cluster.gradient_rate(n)
         if self.feedback_s:
             batches_per_s = min(batches_per_s, 1 / self.feedback_s)
         rate = batches_per_s / stages
         # When updates are due decides nothing here: algorithms that differ in it share their events.
-        return Network(topology, rate, 1 / rate, dataclasses.replace(demand, local_steps=1), cluster)
+        return Environment(
+            topology, rate, 1 / rate, dataclasses.replace(requirements, local_steps=1), cluster
+        )
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """A pass up and down through all stages, and gossip."""
-        stages = len(network.demand.stages)
+        stages = len(environment.requirements.stages)
         gossip = stages / self.gossip_every if self.gossip_every else 0
         return 2 * stages + (1 if self._dfa else -1) + gossip
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of each kind of stage."""
-        return (feedback_ops if self._dfa else pipeline_ops)(network.demand.stages)
+        return (feedback_ops if self._dfa else pipeline_ops)(environment.requirements.stages)
 
-    def banks(self, network: Network) -> tuple[tuple[str, int], ...]:
+    def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
         """Return the number of stages of each kind in all pipelines together."""
-        pipelines = network.topology.n // len(network.demand.stages)
-        kinds = Counter(stage.kind for stage in network.demand.stages)
+        pipelines = environment.topology.n // len(environment.requirements.stages)
+        kinds = Counter(stage.kind for stage in environment.requirements.stages)
         return tuple((f"stage:{kind}", pipelines * count) for kind, count in kinds.items())
 
-    def links(self, network: Network, seed: int) -> LinkTable:
+    def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links that carry activations forward, followed by those that carry gradients or errors back."""
-        demand, n = network.demand, network.topology.n
-        stages = len(demand.stages)
+        requirements, n = environment.requirements, environment.topology.n
+        stages = len(requirements.stages)
         below = np.flatnonzero(np.arange(n) % stages < stages - 1)
-        sizes = np.array(demand.token_bytes or [(demand.message_bytes,) * 2] * (stages - 1), float)[
-            below % stages
-        ]
+        sizes = np.array(
+            requirements.activation_bytes or [(requirements.message_bytes,) * 2] * (stages - 1), float
+        )[below % stages]
         above = below + 1
         if self._dfa:
             above, sizes[:, 1] = (
                 below - below % stages + stages - 1,
-                demand.error_bytes or demand.message_bytes,
+                requirements.error_bytes or requirements.message_bytes,
             )
         ends = np.concatenate([below, above]), np.concatenate([below + 1, below])
-        return LinkTable.between(network.cluster_or_default.links, *ends, sizes.T.ravel(), seed)
+        return LinkTable.between(environment.cluster_or_default.links, *ends, sizes.T.ravel(), seed)
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return one node for each stage of each pipeline."""
-        n, stages = network.topology.n, len(network.demand.stages)
+        n, stages = environment.topology.n, len(environment.requirements.stages)
         limits = [self._window(stages) if self._dfa or stage == 0 else _NEVER for stage in range(stages)]
         plan = StagePlan(
-            ops={op.name: op for op in self.ops(network)},
-            compute_times=ComputeTimes(network.cluster_or_default, n, seed),
-            costs=self._charged(network.demand),
+            ops={op.name: op for op in self.ops(environment)},
+            compute_times=ComputeTimes(environment.cluster_or_default, n, seed),
+            costs=self._charged(environment.requirements),
             two_streams=self._two_streams,
             flush=self.micro_batches or _NEVER,
             fills=self.schedule == "gpipe",

@@ -17,7 +17,7 @@ import numpy as np
 from decentral.engine.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
 from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import InvalidInput, Needs, check_number, suggest
-from decentral.protocol.base import Demand, Gradients, Network, Stop, Time
+from decentral.protocol.base import Environment, Requirements, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, fixed_delays_ns, independent_pieces
@@ -44,8 +44,8 @@ class Poisson(NodeProtocol):
     cluster.
 
     *Bandwidth.* An edge ticks more slowly than requested if its links or NICs would otherwise exceed ``max_utilization``.
-    A topology with ``rates="optimal"`` is optimized again under these limits. ``result.networks[0].topology.edge_rates`` has the
-    rates that were used.
+    A topology with ``rates="optimal"`` is optimized again under these limits. ``result.environments[0].topology.edge_rates``
+    has the rates that were used.
 
     *Faults.* A tick is skipped if an end is down or a partition separates the ends. An exchange that has begun is finished
     even during an outage. If one of its messages is lost, it is canceled at both ends.
@@ -53,7 +53,7 @@ class Poisson(NodeProtocol):
     Args:
         gradients_per_s: Rate of each worker's gradient clock, or 0 for gossip without gradients. On a cluster, the compute
             model sets the rate, and only 0 and the default are allowed.
-        exchanges_per_s: Exchanges per worker and time unit, which is one second without a cluster and the mean time of a
+        exchanges_per_time_unit: Exchanges per worker and time unit, which is one second without a cluster and the mean time of a
             gradient on one. All edges together tick ``n / 2`` times as often, in proportion to the topology's edge rates. By
             default the algorithm chooses: gossip and A2CiD2 ask for 1, and DADAO for ``sqrt(2 chi_1 chi_2)`` in total.
         schedule: A key of ``SCHEDULES``, for a time-varying graph. Its graphs are used in turn, with uniform rates and the
@@ -71,15 +71,15 @@ class Poisson(NodeProtocol):
         exchanges take no time.
     """
 
-    meets: ClassVar[str] = "exchange"
+    pattern: ClassVar[str] = "exchange"
     needs: ClassVar[Needs] = {
         "max_utilization": (
             "it needs a cluster with finite bandwidth",
-            lambda self, network: network.cluster_or_default.links != Links(),
+            lambda self, environment: environment.cluster_or_default.links != Links(),
         )
     }
     gradients_per_s: float = 1.0
-    exchanges_per_s: float | None = None
+    exchanges_per_time_unit: float | None = None
     schedule: str | None = None
     switch_s: float | None = None
     rounds: int | None = None
@@ -89,8 +89,8 @@ class Poisson(NodeProtocol):
     def __post_init__(self) -> None:
         check_number("protocol.max_utilization", self.max_utilization, 0, 1, above=True, below=True)
         _check_rate("protocol.gradients_per_s", self.gradients_per_s, zero=True)
-        if self.exchanges_per_s is not None:
-            _check_rate("protocol.exchanges_per_s", self.exchanges_per_s, zero=False)
+        if self.exchanges_per_time_unit is not None:
+            _check_rate("protocol.exchanges_per_time_unit", self.exchanges_per_time_unit, zero=False)
         if self.switch_s is not None:
             _check_rate("protocol.switch_s", self.switch_s, zero=False)
         if self.schedule is not None and (
@@ -106,40 +106,47 @@ class Poisson(NodeProtocol):
                     f"protocol.{name}", getattr(self, name), f"an argument of schedule {self.schedule!r}"
                 )
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """Return the topology with the rates at which its edges tick in this run.
 
         Raises:
             InvalidInput: The algorithm does not exchange in pairs, the graph is directed, or a setting needs ideal clocks.
         """
-        meeting = demand.choose("poisson", ("exchange", "dual_exchange"))
+        meeting = requirements.choose("poisson", ("exchange", "dual_exchange"))
         if not isinstance(topology, Topology):
             raise InvalidInput("topology", topology.name, "an undirected graph", "Exchanges go both ways.")
-        per_worker = demand.exchanges_per_s if self.exchanges_per_s is None else self.exchanges_per_s
+        per_worker = (
+            requirements.exchanges_per_time_unit
+            if self.exchanges_per_time_unit is None
+            else self.exchanges_per_time_unit
+        )
         rate, unit_s = float(self.gradients_per_s), 1.0
         if cluster is not None:
-            self._check_cluster(demand, cluster, meeting)
-            unit_s = 1 / gradient_rate(topology, demand.service, cluster)
+            self._check_cluster(requirements, cluster, meeting)
+            unit_s = 1 / gradient_rate(topology, requirements.service, cluster)
             rate /= unit_s
         if meeting == "dual_exchange":
             rate = 0.0
         worst = None
         if self.schedule is not None:
             schedule = self._graphs(topology)
-            topology = dataclasses.replace(schedule.union(), units=topology.units)
+            topology = dataclasses.replace(schedule.union(), optical_units=topology.optical_units)
             each = [graph.with_total_rate(per_worker * topology.n / 2) for graph in schedule.topologies()]
             worst = max(graph.chi_1 for graph in each), max(graph.chi_2 for graph in each)
         topology = topology.with_total_rate(per_worker * topology.n / 2)
         if cluster is None:
-            return Network(topology, rate, unit_s, demand, None, worst)
-        if cluster.links != Links() and demand.message_bytes:
-            topology = self._within_capacity(topology, demand.message_bytes, cluster, unit_s)
-        return Network(topology, rate, unit_s, demand, cluster, worst, exchanges_overlap=True)
+            return Environment(topology, rate, unit_s, requirements, None, worst)
+        if cluster.links != Links() and requirements.message_bytes:
+            topology = self._within_capacity(topology, requirements.message_bytes, cluster, unit_s)
+        return Environment(topology, rate, unit_s, requirements, cluster, worst, exchanges_overlap=True)
 
-    def _check_cluster(self, demand: Demand, cluster: Cluster, meeting: str) -> None:
-        demand.check_sum(cluster)
+    def _check_cluster(self, requirements: Requirements, cluster: Cluster, meeting: str) -> None:
+        requirements.check_sum(cluster)
         if meeting == "dual_exchange":
             raise InvalidInput(
                 "cluster", "a cluster", "none with this algorithm",
@@ -169,9 +176,9 @@ class Poisson(NodeProtocol):
         rates = links.capped(requested / unit_s, self.max_utilization) * unit_s
         if topology.rates_are_optimal:
             rates = optimal_rates_within(topology.n, topology.edges, topology.total_rate, limits, rates)
-        if self.exchanges_per_s is not None and rates.sum() < 0.99 * topology.total_rate:
+        if self.exchanges_per_time_unit is not None and rates.sum() < 0.99 * topology.total_rate:
             warnings.warn(
-                f"protocol.exchanges_per_s is {self.exchanges_per_s:g}, but the links and NICs carry only "
+                f"protocol.exchanges_per_time_unit is {self.exchanges_per_time_unit:g}, but the links and NICs carry only "
                 f"{2 * rates.sum() / topology.n:.3g} at protocol.max_utilization = {self.max_utilization:g}, so the edges tick "
                 "at that rate. Compress the messages, or raise the bandwidth or max_utilization.",
                 stacklevel=3,
@@ -185,48 +192,48 @@ class Poisson(NodeProtocol):
         assert self.schedule is not None
         return SCHEDULES[self.schedule](topology, **given)
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of events per gradient, including those of its share of the exchanges."""
-        rate = network.gradients_per_s * network.time_unit_s * network.undirected.n
-        exchanges = network.undirected.total_rate / rate if rate else 0.0
-        if network.cluster is None:
+        rate = environment.gradients_per_s * environment.time_unit_s * environment.undirected.n
+        exchanges = environment.undirected.total_rate / rate if rate else 0.0
+        if environment.cluster is None:
             return 1 + exchanges
-        return 2 + 2 * (network.demand.service is not None) + 3 * exchanges
+        return 2 + 2 * (environment.requirements.service is not None) + 3 * exchanges
 
-    def timeline(self, network: Network, stop: Stop, seed: int) -> Trace:
+    def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """Return all events up to the stop, in order of time.
 
         Ticks are rounded to nanoseconds. At the same nanosecond, gradients are applied first, and lower workers and edges
         precede higher ones.
         """
-        if network.cluster is None:
-            return joined(list(self.stream(network, stop, seed).pieces(PIECE_EVENTS)))
-        return super().timeline(network, stop, seed)
+        if environment.cluster is None:
+            return joined(list(self.stream(environment, stop, seed).pieces(PIECE_EVENTS)))
+        return super().timeline(environment, stop, seed)
 
-    def stream(self, network: Network, stop: Stop, seed: int) -> Any:
+    def stream(self, environment: Environment, stop: Stop, seed: int) -> Any:
         """Return the same events as a source of pieces. A time-varying graph keeps all its ticks, at 12 bytes each."""
-        if network.cluster is None:
-            return _Ticks(self, network, stop, int(seed))
-        return super().stream(network, stop, seed)
+        if environment.cluster is None:
+            return _Ticks(self, environment, stop, int(seed))
+        return super().stream(environment, stop, seed)
 
     def run(
-        self, network: Network, seed: int, horizon_s: float, events: int
+        self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
         """Simulate one run on a cluster. If nothing can queue or fail, the events are generated in bulk."""
-        delays_ns = fixed_delays_ns(network, seed)
+        delays_ns = fixed_delays_ns(environment, seed)
         if delays_ns is None:
-            if warning := (yield from super().run(network, seed, horizon_s, events)):
+            if warning := (yield from super().run(environment, seed, horizon_s, events)):
                 return warning
         else:
-            clocks, ops = self.edge_clocks(network, seed), self.ops(network)
-            yield from independent_pieces(network, seed, clocks, delays_ns, ops, horizon_s, events)
-        return _warning_of_long_delays(network.for_seed(seed), horizon_s)
+            clocks, ops = self.edge_clocks(environment, seed), self.ops(environment)
+            yield from independent_pieces(environment, seed, clocks, delays_ns, ops, horizon_s, events)
+        return _warning_of_long_delays(environment.for_seed(seed), horizon_s)
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers and the node that holds the edge clocks."""
-        return {**dict.fromkeys(range(network.topology.n), ClockedWorker), COORDINATOR: EdgeClocks}
+        return {**dict.fromkeys(range(environment.topology.n), ClockedWorker), COORDINATOR: EdgeClocks}
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of a run on a cluster: those of gradients and of paired exchanges."""
         return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
 
@@ -235,24 +242,28 @@ class Poisson(NodeProtocol):
         return None
 
     def edge_clocks(
-        self, network: Network, seed: int, horizon_s: float = math.inf
+        self, environment: Environment, seed: int, horizon_s: float = math.inf
     ) -> PoissonClocks | _Changing:
         """Return the clocks of the edges, which do not tick after the horizon."""
         if self.schedule is not None:
-            return _Changing(partial(self._changing_ticks, network, seed), horizon_s, network.time_unit_s)
-        topology = network.undirected
-        rates, (low, high) = topology.edge_rates / network.time_unit_s, topology.edges.T
+            return _Changing(
+                partial(self._changing_ticks, environment, seed), horizon_s, environment.time_unit_s
+            )
+        topology = environment.undirected
+        rates, (low, high) = topology.edge_rates / environment.time_unit_s, topology.edges.T
         return PoissonClocks(seed, Purpose.EXCHANGE_CLOCK, low, high, rates, horizon_s)
 
-    def _changing_ticks(self, network: Network, seed: int, horizon_s: float) -> tuple[np.ndarray, np.ndarray]:
+    def _changing_ticks(
+        self, environment: Environment, seed: int, horizon_s: float
+    ) -> tuple[np.ndarray, np.ndarray]:
         """Ticks of edges whose rates are constant while a graph stays: clocks of rate 1 in the time that each edge has had."""
-        topology = network.undirected
+        topology = environment.undirected
         schedule = self._graphs(topology)
-        rates = schedule.edge_rates(topology.rate) / network.time_unit_s
+        rates = schedule.edge_rates(topology.rate) / environment.time_unit_s
         switch_s = self.switch_s
         if switch_s is None:
-            assert network.worst is not None
-            switch_s = network.time_unit_s / (network.worst[0] * topology.total_rate)
+            assert environment.worst is not None
+            switch_s = environment.time_unit_s / (environment.worst[0] * topology.total_rate)
         pieces = np.arange(math.ceil(horizon_s / switch_s))
         starts_s, piece_rates = pieces * switch_s, rates[pieces % schedule.period]
         ends_s = np.minimum(starts_s + switch_s, horizon_s)
@@ -273,12 +284,12 @@ class Poisson(NodeProtocol):
         return ticks_ns, edge
 
 
-def _warning_of_long_delays(network: Network, horizon_s: float) -> str | None:
+def _warning_of_long_delays(environment: Environment, horizon_s: float) -> str | None:
     """Return a warning if the exchanges of some edge take longer than the whole run, or None."""
-    delays, topology = network.delayed.delays, network.undirected
+    delays, topology = environment.delayed.delays, environment.undirected
     if delays is None:
         return None
-    delays_s = np.where(topology.edge_rates > 0, delays, 0.0) * network.time_unit_s
+    delays_s = np.where(topology.edge_rates > 0, delays, 0.0) * environment.time_unit_s
     if delays_s.max() <= horizon_s:
         return None
     i, j = topology.edges[delays_s.argmax()]
@@ -294,23 +305,25 @@ class _Ticks:
     """A :class:`decentral.protocol.base.Source` of ideal Poisson clocks, whose events take no time."""
 
     protocol: Poisson
-    network: Network
+    environment: Environment
     stop: Stop
     seed: int
     _rates: np.ndarray = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "_rates", np.full(self.network.topology.n, self.network.gradients_per_s))
+        object.__setattr__(
+            self, "_rates", np.full(self.environment.topology.n, self.environment.gradients_per_s)
+        )
 
     @cached_property
     def horizon_s(self) -> float:
         """As asked; a tick just before it may round to a nanosecond after it. Of a number of gradients the time of the last."""
-        if isinstance(self.stop, Time):
+        if isinstance(self.stop, StopAtTime):
             horizon_s = float(self.stop.time_s)
             if round(horizon_s * 1e9) / 1e9 <= horizon_s:
                 return horizon_s
             return max([horizon_s, *(piece.time_s[-1] for piece in self.pieces(2**18) if len(piece))])
-        if self.network.gradients_per_s <= 0:
+        if self.environment.gradients_per_s <= 0:
             raise _no_gradients(self.stop)
         clocks, done, border_ns = self._clocks(math.inf), 0, 0
         expected = min(2.0**20, self.stop.gradients)
@@ -322,20 +335,20 @@ class _Ticks:
             done += len(ticks_ns)
 
     def _clocks(self, horizon_s: float) -> PoissonClocks:
-        workers = np.arange(self.network.undirected.n)
+        workers = np.arange(self.environment.undirected.n)
         return PoissonClocks(self.seed, Purpose.GRADIENT_CLOCK, workers, workers, self._rates, horizon_s)
 
     def pieces(self, events: int) -> Iterator[Trace]:
         """All ticks up to the stop, those of equal spans of time together."""
-        topology = self.network.undirected
-        if isinstance(self.stop, Time):
+        topology = self.environment.undirected
+        if isinstance(self.stop, StopAtTime):
             end_s, left = float(self.stop.time_s), math.inf
             gradients = self._clocks(end_s)
         else:  # the last one may tick just after the nanosecond it is rounded to
             end_s, left = self.horizon_s, self.stop.gradients
             gradients = self._clocks(math.inf)
-        exchanges = self.protocol.edge_clocks(self.network, self.seed, end_s)
-        rates = self._rates.sum(), topology.total_rate / self.network.time_unit_s
+        exchanges = self.protocol.edge_clocks(self.environment, self.seed, end_s)
+        rates = self._rates.sum(), topology.total_rate / self.environment.time_unit_s
         # Each piece asks every clock.
         span_ns = math.ceil(1e9 * max(events, (topology.n + len(topology.edges)) // 2) / sum(rates))
         last_ns, border_ns, done = round(end_s * 1e9), 0, False
@@ -400,7 +413,7 @@ def _ordered(gradient_ns, worker, exchange_ns, ends, n: int, replica: Replica) -
     return Trace(ticks_ns[order] / 1e9, op[order], operands[order], (GRADIENT, EXCHANGE), n, (replica,))
 
 
-def _no_gradients(stop: Gradients) -> InvalidInput:
+def _no_gradients(stop: StopAtGradients) -> InvalidInput:
     return InvalidInput("stop.gradients", stop.gradients, "a stop by time when gradients_per_s is 0")
 
 

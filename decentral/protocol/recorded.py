@@ -14,7 +14,7 @@ from decentral.engine.import_trace import read_log
 from decentral.engine.ops import COPY, PULL, RESET, SEND
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
-from decentral.protocol.base import Demand, Network, Stop, Time
+from decentral.protocol.base import Environment, Requirements, Stop, StopAtTime
 from decentral.timing.cluster import Cluster
 from decentral.topology import Topology
 
@@ -49,7 +49,9 @@ class Recorded:
             return Trace.load(self.path).replica(0), 0.0
         return read_log(self.path)
 
-    def network(self, topology: Topology, demand: Demand, cluster: Cluster | None = None) -> Network:
+    def environment(
+        self, topology: Topology, requirements: Requirements, cluster: Cluster | None = None
+    ) -> Environment:
         """The rates that happened; the topology only says how many workers there are.
 
         Raises:
@@ -60,20 +62,24 @@ class Recorded:
         trace = self.trace
         happened = [op for op in trace.ops if trace.counts[op.name]]
         for op in happened:
-            if op.meeting and op.meeting not in demand.meetings:
-                demand.choose(f"recorded, with {op.name}", (op.meeting,))
-        if PULL.meeting in demand.meetings and any(op.gradients and op.changes("worker") for op in happened):
-            demand.choose("recorded, with gradients of workers", ())
+            if op.meeting and op.meeting not in requirements.patterns:
+                requirements.choose(f"recorded, with {op.name}", (op.meeting,))
+        if PULL.meeting in requirements.patterns and any(
+            op.gradients and op.changes("worker") for op in happened
+        ):
+            requirements.choose("recorded, with gradients of workers", ())
         if {SEND, RESET, COPY} & set(happened):
-            demand.check_sum(Cluster(), "a recorded trace where messages or returns change one end only")
+            requirements.check_sum(
+                Cluster(), "a recorded trace where messages or returns change one end only"
+            )
         if topology.n != trace.n_workers:
             raise InvalidInput("topology.n", topology.n, f"the {trace.n_workers} workers of {self.path}")
         gradients = int(trace.gradients_of_events.sum())
         rate = gradients / (trace.n_workers * trace.horizon_s) if trace.horizon_s else 0.0
         unit_s = trace.replicas[0].unit_s or (1 / rate if rate else 1.0)
-        return Network(trace.realised_topology(unit_s) or topology, rate, unit_s, demand)
+        return Environment(trace.realized_topology(unit_s) or topology, rate, unit_s, requirements)
 
-    def timeline(self, network: Network, stop: Stop, seed: int) -> Trace:
+    def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """The file's events up to the stop, for this seed.
 
         Raises:
@@ -82,7 +88,7 @@ class Recorded:
         trace = self.trace
         replica = dataclasses.replace(trace.replicas[0], seed=int(seed))
         trace = dataclasses.replace(trace, replicas=(replica,))
-        if isinstance(stop, Time):
+        if isinstance(stop, StopAtTime):
             stop_s, horizon_s, start_s = stop.time_s, trace.horizon_s, self._log[1]
             rounding_s = 2 * math.ulp(stop_s)  # of a Unix time: some tenths of a microsecond
             if stop_s > horizon_s:
@@ -109,6 +115,6 @@ class Recorded:
     stream = timeline
     """A trace is a source, whose events are planned window by window."""
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """As in the file."""
         return len(self.trace) / max(1, int(self.trace.gradients_of_events.sum()))

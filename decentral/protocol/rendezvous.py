@@ -12,7 +12,7 @@ from typing import Any
 
 from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 from decentral.errors import InvalidInput, RunFailed, check_flag, check_number, suggest
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulated
@@ -61,7 +61,7 @@ class RendezvousWorker(ExchangeWorker):
     def __init__(self, ctx: Context) -> None:
         protocol: Any = ctx.protocol
         super().__init__(ctx, protocol.messages)
-        rate = protocol.exchange_rate(ctx.network.demand)
+        rate = protocol.exchange_rate(ctx.environment.requirements)
         if ctx.n_workers == 1:
             self.counts = itertools.repeat(0)
         elif protocol.count == "poisson":
@@ -116,17 +116,13 @@ class Matchmaker(ExchangeCoordinator):
         self._queued: set[int] = set()
         # For each worker and neighbor, the numbers of their last _LEAD exchanges, the latest first.
         self._history: list[dict[int, tuple[int, ...]]] = [{} for _ in range(n)]
-        self._neighbors = cache(lambda worker: frozenset(ctx.environment.neighbors_of(worker)))
-        self._partitions = ctx.environment.partitions.intervals
+        self._neighbors = cache(lambda worker: frozenset(ctx.shared.neighbors_of(worker)))
+        self._partitions = ctx.shared.partitions.intervals
         # Edges can only starve if exchanges take time.
-        self._is_fair = protocol.pairing == "fair" and (
-            ctx.is_live or ctx.environment.cluster.links != Links()
-        )
+        self._is_fair = protocol.pairing == "fair" and (ctx.is_live or ctx.shared.cluster.links != Links())
         # Blocking gossip cannot hold an exchange back, because the worker would stop computing.
         self._reserves = (
-            protocol.pairing == "fair"
-            and not protocol.wait
-            and (ctx.is_live or ctx.environment.cluster.unequal)
+            protocol.pairing == "fair" and not protocol.wait and (ctx.is_live or ctx.shared.cluster.unequal)
         )
         self._yielding: defaultdict[int, dict[int, None]] = defaultdict(dict)
         # Each worker's latest exchange as (partner, start_ns), and the duration of the last finished one on each edge.
@@ -299,7 +295,7 @@ class Rendezvous(NodeProtocol):
     The topology's edge rates do not influence the pairing.
 
     Each worker takes part in ``exchanges_per_gradient`` exchanges per gradient only if its neighbors request as many and
-    the links keep up. The hub of a star, for example, makes the leaves wait. ``trace.realised_rates()`` reports the
+    the links keep up. The hub of a star, for example, makes the leaves wait. ``trace.realized_rates()`` reports the
     actual rates.
 
     ``messages`` selects when the messages are computed and applied:
@@ -348,60 +344,73 @@ class Rendezvous(NodeProtocol):
                 raise InvalidInput(f"protocol.{name}", value, "a known kind", suggest(str(value), allowed))
         check_flag("protocol.wait", self.wait)
 
-    def exchange_rate(self, demand: Demand) -> float:
+    def exchange_rate(self, requirements: Requirements) -> float:
         """Return the exchanges per worker and gradient under an algorithm with these requirements."""
-        return demand.exchanges_per_s if self.exchanges_per_gradient is None else self.exchanges_per_gradient
+        return (
+            requirements.exchanges_per_time_unit
+            if self.exchanges_per_gradient is None
+            else self.exchanges_per_gradient
+        )
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """The topology with ``exchanges_per_gradient`` n/2 exchanges per unit of time: the mean time of a gradient.
 
         Raises:
             InvalidInput: The algorithm does not exchange in pairs or needs independent clocks, or the topology is directed.
         """
-        demand.choose("rendezvous", ("exchange",))
+        requirements.choose("rendezvous", ("exchange",))
         if not isinstance(topology, Topology):
             advice = "Two workers meet both ways; on a directed graph use protocol mailbox or rounds."
             raise InvalidInput("topology", topology.name, "an undirected graph", advice)
         cluster = cluster or Cluster()
-        demand.check_sum(cluster, "rendezvous with messages = 'stale'" if self.messages == "stale" else "")
-        if demand.independent_clocks:
+        requirements.check_sum(
+            cluster, "rendezvous with messages = 'stale'" if self.messages == "stale" else ""
+        )
+        if requirements.independent_clocks:
             raise InvalidInput(
                 "protocol", "rendezvous", "poisson, the default, with this algorithm",
                 "DADAO's step sizes need an independent clock on every edge. Rendezvous exchanges in bursts after gradients, "
                 "and DADAO diverges on it. Leave the protocol out: Poisson() accepts the same cluster. To run it on "
                 "rendezvous regardless, set algorithm.step_sizes = 'paper'.",
             )  # fmt: skip
-        rate = gradient_rate(topology, demand.service, cluster)
-        topology = topology.with_total_rate(self.exchange_rate(demand) * topology.n / 2)
-        return Network(topology, rate, 1 / rate, demand, cluster, exchanges_overlap=False)
+        rate = gradient_rate(topology, requirements.service, cluster)
+        topology = topology.with_total_rate(self.exchange_rate(requirements) * topology.n / 2)
+        return Environment(topology, rate, 1 / rate, requirements, cluster, exchanges_overlap=False)
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """A start and a commit, those of its half of the exchanges, and where a unit is asked request and service."""
         events = {"paired": 3, "atomic": 1, "stale": 4}[self.messages]
-        return 2 + 2 * (network.demand.service is not None) + events * self.exchange_rate(network.demand) / 2
+        return (
+            2
+            + 2 * (environment.requirements.service is not None)
+            + events * self.exchange_rate(environment.requirements) / 2
+        )
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers and the matchmaker."""
-        return {**dict.fromkeys(range(network.topology.n), RendezvousWorker), COORDINATOR: Matchmaker}
+        return {**dict.fromkeys(range(environment.topology.n), RendezvousWorker), COORDINATOR: Matchmaker}
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of gradients and of the chosen kind of messages."""
         return (*GRADIENT_OPS, *MESSAGES[self.messages])
 
     def diagnose(self, run: Simulator) -> str | None:
         """Return a warning about workers that have starved, and raise :class:`~decentral.RunFailed` after a deadlock."""
-        network, horizon_ns, matchmaker = run.network, run.horizon_ns, run.nodes[COORDINATOR]
+        environment, horizon_ns, matchmaker = run.environment, run.horizon_ns, run.nodes[COORDINATOR]
         waiting, now_s = matchmaker.waiting, matchmaker.ctx.now_s
         if run.stalled and waiting:
             some = "; ".join(map(matchmaker.describe, sorted(waiting)[:3]))
             raise RunFailed(f"rendezvous: from {now_s:g} s on nothing happens any more: {some}", now_s)
-        late_ns = min(horizon_ns // 2, horizon_ns - round(_STARVED * 1e9 * network.time_unit_s))
+        late_ns = min(horizon_ns // 2, horizon_ns - round(_STARVED * 1e9 * environment.time_unit_s))
         starved = sorted((since_ns, worker) for worker, since_ns in waiting.items() if since_ns < late_ns)
         if not (self.wait and starved):
             return None
         return (
-            f"rendezvous: {len(starved)} of {network.topology.n} workers have waited for more than half of "
+            f"rendezvous: {len(starved)} of {environment.topology.n} workers have waited for more than half of "
             f"{horizon_ns / 1e9:g} s; {matchmaker.describe(starved[0][1])}"
         )

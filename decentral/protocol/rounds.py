@@ -24,7 +24,7 @@ from decentral.errors import (
     check_number,
     suggest,
 )
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.collectives import COLLECTIVES, MEAN_LINKS
 from decentral.protocol.rounds_run import RoundsRun
@@ -32,13 +32,13 @@ from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 
-ON_GRAPH = ("metropolis", "uniform_neighbours", "laplacian", "push_sum", "matchings", "matcha")
+ON_GRAPH = ("metropolis", "uniform_neighbors", "laplacian", "push_sum", "matchings", "matcha")
 """The schedules that mix along the topology's edges. The others build their own graphs."""
 RANDOM_PAIRS = "random_pairs"
 
 
-def _averages(network: Network) -> bool:
-    return network.demand.meetings == ("average",)
+def _averages(environment: Environment) -> bool:
+    return environment.requirements.patterns == ("average",)
 
 
 @dataclass(frozen=True)
@@ -61,9 +61,9 @@ class Rounds(ClusterProtocol):
     ``exchange``, all messages start at once and share links and NICs max-min fairly (see
     :class:`~decentral.timing.LinkModel`). The duration of an ``average`` is given by
     :class:`~decentral.protocol.collectives.Collective`. It overlaps with the round's gradients if the algorithm sends the
-    messages of the previous round (``Demand.sent_before``).
+    messages of the previous round (``Requirements.sent_before``).
 
-    An algorithm may request several mixing steps per round (``Demand.mixings``), as MSDA and ADOM+ do. They run one after
+    An algorithm may request several mixing steps per round (``Requirements.mixings``), as MSDA and ADOM+ do. They run one after
     the other among the same workers, and each takes its own time and the next matrix of the schedule.
 
     *Crashes.* A worker that is down when a round begins does not take part in it. A worker that crashes before the barrier
@@ -74,7 +74,7 @@ class Rounds(ClusterProtocol):
 
     *Recovery.* A worker that recovers joins the next round. On recovery its state is kept, reset, or copied from its
     lowest-numbered reachable neighbor, according to ``Faults.on_return``. If all workers hold a common state
-    (``Demand.common_state``, as in DiLoCo), a worker that missed an ``average`` first copies that state from a worker that
+    (``Requirements.common_state``, as in DiLoCo), a worker that missed an ``average`` first copies that state from a worker that
     did not. It sits out until it can reach such a worker.
 
     *Losses and partitions.* A message that is lost or blocked by a partition is left out of a ``mix`` like that of a crashed
@@ -115,19 +115,19 @@ class Rounds(ClusterProtocol):
     needs: ClassVar[Needs] = {
         "collective": (
             "the workers of this algorithm take no mean of all by an all-reduce",
-            lambda self, network: _averages(network) and not network.demand.gathered,
+            lambda self, environment: _averages(environment) and not environment.requirements.gathered,
         ),
         "mixing": (
             "the workers of this algorithm do not meet by its weights",
-            lambda self, network: network.demand.meetings[0] in ("mix", "push_sum", "exchange"),
+            lambda self, environment: environment.requirements.patterns[0] in ("mix", "push_sum", "exchange"),
         ),
         "cluster.links.jitter": (
             MEAN_LINKS["cluster.links.jitter"][0],
-            lambda self, network: not _averages(network),
+            lambda self, environment: not _averages(environment),
         ),
         "cluster.faults.on_return": (
             "workers of this algorithm take the state of the others when they return",
-            lambda self, network: not network.demand.common_state,
+            lambda self, environment: not environment.requirements.common_state,
         ),
     }
     waits: ClassVar = True
@@ -220,46 +220,49 @@ class Rounds(ClusterProtocol):
         directed = isinstance(topology, DirectedTopology) and mixing == "metropolis"
         return SCHEDULES["push_sum" if directed else mixing](topology, **self._arguments)
 
-    def _pattern(self, demand: Demand, schedule: Schedule | None) -> str:
+    def _pattern(self, requirements: Requirements, schedule: Schedule | None) -> str:
         """Return the communication pattern of a run, after checking that the settings suit the algorithm."""
         offered = ["average", "pairs"]
         if schedule is not None:
-            mean = "mix" in demand.meetings and schedule.row_stochastic
-            offered.append("mix" if mean or "push_sum" not in demand.meetings else "push_sum")
+            mean = "mix" in requirements.patterns and schedule.row_stochastic
+            offered.append("mix" if mean or "push_sum" not in requirements.patterns else "push_sum")
         if schedule is None or schedule.matchings_only:
             offered.append("exchange")
-        pattern = demand.choose("rounds", tuple(offered))
-        if demand.fixed_weights and pattern == "mix" and schedule is not None and schedule.period > 1:
+        pattern = requirements.choose("rounds", tuple(offered))
+        if requirements.fixed_weights and pattern == "mix" and schedule is not None and schedule.period > 1:
             raise InvalidInput(
                 "protocol.mixing", f"{schedule.name}, {schedule.period} matrices in turn", "one matrix for every round",
-                f"This algorithm needs the same weights every time: mixing = {demand.mixing!r}.",
+                f"This algorithm needs the same weights every time: mixing = {requirements.mixing!r}.",
             )  # fmt: skip
-        if demand.exact_rounds and (
-            self.round_s is not None or self.overlap or self._steps(demand) != demand.local_steps
+        if requirements.exact_rounds and (
+            self.round_s is not None or self.overlap or self._steps(requirements) != requirements.local_steps
         ):
             got = "overlap" if self.overlap else "round_s" if self.round_s is not None else "local_steps"
             raise InvalidInput(
                 f"protocol.{got}", getattr(self, got), "nothing for this algorithm",
-                f"Its recursion takes {demand.local_steps} gradient of every worker, then mixes.",
+                f"Its recursion takes {requirements.local_steps} gradient of every worker, then mixes.",
             )  # fmt: skip
-        once = self._steps(demand) == demand.mixings == 1
+        once = self._steps(requirements) == requirements.mixings == 1
         if self.overlap and (pattern not in ("mix", "push_sum") or not once):
-            got = f"{demand.mixings} {pattern} after {self._steps(demand)} gradients"
+            got = f"{requirements.mixings} {pattern} after {self._steps(requirements)} gradients"
             advice = "Messages are sent once, while one gradient is computed at the parameters they carry."
             raise InvalidInput("protocol.overlap", got, "mix after 1 gradient", advice)
         return pattern
 
-    def _steps(self, demand: Demand) -> int:
-        return demand.local_steps if self.local_steps is None else self.local_steps
+    def _steps(self, requirements: Requirements) -> int:
+        return requirements.local_steps if self.local_steps is None else self.local_steps
 
-    def _gradients_per_round(self, network: Network) -> float:
+    def _gradients_per_round(self, environment: Environment) -> float:
         if self.round_s is None:
-            return self._steps(network.demand)
-        return max(self.round_s * network.gradients_per_s, 1e-9)
+            return self._steps(environment.requirements)
+        return max(self.round_s * environment.gradients_per_s, 1e-9)
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """Return the rates of a run. The gradient rate is that of workers that never wait, and thus an upper bound.
 
         The topology's rates are those of the schedule's links per gradient of a worker, averaged over the schedule's period.
@@ -275,31 +278,38 @@ class Rounds(ClusterProtocol):
                 raise InvalidInput(
                     "protocol.participants", self.participants, "nothing where workers crash", advice
                 )
-            if demand.gathered or demand.sent_before or demand.meetings[0] != "average" or self.round_s:
+            if (
+                requirements.gathered
+                or requirements.sent_before
+                or requirements.patterns[0] != "average"
+                or self.round_s
+            ):
                 allowed = (
                     "nothing but with local steps and a mean of whole models, as of local_sgd and diloco"
                 )
                 raise InvalidInput("protocol.participants", self.participants, allowed)
-        schedule = self.schedule(topology, demand.mixing)
-        pattern = self._pattern(demand, schedule)
+        schedule = self.schedule(topology, requirements.mixing)
+        pattern = self._pattern(requirements, schedule)
         if schedule is not None and pattern in ("mix", "push_sum"):
-            _check_weights(schedule, demand, own=self._own is not None)
+            _check_weights(schedule, requirements, own=self._own is not None)
         faults = cluster.faults
-        if (demand.fixed_weights or demand.exact_rounds) and (
+        if (requirements.fixed_weights or requirements.exact_rounds) and (
             faults.mean_loss or faults.outage or faults.partitions
         ):
             raise InvalidInput(
                 "cluster.faults", "losses, crashes or partitions", "none of them for this algorithm",
                 "Its recursion needs every worker and every message. Those of dpsgd, local_sgd and diloco do not.",
             )  # fmt: skip
-        demand.check_sum(
+        requirements.check_sum(
             cluster, "rounds of 'mix' with lost messages" if pattern == "mix" and faults.mean_loss else ""
         )
-        demand = dataclasses.replace(demand, meetings=(pattern,))
+        requirements = dataclasses.replace(requirements, patterns=(pattern,))
         n = topology.n
         time_unit_s = 1 / cluster.gradient_rate(n)
         mixed = schedule if pattern == "mix" else None
-        network = Network(topology, 1 / time_unit_s, time_unit_s, demand, cluster, schedule=mixed)
+        environment = Environment(
+            topology, 1 / time_unit_s, time_unit_s, requirements, cluster, schedule=mixed
+        )
         if pattern in ("average", "pairs") or schedule is None:
             links, own = n // 2, topology
         elif schedule.symmetric:
@@ -307,36 +317,38 @@ class Rounds(ClusterProtocol):
             on_graph = self.mixing is None or (isinstance(self.mixing, str) and self.mixing in ON_GRAPH)
             own = topology if on_graph else schedule.union()
         else:
-            return network
+            return environment
         if isinstance(own, DirectedTopology):
-            return network
+            return environment
         # A round that takes next to no gradients would tick without bound.
-        own = own.with_total_rate(links * demand.mixings / self._gradients_per_round(network))
-        return dataclasses.replace(network, topology=own)
+        own = own.with_total_rate(links * requirements.mixings / self._gradients_per_round(environment))
+        return dataclasses.replace(environment, topology=own)
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected events per gradient: one (two with overlap), plus a share of the synchronizations."""
-        demand = network.demand
-        pattern = self._pattern(demand, self.schedule(network.topology, demand.mixing))
-        per_round = network.topology.n / 2 if pattern in ("exchange", "pairs") else demand.mixings
-        gradients = network.topology.n * self._gradients_per_round(network)
+        requirements = environment.requirements
+        pattern = self._pattern(requirements, self.schedule(environment.topology, requirements.mixing))
+        per_round = environment.topology.n / 2 if pattern in ("exchange", "pairs") else requirements.mixings
+        gradients = environment.topology.n * self._gradients_per_round(environment)
         return 1 + self.overlap + per_round / gradients
 
-    def run(self, network: Network, seed: int, horizon_s: float, events: int) -> Generator[Trace, None, None]:
+    def run(
+        self, environment: Environment, seed: int, horizon_s: float, events: int
+    ) -> Generator[Trace, None, None]:
         """Simulate one run, see :meth:`ClusterProtocol.run <decentral.protocol.cluster_protocol.ClusterProtocol.run>`.
 
         Raises:
             RunFailed: An all-reduce waits for a partition that never ends.
         """
-        schedule = self.schedule(network.topology, network.demand.mixing)
-        pattern = self._pattern(network.demand, schedule)
-        return RoundsRun(self, pattern, schedule, network, seed, horizon_s, events).pieces()
+        schedule = self.schedule(environment.topology, environment.requirements.mixing)
+        pattern = self._pattern(environment.requirements, schedule)
+        return RoundsRun(self, pattern, schedule, environment, seed, horizon_s, events).pieces()
 
 
-def _check_weights(schedule: Schedule, demand: Demand, own: bool) -> None:
+def _check_weights(schedule: Schedule, requirements: Requirements, own: bool) -> None:
     """Reject a matrix that is not normalized as the algorithm expects, because the run would converge to a wrong point."""
     rows, columns = schedule.row_stochastic, schedule.column_stochastic
-    pushes = "push_sum" in demand.meetings
+    pushes = "push_sum" in requirements.patterns
     got = f"{schedule.name}: its {'rows' if rows else 'columns'} sum to one, its {'columns' if rows else 'rows'} do not"
     transpose = "Give its transpose."
     if pushes and not columns:
@@ -347,9 +359,9 @@ def _check_weights(schedule: Schedule, demand: Demand, own: bool) -> None:
             "protocol.mixing", got, "rows that sum to one: row i is what worker i hears", advice
         )
     advice = "mixing = 'metropolis' makes such weights."
-    if (demand.fixed_weights or demand.mixing == "laplacian") and not schedule.symmetric:
+    if (requirements.fixed_weights or requirements.mixing == "laplacian") and not schedule.symmetric:
         raise InvalidInput("protocol.mixing", f"{schedule.name}, not symmetric", "a symmetric matrix", advice)
-    if (demand.exact_rounds or demand.conserved_sum) and not columns:
+    if (requirements.exact_rounds or requirements.conserved_sum) and not columns:
         raise InvalidInput("protocol.mixing", got, "rows and columns that sum to one", advice)
     if not columns:
         warnings.warn(

@@ -20,32 +20,32 @@ from decentral.engine.ops import (
     RESET,
     Op,
 )
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.protocol.collectives import Collective, exposed_ns
 from decentral.protocol.mixing import RandomPairMixing, ScheduledMixing, mask_of, shuffled
 from decentral.protocol.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.protocol.synchronous import NEVER, SynchronousRun, barrier
 from decentral.timing import Purpose
-from decentral.topology import Schedule, neighbours
+from decentral.topology import Schedule, neighbors
 
 if TYPE_CHECKING:
     from decentral.protocol.rounds import Rounds
 
 
-def _ops(protocol: Rounds, network: Network, pattern: str) -> tuple[Op, ...]:
+def _ops(protocol: Rounds, environment: Environment, pattern: str) -> tuple[Op, ...]:
     """Return the ops that can occur in a run. The last one is the synchronization."""
-    demand, faults = network.demand, network.cluster_or_default.faults
+    requirements, faults = environment.requirements, environment.cluster_or_default.faults
     ops = []
     if protocol.overlap:
         ops += [GRADIENT_START, GRADIENT_COMMIT, *([ABANDON] if faults.outage else [])]
     if faults.outage:
         ops += {"keep": [], "copy": [COPY], "reset": [RESET]}[
-            "copy" if demand.common_state else faults.on_return
+            "copy" if requirements.common_state else faults.on_return
         ]
     if not protocol.overlap:
         ops.append(GRADIENT)
     if pattern == "average":
-        return (*ops, GATHER if demand.gathered else AVERAGE)
+        return (*ops, GATHER if requirements.gathered else AVERAGE)
     return (*ops, EXCHANGE if pattern in ("exchange", "pairs") else MIX)
 
 
@@ -54,9 +54,9 @@ class RoundsRun(SynchronousRun):
 
     Args:
         protocol: The settings.
-        pattern: The communication pattern, a key of :data:`~decentral.protocol.MEETINGS`.
+        pattern: The communication pattern, a key of :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
         schedule: The mixing matrices, or None for random pairs.
-        network: Topology, cluster and the algorithm's requirements.
+        environment: Topology, cluster and the algorithm's requirements.
         seed: Seed of all random streams.
         horizon_s: End of the run in simulated seconds.
         events: Approximate number of events per piece.
@@ -67,16 +67,21 @@ class RoundsRun(SynchronousRun):
         protocol: Rounds,
         pattern: str,
         schedule: Schedule | None,
-        network: Network,
+        environment: Environment,
         seed: int,
         horizon_s: float,
         events: int,
     ) -> None:
-        ops = _ops(protocol, network, pattern)
-        super().__init__(network, seed, horizon_s, ops, events)
-        n, demand = self.n, network.demand
-        self.demand, self.overlap, self.pattern, self.sync_op = demand, protocol.overlap, pattern, ops[-1]
-        self.local_steps = int(protocol.local_steps or demand.local_steps)
+        ops = _ops(protocol, environment, pattern)
+        super().__init__(environment, seed, horizon_s, ops, events)
+        n, requirements = self.n, environment.requirements
+        self.requirements, self.overlap, self.pattern, self.sync_op = (
+            requirements,
+            protocol.overlap,
+            pattern,
+            ops[-1],
+        )
+        self.local_steps = int(protocol.local_steps or requirements.local_steps)
         self.round_ns = None if protocol.round_s is None else max(round(protocol.round_s * 1e9), 1)
         self.participants = protocol.participants or n
         # Long rounds are simulated in slices of time that are expected to fill one piece each.
@@ -84,21 +89,23 @@ class RoundsRun(SynchronousRun):
         self.number = 0  # rounds that have been completed
         self.gradients_started = 0  # numbers the gradients of overlapped rounds
         self.outdated = np.zeros(n, bool)  # workers that have missed an average of the common state
-        self.on_return = "keep" if demand.common_state else self.cluster.faults.on_return
+        self.on_return = "keep" if requirements.common_state else self.cluster.faults.on_return
         if self.on_return == "copy":
-            self.first_neighbor, self.neighbors = neighbours(network.topology)
+            self.first_neighbor, self.neighbors = neighbors(environment.topology)
 
         if pattern == "average":
-            kind = "gather" if demand.gathered else protocol.collective
-            self.collective = Collective(self.cluster, n, kind, demand.message_bytes, seed)
-            self.optimizer_ns = round(demand.optimizer_s * 1e9)
+            kind = "gather" if requirements.gathered else protocol.collective
+            self.collective = Collective(self.cluster, n, kind, requirements.message_bytes, seed)
+            self.optimizer_ns = round(requirements.optimizer_s * 1e9)
             self.mean_of_all = self.log.add_table(
                 np.arange(n), np.arange(n), np.full(n, 1 / n), reusable=True
             )
         elif pattern == "pairs" or schedule is None:
-            self.mixing = RandomPairMixing(self, demand.message_bytes)
+            self.mixing = RandomPairMixing(self, requirements.message_bytes)
         else:
-            self.mixing = ScheduledMixing(self, schedule, demand.message_bytes, paired=pattern == "exchange")
+            self.mixing = ScheduledMixing(
+                self, schedule, requirements.message_bytes, paired=pattern == "exchange"
+            )
 
     def rounds(self) -> Iterator[int]:
         """Simulate round after round, see :meth:`SynchronousRun.rounds`."""
@@ -127,7 +134,7 @@ class RoundsRun(SynchronousRun):
             return np.sort(
                 shuffled(self.seed, self.n, Purpose.PARTICIPANTS, self.number)[: self.participants]
             )
-        if self.demand.common_state and self.outdated.any():
+        if self.requirements.common_state and self.outdated.any():
             self._copy_common_state(now_ns)
             return np.flatnonzero(self.outages.up & ~self.outdated)
         return self.outages.up_workers
@@ -200,8 +207,8 @@ class RoundsRun(SynchronousRun):
 
     def _mix(self, members: np.ndarray, now_ns: int) -> int:
         """Log the mixing steps of a round, and return the time at which the last one ends."""
-        for step in range(self.demand.mixings):
-            now_ns = self.mixing.step(self.number * self.demand.mixings + step, members, now_ns)
+        for step in range(self.requirements.mixings):
+            now_ns = self.mixing.step(self.number * self.requirements.mixings + step, members, now_ns)
         return now_ns
 
     def _average(self, members: np.ndarray, barrier_ns: int, compute_ns: int) -> int:
@@ -212,10 +219,10 @@ class RoundsRun(SynchronousRun):
         else:
             weights = mask_of(members, self.n)[receivers] / len(members)
             table = self.log.add_table(receivers, receivers, weights)
-            if self.demand.common_state:
+            if self.requirements.common_state:
                 self.outdated = ~mask_of(receivers, self.n)
         collective_ns = self.collective.ns_among(members)
-        hidden_ns = compute_ns if self.demand.sent_before else 0
+        hidden_ns = compute_ns if self.requirements.sent_before else 0
         start_ns = self.connected_ns(receivers, barrier_ns)
         end_ns = min(start_ns + exposed_ns(collective_ns, hidden_ns) + self.optimizer_ns, NEVER)
         self.log.add(

@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral.engine.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, Op
 from decentral.errors import InvalidInput, Needs, RunFailed, check_integer
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
@@ -102,7 +102,7 @@ class ParameterServer(Node):
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
         self.version, self.held_since_ns = 0, [0] * ctx.n_workers
-        self._optimizer_ns = round(ctx.network.demand.optimizer_s * 1e9)
+        self._optimizer_ns = round(ctx.environment.requirements.optimizer_s * 1e9)
         self._is_busy, self._backlog = False, deque[Message]()
         self._batch: list[Message] = []
         self._batched = [0] * ctx.n_workers
@@ -193,22 +193,22 @@ class ParameterServer(Node):
         self.request_parameters(worker)
 
 
-def server_place(network: Network) -> int:
+def server_place(environment: Environment) -> int:
     """Return the first worker at the site of the global server, or worker 0 if that site has no worker.
 
     Raises:
         InvalidInput: The cluster's links do not have the site ``cluster.server_site``.
     """
-    cluster = network.cluster_or_default
+    cluster = environment.cluster_or_default
     if cluster.server_site >= cluster.links.n_sites:
         allowed = f"a site of cluster.links, from 0 to {cluster.links.n_sites - 1}"
         advice = "Links of the kinds 'nodes' and 'table' have several sites."
         raise InvalidInput("cluster.server_site", cluster.server_site, allowed, advice)
-    return int((cluster.links.site_of(np.arange(network.topology.n)) == cluster.server_site).argmax())
+    return int((cluster.links.site_of(np.arange(environment.topology.n)) == cluster.server_site).argmax())
 
 
 def star_links(
-    network: Network,
+    environment: Environment,
     clients: Sequence[int],
     servers: Sequence[int],
     places: Sequence[int],
@@ -218,7 +218,7 @@ def star_links(
     """Return the links from each client to its server, followed by those back.
 
     Args:
-        network: Topology and cluster.
+        environment: Topology and cluster.
         clients: Ranks of the clients, beginning with all workers.
         servers: Rank of each client's server.
         places: For each server, a worker at its site. The first entry is the :func:`server_place` of the global server.
@@ -228,7 +228,7 @@ def star_links(
     Raises:
         InvalidInput: The server's site has no worker, and the settings do not determine the capacity of its NIC.
     """
-    n, cluster = network.topology.n, network.cluster_or_default
+    n, cluster = environment.topology.n, environment.cluster_or_default
     source, target = np.concatenate([clients, servers]), np.concatenate([servers, clients])
     links, place = cluster.links, np.concatenate([np.arange(n), places])
     sites = links.site_of(np.arange(n)).tolist()
@@ -283,8 +283,8 @@ class Server(NodeProtocol):
     """
 
     needs: ClassVar[Needs] = ONE_COPY
-    serves_units: ClassVar = False
-    meets: ClassVar = "gradient"
+    serves_optical_units: ClassVar = False
+    pattern: ClassVar = "gradient"
     batch: int | None = None
     max_delay: int | None = None
 
@@ -300,29 +300,29 @@ class Server(NodeProtocol):
                 "A batch takes no delayed gradients at all.",
             )
 
-    def events_per_gradient(self, network: Network) -> float:
+    def events_per_gradient(self, environment: Environment) -> float:
         """Pull, evaluate and push; or a submit and a share of a step."""
         return 3.0 if self.batch is None else 1 + 1 / self.batch
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers and the server, whose rank is n."""
-        n = network.topology.n
+        n = environment.topology.n
         return {**dict.fromkeys(range(n), GradientWorker), n: ParameterServer}
 
-    def server_places(self, network: Network) -> Sequence[int]:
+    def server_places(self, environment: Environment) -> Sequence[int]:
         """Return the first worker at the server's site."""
-        return (server_place(network),)
+        return (server_place(environment),)
 
-    def links(self, network: Network, seed: int) -> LinkTable:
+    def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links between the workers and the server."""
-        n, size = network.topology.n, network.demand.model_bytes
-        return star_links(network, range(n), [n] * n, self.server_places(network), (size, size), seed)
+        n, size = environment.topology.n, environment.requirements.model_bytes
+        return star_links(environment, range(n), [n] * n, self.server_places(environment), (size, size), seed)
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of single gradients, or with ``batch`` those of submissions and steps."""
         return (PULL, EVALUATE, ABANDON, PUSH) if self.batch is None else (SUBMIT, STEP)
 
-    def unrecorded_ops(self, network: Network) -> tuple[Op, ...]:
+    def unrecorded_ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops that a ``step`` makes redundant, because it computes all its gradients itself."""
         return () if self.batch is None else (PULL, ABANDON)
 

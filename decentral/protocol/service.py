@@ -9,7 +9,7 @@ from typing import NamedTuple
 from decentral.cost.optical import RandomProjection, asked_of
 from decentral.errors import InvalidInput, check_number
 from decentral.timing.cluster import Cluster
-from decentral.topology import DirectedTopology, Topology, UnitNode
+from decentral.topology import DirectedTopology, OpticalUnitNode, Topology
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Turn(NamedTuple):
         return max(self.request_s, self.serve_s, self.reply_s)
 
 
-def turn_of(task: RandomProjection, unit: UnitNode) -> Turn:
+def turn_of(task: RandomProjection, unit: OpticalUnitNode) -> Turn:
     """What a request takes on a unit.
 
     All frames of a request follow each other when its last byte has come, and all of them are sent back at once; frames
@@ -91,7 +91,7 @@ def turn_of(task: RandomProjection, unit: UnitNode) -> Turn:
         allowed = (
             f"at most {hardware.max_inputs:,} mirrors and {hardware.max_outputs:,} pixels ({hardware.name})"
         )
-        raise InvalidInput("topology.units", got, allowed)
+        raise InvalidInput("topology.optical_units", got, allowed)
     frames = round(float(task.batch * task.planes * asked.frames_per_vector))
     sent, read = round(frames * float(asked.bytes_in)), round(frames * float(asked.bytes_out))
     bytes_per_s = unit.bandwidth_bytes_per_s
@@ -117,7 +117,7 @@ def require_served(topology: Topology | DirectedTopology) -> None:
     if without:
         got = f"{len(without)} of {topology.n} workers without a unit, worker {without[0]} the first"
         advice = "The algorithm's feedback is optical: every worker asks a unit."
-        raise InvalidInput("topology.units", got, "a unit for every worker", advice)
+        raise InvalidInput("topology.optical_units", got, "a unit for every worker", advice)
 
 
 def gradient_rate(topology: Topology | DirectedTopology, service: Service | None, cluster: Cluster) -> float:
@@ -131,7 +131,7 @@ def gradient_rate(topology: Topology | DirectedTopology, service: Service | None
     if service is None or service.task is None:
         return rate
     total = 0.0
-    for unit in topology.units:
+    for unit in topology.optical_units:
         turn, k = turn_of(service.task, unit), len(unit.serves)
         alone = 1 / (service.share / rate + turn.seconds)
         total += min(k * alone, 1 / turn.bottleneck_s)

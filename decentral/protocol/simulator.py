@@ -39,15 +39,15 @@ from decentral.engine.ops import (
 )
 from decentral.engine.trace import Trace
 from decentral.errors import ProtocolError
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context, Environment, Message, Slot, Timer
+from decentral.protocol.context import Context, Message, SharedContext, Slot, Timer
 from decentral.protocol.service import Service, turn_of
 from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.timing.durations import ComputeTimes
 from decentral.timing.saturation import SaturationMonitor
 from decentral.timing.transport import Link
-from decentral.topology import UnitNode
+from decentral.topology import OpticalUnitNode
 
 if TYPE_CHECKING:
     from decentral.protocol.node import NodeProtocol
@@ -71,7 +71,7 @@ _MOST_PENDING = 8_000_000
 """The limit on messages in flight and timers, plus the same allowance. So many take about 3 GB."""
 
 
-class Simulator(Environment):
+class Simulator(SharedContext):
     """One simulated run of a protocol.
 
     Attributes:
@@ -82,8 +82,8 @@ class Simulator(Environment):
         saturation: Watches the queues of the links and NICs.
     """
 
-    def __init__(self, protocol: NodeProtocol, network: Network, seed: int, horizon_s: float) -> None:
-        super().__init__(protocol, network, seed)
+    def __init__(self, protocol: NodeProtocol, environment: Environment, seed: int, horizon_s: float) -> None:
+        super().__init__(protocol, environment, seed)
         self.now_ns, self.horizon_ns = 0, horizon_of(horizon_s)
         self.last_activity_ns = 0
         self.nodes: dict[int, Any] = {}
@@ -101,21 +101,23 @@ class Simulator(Environment):
         # Time may advance up to here without a look at the transmissions. It is -1 while their rates are outdated.
         self._pause_ns: float = -1
         self.saturation = SaturationMonitor(
-            self.transport, self.n_workers, self.horizon_ns, protocol.meets == "push"
+            self.transport, self.n_workers, self.horizon_ns, protocol.pattern == "push"
         )
 
-        service = network.demand.service
-        self.ops = (*protocol.ops(network), *((REQUEST, SERVE) if service else ()))
-        self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(network)}
+        service = environment.requirements.service
+        self.ops = (*protocol.ops(environment), *((REQUEST, SERVE) if service else ()))
+        self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
         self.codes |= {op.name: code for code, op in enumerate(self.ops)}
         self.log, self.tables, self.table_entries = bytearray(), [], 0
-        self._banks = protocol.banks(network)
+        self._banks = protocol.banks(environment)
 
         self.compute_times = ComputeTimes(self.cluster, self.n_workers, seed)
         self.units = [
-            _OpticalUnit(self, k, unit, service) for k, unit in enumerate(network.topology.units) if service
+            _OpticalUnit(self, k, unit, service)
+            for k, unit in enumerate(environment.topology.optical_units)
+            if service
         ]
-        restores = RESET in self.ops and not network.demand.common_state
+        restores = RESET in self.ops and not environment.requirements.common_state
         self.on_return = self.cluster.faults.on_return if restores else "keep"
         self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
 
@@ -171,7 +173,7 @@ class Simulator(Environment):
         """
         self._create_nodes()
         chunk, steps_at_instant = min(events, _CHUNK), 0
-        allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.network)
+        allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.environment)
         allowance += 10 * len(self.transport.table)
         while True:
             before_ns, pending = self.now_ns, self._pending
@@ -195,14 +197,14 @@ class Simulator(Environment):
 
     def _create_nodes(self) -> None:
         first, down_ns, up_ns = self._outages
-        for rank, create in self.protocol.nodes(self.network, self.seed).items():
+        for rank, create in self.protocol.nodes(self.environment, self.seed).items():
             ctx = self.contexts[rank] = SimulatedContext(self, rank)
             self.nodes[rank] = ctx._attach(create)
             self.control.append((ctx._start, ()))
             if 0 <= rank < self.n_workers and first[rank] < first[rank + 1]:
                 own = slice(first[rank], first[rank + 1])
                 ctx.expect_outages(zip(map(int, down_ns[own]), map(int, up_ns[own]), strict=True))
-        for unit, description in zip(self.units, self.network.topology.units, strict=False):
+        for unit, description in zip(self.units, self.environment.topology.optical_units, strict=False):
             for worker in description.serves:
                 self.contexts[worker].unit = unit
 
@@ -500,12 +502,12 @@ class _OpticalUnit:
     The unit does not know whether a worker has crashed since its request, so it serves the request regardless.
     """
 
-    def __init__(self, simulator: Simulator, number: int, unit: UnitNode, service: Service) -> None:
+    def __init__(self, simulator: Simulator, number: int, unit: OpticalUnitNode, service: Service) -> None:
         assert service.task is not None
         turn = turn_of(service.task, unit)
         self.simulator, self.number, self.service = simulator, number, service
         self.latency_ns, self.request_ns, self.serve_ns, self.reply_ns = (
-            to_ns("topology.units", seconds)
+            to_ns("topology.optical_units", seconds)
             for seconds in (turn.latency_s, turn.request_s, turn.serve_s, turn.reply_s)
         )
         self.uplink_free_ns = self.unit_free_ns = self.downlink_free_ns = 0

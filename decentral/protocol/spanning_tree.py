@@ -15,7 +15,7 @@ import scipy  # loads its parts when they are first used
 
 from decentral.engine.ops import HOP, STEP, WORK, Op
 from decentral.errors import InvalidInput, Needs, check_flag, check_integer
-from decentral.protocol.base import Demand, Network
+from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
@@ -82,7 +82,7 @@ class TreeWorker(Node):
         self._is_queued = self._is_stepping = False
 
     def _open(self, kind: Kind, to: int, child: int) -> None:
-        link = self.ctx.environment.transport.open(self.ctx.rank, to, channel=int(kind >= Kind.REPORT))
+        link = self.ctx.shared.transport.open(self.ctx.rank, to, channel=int(kind >= Kind.REPORT))
         assert link is not None
         version = 0 if kind == Kind.PARAMETERS else -1  # Every worker starts with the first parameters.
         self.channels[kind, to] = Channel(kind, link, kind * self.ctx.n_workers + child, (version, None))
@@ -163,7 +163,7 @@ class TreeWorker(Node):
         ctx = self.ctx
         if self.is_root and not self._is_stepping:
             self._is_stepping = self.is_called = True
-            done_ns = ctx.now_ns + round(ctx.network.demand.optimizer_s * 1e9)
+            done_ns = ctx.now_ns + round(ctx.environment.requirements.optimizer_s * 1e9)
             ctx.call_at(done_ns, self._step, self.held, order=len(Kind) * ctx.n_workers)
             self.held = []
         elif not self.is_root and not (channel := self.channels[Kind.SUM, self.parent]).is_busy:
@@ -264,9 +264,9 @@ class SpanningTree(NodeProtocol):
     """
 
     needs: ClassVar[Needs] = ONE_COPY
-    serves_units: ClassVar = False
+    serves_optical_units: ClassVar = False
     runs_live: ClassVar = False
-    meets: ClassVar = "gradient"
+    pattern: ClassVar = "gradient"
     batch: int | None = None
     everyone: bool = False
     root: int | None = None
@@ -277,24 +277,27 @@ class SpanningTree(NodeProtocol):
             if getattr(self, name) is not None:
                 check_integer(f"protocol.{name}", getattr(self, name), least)
 
-    def network(
-        self, topology: Topology | DirectedTopology, demand: Demand, cluster: Cluster | None = None
-    ) -> Network:
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+    ) -> Environment:
         """Return the rates of a run, after checking that the graph is undirected and contains the root."""
         if isinstance(topology, DirectedTopology):
             raise InvalidInput("topology", topology.name, "an undirected graph for a spanning tree")
         check_integer("protocol.root", self.root or 0, 0, topology.n - 1)
         check_integer("protocol.batch", self.batch or topology.n, 1, MOST_GRADIENTS // topology.n)
-        return super().network(topology, demand, cluster)
+        return super().environment(topology, requirements, cluster)
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops. Only ``step`` affects the model, and the others serve timelines and counts."""
         return WORK, HOP, STEP
 
-    def parents(self, network: Network, seed: int) -> np.ndarray:
+    def parents(self, environment: Environment, seed: int) -> np.ndarray:
         """Return each worker's parent in the tree, shape ``(n,)``. The root is its own parent."""
-        n, cluster = network.topology.n, network.cluster_or_default
-        link_s = link_seconds(network.topology, cluster, network.demand.model_bytes, seed)
+        n, cluster = environment.topology.n, environment.cluster_or_default
+        link_s = link_seconds(environment.topology, cluster, environment.requirements.model_bytes, seed)
         link_s, root = link_s + link_s.T, self.root
         if root is None:
             root = batch_times([self.batch or n], cluster.gradient_s(n, seed), link_s).root[0]
@@ -302,9 +305,9 @@ class SpanningTree(NodeProtocol):
         parent[root] = root
         return parent
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers, each with its parent and children."""
-        parents = self.parents(network, seed).tolist()
+        parents = self.parents(environment, seed).tolist()
         children: list[list[int]] = [[] for _ in parents]
         for child, parent in enumerate(parents):
             if child != parent:
@@ -314,10 +317,10 @@ class SpanningTree(NodeProtocol):
             for rank, parent in enumerate(parents)
         }
 
-    def links(self, network: Network, seed: int) -> LinkTable:
+    def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return two channels in each direction between a worker and its parent: one for models, one for control."""
-        n, parent = network.topology.n, self.parents(network, seed)
+        n, parent = environment.topology.n, self.parents(environment, seed)
         source, target = np.tile([*parent, *range(n)], 2), np.tile([*range(n), *parent], 2)
         is_control = np.arange(4 * n) >= 2 * n
-        sizes = np.where(is_control, 0, network.demand.model_bytes)
-        return LinkTable.between(network.cluster_or_default.links, source, target, sizes, seed)
+        sizes = np.where(is_control, 0, environment.requirements.model_bytes)
+        return LinkTable.between(environment.cluster_or_default.links, source, target, sizes, seed)

@@ -43,7 +43,7 @@ class StagePlan:
     error_readers: Counter[int] = field(default_factory=Counter)
 
 
-class Stage(Node):
+class StageNode(Node):
     """The scheduling that all stages share. A subclass records the passes and sends their results.
 
     Attributes:
@@ -57,7 +57,7 @@ class Stage(Node):
 
     def __init__(self, ctx: Context, plan: StagePlan) -> None:
         super().__init__(ctx)
-        self.plan, self.kinds = plan, [stage.kind for stage in ctx.network.demand.stages]
+        self.plan, self.kinds = plan, [stage.kind for stage in ctx.environment.requirements.stages]
         self.index = ctx.rank % len(self.kinds)
         self.is_first, self.is_last = self.index == 0, self.index == len(self.kinds) - 1
         self.element = self._element_of(ctx.rank)
@@ -152,7 +152,7 @@ class Stage(Node):
         raise NotImplementedError
 
 
-class BackpropagationStage(Stage):
+class BackpropagationStage(StageNode):
     """A stage that passes gradients back. The last stage runs both passes of a batch as one, the op ``turn``."""
 
     def costs(self) -> tuple[float, ...]:
@@ -169,7 +169,7 @@ class BackpropagationStage(Stage):
             self.ctx.transmit(self.ctx.link(self.ctx.rank - 1), None, None)
 
 
-class FeedbackStage(Stage):
+class FeedbackStage(StageNode):
     """A stage of direct feedback alignment. The last stage broadcasts each batch's error, and every stage updates from it."""
 
     _unit_free_ns = 0

@@ -16,7 +16,7 @@ import numpy as np
 from decentral.engine.ops import Op
 from decentral.engine.trace import Trace
 from decentral.errors import RunFailed
-from decentral.protocol.base import Network
+from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.round_log import CRASH, RECOVERY, RoundLog
 from decentral.timing.cluster import Cluster
@@ -224,7 +224,7 @@ class SynchronousRun:
     """Base class for one run of a synchronous protocol. A subclass implements :meth:`rounds`.
 
     Args:
-        network: Topology, cluster and the algorithm's requirements.
+        environment: Topology, cluster and the algorithm's requirements.
         seed: Seed of all random streams.
         horizon_s: End of the run in simulated seconds.
         ops: The ops of the trace.
@@ -232,10 +232,10 @@ class SynchronousRun:
     """
 
     def __init__(
-        self, network: Network, seed: int, horizon_s: float, ops: tuple[Op, ...], events: int
+        self, environment: Environment, seed: int, horizon_s: float, ops: tuple[Op, ...], events: int
     ) -> None:
-        self.n, self.seed = network.topology.n, seed
-        self.cluster = network.cluster_or_default
+        self.n, self.seed = environment.topology.n, seed
+        self.cluster = environment.cluster_or_default
         self.horizon_ns = horizon_of(horizon_s)
         self.outages = Outages(self.cluster.faults, self.n, seed, horizon_s)
         self.partitions = Partitions(self.cluster.faults, self.n)

@@ -26,7 +26,7 @@ from decentral.results.writer import save_results
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-    from decentral.analysis.optical_units import UnitAccount
+    from decentral.analysis.optical_units import OpticalUnitUsage
     from decentral.engine.trace import Trace
     from decentral.plotting.figure import ShownFigure
 
@@ -121,11 +121,11 @@ class Session:
     @property
     def message_sizes(self) -> tuple[float, ...] | None:
         """The bytes of a message, a reply and a model, or None if a trace was replayed without a topology."""
-        network = self.setup.networks[0]
-        return network and (
-            network.demand.message_bytes,
-            network.demand.reply_bytes,
-            network.demand.model_bytes,
+        environment = self.setup.environments[0]
+        return environment and (
+            environment.requirements.message_bytes,
+            environment.requirements.reply_bytes,
+            environment.requirements.model_bytes,
         )
 
 
@@ -156,7 +156,7 @@ class Result:
         metrics: metric -> float64 array ``(seeds, records)``; ``time_s``, ``gradients``, ``samples``, ``messages``, ``bytes``
             and, where workers meet in pairs, ``exchanges`` are axes to draw against, the others are listed in
             ``decentral.engine.record``.
-        constants: A read-only mapping of JSON data about the run. It has event counts, assumed and realized rates, ``chi_1`` and
+        info: A read-only mapping of JSON data about the run. It has event counts, assumed and realized rates, ``chi_1`` and
             ``chi_2``, ``hyper_parameters``, ``timeline`` (utilization and staleness), ``to_target`` and ``trace_hash``.
         wall_s: wall times by stage (timeline, plan, compile, run, record).
         problem: what the problem calls itself.
@@ -168,7 +168,7 @@ class Result:
     name: str
     seeds: tuple[int, ...]
     metrics: dict[str, np.ndarray]
-    constants: Mapping[str, Any]
+    info: Mapping[str, Any]
     wall_s: dict[str, float]
     problem: str = ""
     topology: str = ""
@@ -190,7 +190,7 @@ class Result:
     def algorithms(self) -> tuple[Any, ...]:
         """The same for every seed; they differ where the seeds draw different problems or graphs."""
         return self._session(
-            "the algorithm as an object (constants['hyper_parameters'] has its numbers)"
+            "the algorithm as an object (info['hyper_parameters'] has its numbers)"
         ).setup.algorithms
 
     @property
@@ -199,9 +199,9 @@ class Result:
         return self._session("its data").setup.problems
 
     @property
-    def networks(self) -> tuple[Any, ...]:
-        """The :class:`~decentral.Network` of every seed, which has the edge rates and the exchange weights that were used."""
-        return self._session("the network as an object").setup.networks
+    def environments(self) -> tuple[Any, ...]:
+        """The :class:`~decentral.Environment` of every seed, which has the edge rates and the exchange weights that were used."""
+        return self._session("the network as an object").setup.environments
 
     @property
     def protocol(self) -> Any:
@@ -222,7 +222,7 @@ class Result:
     def trace(self) -> Trace | None:
         """The events it ran on, read from the folder now if they lie there.
 
-        None where they were not kept (``Record(trace=False)``): ``constants["trace_hash"]`` then has their hash, per seed.
+        None where they were not kept (``Record(trace=False)``): ``info["trace_hash"]`` then has their hash, per seed.
         """
         if self.session is None and self.place is not None:
             return self.place.run.trace(self.place.algorithm)
@@ -317,20 +317,20 @@ class Result:
     @property
     def warnings(self) -> tuple[str, ...]:
         """The messages of this run's :class:`~decentral.RunWarning` warnings: divergence, poor mixing, saturation, starvation."""
-        return tuple(self.constants.get("warnings", ()))
+        return tuple(self.info.get("warnings", ()))
 
     @property
     def diverged_seeds(self) -> tuple[int, ...]:
         """The seeds whose error grew by orders of magnitude while staying finite."""
-        return tuple(self.constants.get("diverged_seeds", ()))
+        return tuple(self.info.get("diverged_seeds", ()))
 
     @property
-    def units(self) -> tuple[tuple[UnitAccount, ...], ...]:
+    def optical_units(self) -> tuple[tuple[OpticalUnitUsage, ...], ...]:
         """Per seed what each optical unit of the topology did; empty where gradients asked none."""
-        from decentral.analysis.optical_units import UnitAccount
+        from decentral.analysis.optical_units import OpticalUnitUsage
 
-        kept, names = self.constants.get("units", ()), UnitAccount._fields
-        return tuple(tuple(UnitAccount(*map(unit.get, names)) for unit in of_seed) for of_seed in kept)
+        kept, names = self.info.get("optical_units", ()), OpticalUnitUsage._fields
+        return tuple(tuple(OpticalUnitUsage(*map(unit.get, names)) for unit in of_seed) for of_seed in kept)
 
     @property
     def idle_share(self) -> float | None:
@@ -339,14 +339,14 @@ class Result:
         The mean over workers and seeds. None where it is not known: the events were not kept, or nothing takes time in them
         (Poisson clocks say when something happens, not how long it takes).
         """
-        from decentral.analysis.activity import utilisation
+        from decentral.analysis.activity import utilization
 
-        if "timeline" in self.constants:
-            return self.constants["timeline"]["idle_mean"]
+        if "timeline" in self.info:
+            return self.info["timeline"]["idle_mean"]
         # The folder of an unfinished run has its trace, but no summary.
         if (trace := self.trace) is None or trace.duration_s is None or not trace.horizon_s:
             return None
-        found = [utilisation(trace.replica(index)) for index in range(len(trace.replicas))]
+        found = [utilization(trace.replica(index)) for index in range(len(trace.replicas))]
         return float(np.mean([each.idle_share for each in found]))
 
     def interval(self, metric: str) -> tuple[np.ndarray, np.ndarray]:
@@ -377,7 +377,7 @@ class Result:
         """Final metrics with mean and interval, counts and rates, as plain JSON-able data."""
         final = final_metrics(self.metrics)
         described = {"problem": self.problem, "topology": self.topology}
-        return {"seeds": list(self.seeds), **described, "final": final, **self.constants}
+        return {"seeds": list(self.seeds), **described, "final": final, **self.info}
 
     # -- to look at ----------------------------------------------------------------------------------------------------
 
@@ -460,16 +460,16 @@ def how_it_ran(result: Result) -> dict[str, Any]:
     entries: dict[str, Any] = {"problem": result.problem, "topology": result.topology, "seeds": result.seeds}
     if result.session:
         entries |= {"algorithm": str(result.algorithm), "protocol": str(result.protocol or "")}
-    hidden = ("to_target", "units", "warnings", "problem_hash")
+    hidden = ("to_target", "optical_units", "warnings", "problem_hash")
     return (
         entries
-        | {key: result.constants[key] for key in result.constants if key not in hidden}
+        | {key: result.info[key] for key in result.info if key not in hidden}
         | {"wall_s": result.wall_s}
     )
 
 
 _NOT_INFO = ("seeds", "problem", "topology", "final", "trace")
-"""The entries of an algorithm in ``summary.json`` that are not part of ``Result.constants``."""
+"""The entries of an algorithm in ``summary.json`` that are not part of ``Result.info``."""
 
 
 class RunFolder:

@@ -198,12 +198,10 @@ def _rows(results: Sequence[Result], machine: bool) -> list[Row]:
         if run and have_specs:
             common |= {"problem": run.spec.get("problem"), "workers": run.spec.get("topology", {}).get("n")}
         else:
-            common["problem"] = (
-                "the same" if one_problem else result.constants.get("problem_hash", result.name)
-            )
-            common["workers"] = result.constants.get("workers")
+            common["problem"] = "the same" if one_problem else result.info.get("problem_hash", result.name)
+            common["workers"] = result.info.get("workers")
         if run is None:
-            events = result.constants.get("trace_hash", [result.name])
+            events = result.info.get("trace_hash", [result.name])
         else:
             if not run.finished:  # One algorithm may have come further than another.
                 common["end"] = result.metrics["time_s"][:, -1].tolist()
@@ -216,7 +214,9 @@ def _rows(results: Sequence[Result], machine: bool) -> list[Row]:
     for row in rows:
         alike = [other.events for other in rows if other.common == row.common]
         same = all(events == row.events for events in alike)
-        row.cells["paired"] = Cell("paired", "-" if len(alike) == 1 else "trace" if same else "tape")
+        row.cells["paired"] = Cell(
+            "paired", "-" if len(alike) == 1 else "trace" if same else "random_streams"
+        )
     return rows
 
 
@@ -235,7 +235,7 @@ def _cells(result: Result, machine: bool) -> Iterator[tuple[str, Cell]]:
             seeds, side = result.metrics[metric][:, -1], better_direction(metric) or ""
             heading = COLUMNS.get(metric, metric)
             yield metric, Cell(heading, final[metric], seeds, side, asked=metric not in COLUMNS)
-    if target := result.constants.get("to_target"):
+    if target := result.info.get("to_target"):
         metric, level = target["metric"], target["target"]
         side = require_direction(metric, target.get("direction"))
         for axis in (axis for axis in AXES if axis in target):

@@ -179,7 +179,7 @@ def event_entries(
         hashes: The hashes of each trace, one per seed.
         labels: The names of the workers, if they have any.
     """
-    paired = None if len(trace_names) == 1 else "trace" if len(hashes) == 1 else "tape"
+    paired = None if len(trace_names) == 1 else "trace" if len(hashes) == 1 else "random_streams"
     entries = {"seeds": list(seeds), "trace": dict(trace_names), "paired": paired}
     entries["trace_hash"] = {name: list(own) for name, own in hashes.items()}
     return entries | ({"labels": list(map(str, labels))} if labels else {})
@@ -210,7 +210,7 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
     if any(result.seeds != results[0].seeds for result in results):
         raise InvalidInput("seeds", [result.seeds for result in results], "the same seeds in one folder")
     # Values that are computed on demand may fail, and an existing run must not be removed before that is known.
-    infos = {result.name: dict(result.constants) for result in results}
+    infos = {result.name: dict(result.info) for result in results}
     first = {tuple(info.get("trace_hash", name)): name for name, info in reversed(infos.items())}
     trace_names = {name: first[tuple(info.get("trace_hash", name))] for name, info in infos.items()}
     traces = {result.name: result.trace for result in results if result.name in first.values()}
@@ -240,8 +240,7 @@ def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
     tables = {
         "name": manifest["name"],
         "seeds": len(first.seeds),
-        "topology": {"description": first.topology}
-        | ({"n": n} if (n := first.constants.get("workers")) else {}),
+        "topology": {"description": first.topology} | ({"n": n} if (n := first.info.get("workers")) else {}),
         "problem": {"description": first.problem},
         "algorithm": [{"name": result.name} for result in results],
     }

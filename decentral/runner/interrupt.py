@@ -17,7 +17,7 @@ STATUS = 130
 """Exit status after Ctrl-C, as shells have it."""
 GRACE_S = 5.0
 """What Ctrl-C has not ended by then is ended as by a second one: a compiler or a long step listens to nobody."""
-_ways_on: list[list[str]] = []
+_resume_hints: list[list[str]] = []
 
 
 @contextlib.contextmanager
@@ -30,7 +30,7 @@ def interruptible() -> Iterator[Callable[[str], None]]:
     Raises:
         Interrupted: instead of a KeyboardInterrupt, with those words.
     """
-    usual, way_on = sys.unraisablehook, list[str]()
+    usual, resume_hint = sys.unraisablehook, list[str]()
 
     def raise_again() -> None:
         time.sleep(0.05)  # the callback is over then
@@ -44,15 +44,15 @@ def interruptible() -> Iterator[Callable[[str], None]]:
             usual(dropped)
 
     sys.unraisablehook = hear
-    _ways_on.append(way_on)
+    _resume_hints.append(resume_hint)
     try:
-        yield way_on.append
+        yield resume_hint.append
     except KeyboardInterrupt:
-        if way_on:
-            raise Interrupted(f"Interrupted. {way_on[-1]}") from None
+        if resume_hint:
+            raise Interrupted(f"Interrupted. {resume_hint[-1]}") from None
         raise
     finally:
-        _ways_on[:] = (other for other in _ways_on if other is not way_on)
+        _resume_hints[:] = (other for other in _resume_hints if other is not resume_hint)
         sys.unraisablehook = usual
 
 
@@ -70,7 +70,7 @@ def listening() -> Iterator[threading.Event]:
     def wait() -> None:
         signal.sigwait({signal.SIGINT})
         pressed.set()
-        if any(_ways_on):
+        if any(_resume_hints):
             signal.pthread_kill(main, signal.SIGUSR1)  # wakes it up, too
             late = threading.Timer(GRACE_S, end)
             late.daemon = True
@@ -93,6 +93,6 @@ def listening() -> Iterator[threading.Event]:
 
 def end(words: str = "") -> None:
     """End this process at once, whatever its threads are doing."""
-    words = words or next((f"Interrupted. {said[-1]}" for said in _ways_on if said), "interrupted")
+    words = words or next((f"Interrupted. {said[-1]}" for said in _resume_hints if said), "interrupted")
     os.write(2, f"decentral: {printable(words)}\n".encode())
     os._exit(STATUS)

@@ -215,7 +215,7 @@ def _extend(writer: RunWriter, spec: Spec, stop: Stop) -> Spec:
         earlier = {
             name: {
                 "record_times_s": _distinct_rows(results[name].metrics["time_s"]),
-                "events": results[name].constants["events"],
+                "events": results[name].info["events"],
             }
             for name in spec.algorithm_names()
         }

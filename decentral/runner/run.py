@@ -26,7 +26,7 @@ from decentral.runner.tuning import trial_setups, tuned
 from decentral.simulation.divergence import Diverged
 from decentral.simulation.driver import as_callbacks, run_to_end
 from decentral.simulation.events import with_events
-from decentral.simulation.outcome import Outcome, with_target
+from decentral.simulation.outcome import RunOutcome, with_target
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.spec.build import build_setups
@@ -213,7 +213,7 @@ def _run_one(
     progress: bool,
     callbacks: Sequence[Callback],
 ) -> Result:
-    outcome, written, due_s = Outcome(simulation), 0, 0.0
+    outcome, written, due_s = RunOutcome(simulation), 0, 0.0
 
     def after_step() -> None:
         nonlocal written, due_s

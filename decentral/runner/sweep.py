@@ -28,8 +28,8 @@ from decentral.results import folder as folders
 from decentral.results.sweep import FILE, Sweep, is_sweep, read, status_of
 from decentral.results.writer import keeping_warnings
 from decentral.runner.batch import precision, run_together, write_failure
-from decentral.runner.executors import Executor, carry_out, executor_from
 from decentral.runner.interrupt import interruptible
+from decentral.runner.launchers import Launcher, launcher_from, run_tasks
 from decentral.simulation.memory import Size
 from decentral.spec.build import Shared, build_setups
 from decentral.spec.hashing import source_hash
@@ -97,7 +97,7 @@ def sweep(
     seeds: int | None = None,
     smoke: bool = False,
     out: str | Path | None = None,
-    executor: str | Executor = "inline",
+    launcher: str | Launcher = "inline",
     retry: bool = False,
     progress: bool = False,
 ) -> Sweep:
@@ -116,7 +116,7 @@ def sweep(
         seeds: replaces the number of seeds of each run.
         smoke: apply the spec's ``[smoke]`` table first.
         out: the sweep's folder; ``runs/NAME-sweep`` by default.
-        executor: where: ``"inline"``, ``"spawn:4"``, ... as :func:`decentral.runner.executors.executor_from` takes it; or any
+        launcher: where: ``"inline"``, ``"spawn:4"``, ... as :func:`decentral.runner.launchers.launcher_from` takes it; or any
             object whose ``submit(function, *arguments)`` returns a future, such as a Dask ``Client``.
         retry: run again what failed before.
         progress: show a bar.
@@ -130,13 +130,13 @@ def sweep(
 
     Example:
         >>> import decentral
-        >>> found = decentral.sweep("quickstart", {"topology.n": [8, 16]}, seeds=2, smoke=True, executor="spawn:2")
+        >>> found = decentral.sweep("quickstart", {"topology.n": [8, 16]}, seeds=2, smoke=True, launcher="spawn:2")
         >>> print(decentral.load(found.folder).table())
     """
     plan = plan_sweep(
         source, axes, points=points, draws=draws, seeds=seeds, smoke=smoke, out=out, retry=retry
     )
-    return run_plan(plan, executor=executor, progress=progress)
+    return run_plan(plan, launcher=launcher, progress=progress)
 
 
 # -- planning ----------------------------------------------------------------------------------------------------------
@@ -302,12 +302,12 @@ def _shape_of(spec: Spec) -> str | None:
 # -- running -----------------------------------------------------------------------------------------------------------
 
 
-def run_plan(plan: SweepPlan, *, executor: str | Executor = "inline", progress: bool = False) -> Sweep:
+def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: bool = False) -> Sweep:
     """Run what is missing of what was asked for; a run that fails is told at once, on standard error.
 
     Args:
         plan: of :func:`plan_sweep`.
-        executor: as for :func:`sweep`.
+        launcher: as for :func:`sweep`.
         progress: as there.
 
     Raises:
@@ -319,11 +319,11 @@ def run_plan(plan: SweepPlan, *, executor: str | Executor = "inline", progress: 
     if plan.before and not plan.todo and plan.record["runs"] == plan.before["runs"]:
         return Sweep.load(folder)  # also where nothing can be written
     named = [thing for spec in plan.specs.values() for thing in named_in(spec.as_dict())]
-    if executor != "inline" and (own := {one.__name__ for one in named if one.__module__ == "__main__"}):
+    if launcher != "inline" and (own := {one.__name__ for one in named if one.__module__ == "__main__"}):
         advice = "Other processes cannot import a script or notebook: put it into a module, and import that."
-        raise InvalidInput("executor", executor, f"'inline' for {', '.join(sorted(own))}", advice)
-    with interruptible() as way_on, executor_from(executor, folder / "jobs") as (workers, at_once):
-        way_on("To go on: the same command again.")
+        raise InvalidInput("launcher", launcher, f"'inline' for {', '.join(sorted(own))}", advice)
+    with interruptible() as resume_hint, launcher_from(launcher, folder / "jobs") as (workers, at_once):
+        resume_hint("To go on: the same command again.")
         try:
             folders.no_link(folder / "runs").mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -340,7 +340,7 @@ def run_plan(plan: SweepPlan, *, executor: str | Executor = "inline", progress: 
                         continue
                     left.remove(key)
                     shown.update()
-                    way_on(
+                    resume_hint(
                         f"{total - len(left)} of {total} runs are done, in {folder}. To go on: the same command again."
                     )
                     _warn(key, run["set"], folders.read_manifest(where), plan.told)
@@ -368,12 +368,12 @@ def _write_record(plan: SweepPlan) -> None:
             shutil.rmtree(plan.folder / "runs" / key)
 
 
-def _computed(plan: SweepPlan, executor: Executor, at_once: float) -> Iterator[dict[str, Any]]:
+def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[dict[str, Any]]:
     """Have all groups computed that lack a run; yields the runs of each that is, as ``sweep.json`` has them."""
     folder, runs = plan.folder, plan.record["runs"]
     place, newest = str(folder.absolute()), max(run["group"] for run in runs)
     tasks = {run["group"]: (place, run["group"]) for run in runs if run["id"] in plan.todo}
-    for group, answer in carry_out(executor, at_once, f"{__name__}:run_group", tasks):
+    for group, answer in run_tasks(launcher, at_once, f"{__name__}:run_group", tasks):
         members = [run for run in runs if run["group"] == group]
         missing = [run for run in members if status_of(folder / "runs" / run["id"])[0] == "missing"]
         if answer.died and len(members) > 1:  # one of them may be to blame: each gets a process of its own

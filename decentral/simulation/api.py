@@ -10,7 +10,7 @@ from decentral.algorithm import Algorithm
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
 from decentral.problem import Problem
-from decentral.protocol import Network, Protocol, Stop
+from decentral.protocol import Environment, Protocol, Stop
 from decentral.results.result import Callback, Result
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import require_gradients, warn_of_missing_weights, with_events
@@ -57,11 +57,11 @@ def simulate(
         protocol: decides when things happen; independent Poisson clocks by default.
         cluster: Compute times, links and failures. Without it, Poisson clocks are ideal, so that no event takes time. Other
             protocols then have gradients of one second and links that take no time.
-        stop: simulated seconds, :class:`Time` or :class:`Gradients`.
+        stop: simulated seconds, :class:`StopAtTime` or :class:`StopAtGradients`.
         record: when to record what.
         initial: the starting point, as in :func:`replay`.
         seeds: how many (0, 1, ...), or which.
-        constants: open step sizes come from the rates that are ``"assumed"``, or from those ``"realised"`` in the trace.
+        constants: open step sizes come from the rates that are ``"assumed"``, or from those ``"realized"`` in the trace.
         name: the result's name.
         devices: over which the workers are shared out: :class:`decentral.Devices`, or their number; one by default.
         progress: show a progress bar.
@@ -109,7 +109,7 @@ def run_setup(
         if not isinstance(resume_from, Result):
             advice = 'To continue a run folder, pass decentral.load("DIR")[0].'
             raise InvalidInput("resume_from", resume_from, "a decentral.Result", advice)
-        setup = extended(setup, resume_from.metrics["time_s"], resume_from.constants.get("events", 0))
+        setup = extended(setup, resume_from.metrics["time_s"], resume_from.info.get("events", 0))
         simulation = Simulation(with_events([setup])[0])
         continue_from(simulation, resume_from.checkpoint())
     return with_target([run_to_end(simulation, progress=progress, callback=callback)], setup.record)[0]
@@ -131,11 +131,11 @@ def replay(
     problem: Problem | Sequence[Problem],
     algorithm: Algorithm | Sequence[Algorithm],
     *,
-    network: Network | Sequence[Network] | Topology | None = None,
+    environment: Environment | Sequence[Environment] | Topology | None = None,
     record: Record | None = None,
     initial: Any = None,
     states: Any = None,
-    executor: str = "rows",
+    executor: str = "batched",
     name: str | None = None,
     devices: Devices | int | None = None,
     progress: bool = False,
@@ -147,13 +147,13 @@ def replay(
         trace: the events.
         problem: the objective, or one per replica.
         algorithm: one, or one per replica (same class, same static fields).
-        network: where step sizes left open come from; not needed when all are given. Unless it is a ``Network``,
+        environment: where step sizes left open come from; not needed when all are given. Unless it is a ``Environment``,
             ``flow`` counts in the unit of time that the trace has stored, and in seconds where it has none.
         record: when to record what.
         initial: the starting point, shaped like the parameters (common to all workers) or with a leading axis of
             ``n_workers``; by default the problem's.
         states: all workers' states to start from, such as ``Result.final`` of another run, instead.
-        executor: ``"rows"`` or ``"eager"`` (one event after another; slow, the oracle of the tests).
+        executor: ``"batched"`` or ``"eager"`` (one event after another; slow, the oracle of the tests).
         name: the result's name.
         devices: over which the workers are shared out: :class:`decentral.Devices`, or their number; one by default.
         progress: show a progress bar.
@@ -177,12 +177,12 @@ def replay(
         (3, 5)
     """
     setup = replay_setup(
-        trace, problem, algorithm, network=network, record=record, initial=initial, states=states, executor=executor,
+        trace, problem, algorithm, environment=environment, record=record, initial=initial, states=states, executor=executor,
         name=name, devices=devices,
     )  # fmt: skip
     simulation = Simulation(setup)
-    rate = trace.realised_rates()["gradient"]
-    unit_known = trace.replicas[0].unit_s or not isinstance(network, Topology | None)
+    rate = trace.realized_rates()["gradient"]
+    unit_known = trace.replicas[0].unit_s or not isinstance(environment, Topology | None)
     if (
         not unit_known
         and trace.duration_s is not None
@@ -192,10 +192,10 @@ def replay(
     ):
         warnings.warn(
             f"This trace has no unit of time, so flow counts in seconds; the theory counts in gradients, "
-            f"here of {1 / rate:.3g} s. To say which: network=decentral.Network(topology).with_unit(seconds).",
+            f"here of {1 / rate:.3g} s. To say which: environment=decentral.Environment(topology).with_time_unit(seconds).",
             stacklevel=2,
         )
-    if not any(each and each.cluster for each in simulation.networks):
+    if not any(each and each.cluster for each in simulation.environments):
         warn_of_missing_weights(trace, simulation.algorithms[0])
     under_way = sum(
         trace.counts[op.name] * (each.opens - each.closes)

@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 import jax
 import numpy as np
 
-from decentral.cost.simulated_cluster import Projected
+from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.engine.trace import merge
 from decentral.simulation.initial_state import step_weights
-from decentral.simulation.outcome import Outcome
+from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 
@@ -25,13 +25,20 @@ def kind_of(setup: Setup) -> tuple:
     This has to include everything that :class:`Simulation` reads from its first replica alone, or decides for all replicas
     at once, unless it follows from the problem or the record table, which the callers keep equal.
     """
-    trace, networks, algorithms = setup.trace, setup.networks, setup.algorithms
-    network = networks[0]
-    unequal = network.cluster is not None and network.cluster.unequal
-    clock = network.time_unit_s, unequal, trace.duration_s is None
-    sizes = isinstance(network.cluster, Projected), network.demand.message_bytes, network.demand.reply_bytes
+    trace, environments, algorithms = setup.trace, setup.environments, setup.algorithms
+    environment = environments[0]
+    unequal = environment.cluster is not None and environment.cluster.unequal
+    clock = environment.time_unit_s, unequal, trace.duration_s is None
+    sizes = (
+        isinstance(environment.cluster, CostModelCluster),
+        environment.requirements.message_bytes,
+        environment.requirements.reply_bytes,
+    )
     # One network that does not know whether its exchanges overlap would switch off the step weights of all replicas.
-    weights = network.exchanges_overlap is None, step_weights(algorithms, networks, np.float32)[0] is None
+    weights = (
+        environment.exchanges_overlap is None,
+        step_weights(algorithms, environments, np.float32)[0] is None,
+    )
     # The meetings that occur decide who holds the model and how gradients are scaled.
     meetings = {op.meeting for op in trace.ops if trace.counts[op.name]}
     return trace.ops, trace.banks, clock, sizes, weights, meetings, jax.tree.structure(algorithms[0])
@@ -64,9 +71,9 @@ def together(setups: Sequence[Setup], name: str) -> Simulation:
     return Simulation(batch, tolerant=True)
 
 
-def outcomes(simulation: Simulation, setups: Sequence[Setup]) -> Iterator[Outcome]:
+def outcomes(simulation: Simulation, setups: Sequence[Setup]) -> Iterator[RunOutcome]:
     """Yield the outcome of each run in a simulation that :func:`together` returned."""
     first = 0
     for setup in setups:
-        yield Outcome(simulation, first, setup)
+        yield RunOutcome(simulation, first, setup)
         first += len(setup.seeds)

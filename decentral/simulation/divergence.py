@@ -12,7 +12,7 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.errors import RunFailed
-from decentral.protocol import Network
+from decentral.protocol import Environment
 from decentral.results.result import Result
 from decentral.simulation.sharding import fetched
 from decentral.timing import Faults
@@ -45,12 +45,12 @@ class Diverged(RunFailed):
         return super().__getstate__() | {"result": dataclasses.replace(self.result, session=None)}
 
 
-def remedy(algorithm: Algorithm, network: Network | None, holder: str) -> str:
+def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -> str:
     """Return sentences that name the likely cause of a divergence and what to change.
 
     Args:
         algorithm: The algorithm that diverged.
-        network: Its rates and its cluster, if they are known.
+        environment: Its rates and its cluster, if they are known.
         holder: Where the model is stored: ``"worker"``, ``"server"`` or ``"stage"``.
     """
     optimizer = getattr(algorithm, "optimizer", None)
@@ -62,7 +62,7 @@ def remedy(algorithm: Algorithm, network: Network | None, holder: str) -> str:
         smaller = f"smaller step sizes (the arguments of {type(algorithm).__name__})"
     more = {"worker": ", or more frequent exchanges", "stage": ", or a larger algorithm.accumulate"}
     advice = f"Try {smaller}{more.get(holder, '')}."
-    if network is None or network.cluster is None:
+    if environment is None or environment.cluster is None:
         return f"The steps are probably too large. {advice}"
     if getattr(algorithm, "step_sizes", None) == "paper":
         return (
@@ -71,7 +71,7 @@ def remedy(algorithm: Algorithm, network: Network | None, holder: str) -> str:
         )
     if hasattr(algorithm, "time_unit"):
         advice = f"Try a larger algorithm.time_unit{more.get(holder, '')}."
-    causes = "delays" if network.cluster.faults == Faults() else "delays and faults"
+    causes = "delays" if environment.cluster.faults == Faults() else "delays and faults"
     return f"The steps are probably too large for this problem, or for the {causes} of this cluster. {advice}"
 
 

@@ -11,7 +11,7 @@ from decentral.errors import DivergenceWarning, InvalidInput
 from decentral.progress import bar
 from decentral.results.result import Callback, Evaluation, Result
 from decentral.simulation.divergence import Diverged, magnitude, remedy
-from decentral.simulation.outcome import Outcome
+from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.simulation import Simulation
 from decentral.topology.nodes import worker_name
 
@@ -37,7 +37,7 @@ def run_to_end(
     Warns:
         DivergenceWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` simulation does not warn.
     """
-    callbacks, outcome, reported = as_callbacks(callback), Outcome(simulation), len(simulation.recorded)
+    callbacks, outcome, reported = as_callbacks(callback), RunOutcome(simulation), len(simulation.recorded)
     simulation.warm_up()
     layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
     total = simulation.trace.horizon_s
@@ -90,10 +90,10 @@ def _divergence_error(run: Simulation) -> Diverged:
     index = model // run.models
     return Diverged(
         f"{run.name}: the state of {whose} (seed {replica.seed}) became {what} between {since_s:.6g} and {time_s:.6g} s. "
-        + remedy(run.algorithms[index], run.networks[index], run.holder),
+        + remedy(run.algorithms[index], run.environments[index], run.holder),
         len(run.trace) if at_end else int(run.events[records]),
         time_s,
         worker,
         replica.seed,
-        Outcome(run).result(),
+        RunOutcome(run).result(),
     )

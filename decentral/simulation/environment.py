@@ -11,35 +11,35 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.cost.cluster import MEMORY_FRACTION
 from decentral.cost.optimizers import OptimizerCost
-from decentral.cost.simulated_cluster import Projected
+from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.errors import InvalidInput
 from decentral.hardware import device
 from decentral.optical.feedback import as_feedback
 from decentral.problem import Problem
 from decentral.problem.workload import parameters_of, product_flops
-from decentral.protocol import PROTOCOLS, Demand, Network, Poisson, Protocol, Recorded
+from decentral.protocol import PROTOCOLS, Environment, Poisson, Protocol, Recorded, Requirements
 from decentral.protocol.service import Service, require_served
 from decentral.simulation.shapes import (
+    activation_bytes,
     bytes_per_parameter,
     shapes_of,
     size_of,
     slot_shapes,
-    token_bytes,
     wire_bytes,
 )
 from decentral.timing import Cluster
 from decentral.timing.cluster import linked
-from decentral.timing.compute import Device
+from decentral.timing.compute import DeviceTime
 from decentral.topology import DirectedTopology, Topology
 
 
-def network_of(
+def environment_of(
     protocol: Protocol,
     topology: Topology | DirectedTopology,
     algorithm: Algorithm,
     problem: Problem,
     cluster: Cluster | None = None,
-) -> Network:
+) -> Environment:
     """The clocks an algorithm runs on, and the bytes it sends.
 
     Raises:
@@ -47,44 +47,46 @@ def network_of(
     """
     if not isinstance(protocol, Recorded):
         cluster = linked(cluster, topology)
-    demand = algorithm.demand(Network(topology))
-    if {"stages", "feedback"} & set(demand.meetings):
+    requirements = algorithm.requirements(Environment(topology))
+    if {"stages", "feedback"} & set(requirements.patterns):
         resolved = algorithm.resolve(problem, None)  # refuses a problem without stages
         elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
-        demand = dataclasses.replace(
-            demand,
+        requirements = dataclasses.replace(
+            requirements,
             stages=problem.stages.shapes,
-            token_bytes=token_bytes(problem, elements),
+            activation_bytes=activation_bytes(problem, elements),
             error_bytes=size_of(elements.get("error")),
         )
-    demand, cluster = charged(protocol, topology, algorithm, problem, demand, cluster)
-    network = protocol.network(topology, demand, cluster)
+    requirements, cluster = charged(protocol, topology, algorithm, problem, requirements, cluster)
+    environment = protocol.environment(topology, requirements, cluster)
     # Other graphs than the topology, or a mixing matrix: how often to meet follows from those.
-    if (network.worst or network.schedule) is not None:
+    if (environment.worst or environment.schedule) is not None:
         again = dataclasses.replace(
-            algorithm.demand(network),
-            service=demand.service,
-            optimizer_share=demand.optimizer_share,
-            optimizer_s=demand.optimizer_s,
+            algorithm.requirements(environment),
+            service=requirements.service,
+            optimizer_share=requirements.optimizer_share,
+            optimizer_s=requirements.optimizer_s,
         )
-        if again != demand:
-            network = protocol.network(topology, again, cluster)
-    resolved = algorithm.resolve(problem, network)
+        if again != requirements:
+            environment = protocol.environment(topology, again, cluster)
+    resolved = algorithm.resolve(problem, environment)
     shapes = shapes_of(problem, resolved)
-    if network.topology.labels != topology.labels:  # a schedule's graph
-        named = dataclasses.replace(network.topology, labels=topology.labels)
-        network = dataclasses.replace(network, topology=named)
+    if environment.topology.labels != topology.labels:  # a schedule's graph
+        named = dataclasses.replace(environment.topology, labels=topology.labels)
+        environment = dataclasses.replace(environment, topology=named)
     sizes = wire_bytes(shapes, size_of)
-    if isinstance(cluster, Projected):
-        if cluster.workers != topology.n or demand.stages:
+    if isinstance(cluster, CostModelCluster):
+        if cluster.workers != topology.n or requirements.stages:
             allowed = f"the {cluster.workers} workers of the cluster, each with a whole model"
             raise InvalidInput("topology.n", topology.n, allowed, "Or set cluster.workers.")
         each_bytes = bytes_per_parameter(resolved, cluster.message_bits)
         sizes = {name: round(value * cluster.parameters) for name, value in each_bytes.items()}
-    demand = dataclasses.replace(network.demand, **sizes)
-    if network.exchanges_overlap and network.worst is None:  # The links limit the rates of the edge clocks.
-        return protocol.network(topology, demand, cluster)
-    return dataclasses.replace(network, demand=demand)
+    requirements = dataclasses.replace(environment.requirements, **sizes)
+    if (
+        environment.exchanges_overlap and environment.worst is None
+    ):  # The links limit the rates of the edge clocks.
+        return protocol.environment(topology, requirements, cluster)
+    return dataclasses.replace(environment, requirements=requirements)
 
 
 def charged(
@@ -92,9 +94,9 @@ def charged(
     topology: Topology | DirectedTopology,
     algorithm: Algorithm,
     problem: Problem,
-    demand: Demand,
+    requirements: Requirements,
     cluster: Cluster | None,
-) -> tuple[Demand, Cluster | None]:
+) -> tuple[Requirements, Cluster | None]:
     """The demand with what gradients ask of optical units, and the cluster with the time that gradients take on it.
 
     A cluster's seconds are those of a gradient by backpropagation and a step of an ordinary optimizer. Direct feedback alignment,
@@ -108,27 +110,27 @@ def charged(
         InvalidInput: units are asked and the protocol has no queue for them, or some workers have none.
     """
     if isinstance(protocol, Recorded):
-        return demand, cluster
+        return requirements, cluster
     service = _service(protocol, topology, algorithm, problem)
-    asks_units = service is not None and service.task is not None and bool(topology.units)
+    asks_units = service is not None and service.task is not None and bool(topology.optical_units)
     if cluster is None and isinstance(protocol, Poisson) and not asks_units:
-        return demand, cluster
-    machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(demand.meetings))
+        return requirements, cluster
+    machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
     own, outer = (
         share_of_gradient(cost, problem, machines, of_model=staged) for cost in optimizer_costs(algorithm)
     )
-    if {"gradient", "batches"} & set(demand.meetings):
+    if {"gradient", "batches"} & set(requirements.patterns):
         own, outer = 0.0, own * algorithm.optimizer_steps
-        if "batches" in demand.meetings:
+        if "batches" in requirements.patterns:
             outer /= topology.n  # a shard each; the means over tensors that a step needs are few numbers
     own /= algorithm.events_per_update
     optimizer_s = outer / machines.gradient_rate(topology.n)
-    demand = dataclasses.replace(demand, optimizer_share=own, optimizer_s=optimizer_s)
+    requirements = dataclasses.replace(requirements, optimizer_share=own, optimizer_s=optimizer_s)
     if service is not None and asks_units:
         service = dataclasses.replace(service, after=service.after + own)
-        return dataclasses.replace(demand, service=service), machines
+        return dataclasses.replace(requirements, service=service), machines
     share = own + (1.0 if service is None else service.share)
-    return demand, cluster if staged or share == 1.0 else machines.faster(1 / share)
+    return requirements, cluster if staged or share == 1.0 else machines.faster(1 / share)
 
 
 def _service(
@@ -137,12 +139,10 @@ def _service(
     """What gradients ask of optical units, and what of their time is left to the workers; None for backpropagation."""
     feedback = as_feedback(algorithm.feedback)
     service = None if feedback is None else feedback.service(problem)
-    if service is not None and service.task is not None and topology.units:
-        if not getattr(protocol, "serves_units", False):
-            able = [name for name, kind in PROTOCOLS.items() if getattr(kind, "serves_units", False)]
-            advice = (
-                "Only these have a queue for optical units. Without topology.units projections take no time."
-            )
+    if service is not None and service.task is not None and topology.optical_units:
+        if not getattr(protocol, "serves_optical_units", False):
+            able = [name for name, kind in PROTOCOLS.items() if getattr(kind, "serves_optical_units", False)]
+            advice = "Only these have a queue for optical units. Without topology.optical_units projections take no time."
             raise InvalidInput("protocol", type(protocol).__name__.lower(), " or ".join(able), advice)
         require_served(topology)
     return service
@@ -176,7 +176,7 @@ def share_of_gradient(
     if cost is None:
         return 0.0
     parameters, compute = parameters_of(problem), cluster.compute
-    if not isinstance(compute, Device):
+    if not isinstance(compute, DeviceTime):
         return parameters * cost.flops / product_flops(problem)
     hardware = device(compute.name)
     flops_per_s = hardware.peak_flops(compute.dtype) * compute.efficiency

@@ -17,7 +17,7 @@ from decentral.engine.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, OFFER,
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Replica, Trace, merge
 from decentral.errors import InvalidInput, RunWarning, without_numbers
-from decentral.protocol import Network, Protocol, Recorded, Stop
+from decentral.protocol import Environment, Protocol, Recorded, Stop
 from decentral.simulation.initial_state import unequal_samples
 from decentral.simulation.memory import can_stream
 from decentral.simulation.poor_mixing import mixing_warning
@@ -52,7 +52,7 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
         key = setup.name
         # A single setup needs no key, and the settings of a user's protocol may be mutable.
         if len(setups) > 1:
-            clocks = (setup.protocol, *(network.clocks for network in setup.networks))
+            clocks = (setup.protocol, *(environment.clocks for environment in setup.environments))
             key = clocks if _is_hashable(clocks) else key
         is_first = key not in generated
         if is_first:
@@ -63,9 +63,9 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
         for message in messages:
             warnings.warn(message, RunWarning, stacklevel=4)
         algorithms = setup.algorithms
-        if setup.constants == "realised":
-            realised = _realised_networks(source.events, setup.networks)
-            algorithms = resolve_all((setup.given,) * len(realised), setup.problems, realised)
+        if setup.constants == "realized":
+            realized = _realised_networks(source.events, setup.environments)
+            algorithms = resolve_all((setup.given,) * len(realized), setup.problems, realized)
         else:
             _warn_of_other_constants(setup, source.events)
         if isinstance(setup.protocol, Recorded):
@@ -84,7 +84,7 @@ def _generated(setup: Setup) -> Setup:
     began = time.perf_counter()
     with _collected_warnings() as messages:
         events = _events_of(setup)
-    if message := mixing_warning(events, setup.networks, setup.protocol):
+    if message := mixing_warning(events, setup.environments, setup.protocol):
         messages.append(message)
     wall_s = time.perf_counter() - began
     setup.record.schedule(events)  # This rejects records beyond the end.
@@ -93,112 +93,112 @@ def _generated(setup: Setup) -> Setup:
 
 def _events_of(setup: Setup) -> Trace | Stream:
     """Return one trace with a replica per seed, or a stream if the run is long and its trace is not needed."""
-    protocol, stop, record, networks = setup.protocol, setup.stop, setup.record, setup.networks
-    replicas = list(zip(networks, setup.seeds, strict=True))
+    protocol, stop, record, environments = setup.protocol, setup.stop, setup.record, setup.environments
+    replicas = list(zip(environments, setup.seeds, strict=True))
     assert setup.size is not None
-    is_long = setup.size.events > windows.window_events(networks[0].topology.n * len(replicas))
-    if not (is_long and setup.may_stream and can_stream(protocol, record, networks[0])):
-        whole = merge([_timeline(protocol, network, stop, seed) for network, seed in replicas])
+    is_long = setup.size.events > windows.window_events(environments[0].topology.n * len(replicas))
+    if not (is_long and setup.may_stream and can_stream(protocol, record, environments[0])):
+        whole = merge([_timeline(protocol, environment, stop, seed) for environment, seed in replicas])
         # The number of gradients in a recorded trace was not requested by anybody.
-        require_gradients(whole, [None] * len(replicas) if isinstance(protocol, Recorded) else networks)
+        require_gradients(whole, [None] * len(replicas) if isinstance(protocol, Recorded) else environments)
         return whole
-    sources = [protocol.stream(network, stop, seed) for network, seed in replicas]
+    sources = [protocol.stream(environment, stop, seed) for environment, seed in replicas]
     marked = tuple(
-        network.marked(Replica(seed, source.horizon_s))
-        for source, (network, seed) in zip(sources, replicas, strict=True)
+        environment.marked(Replica(seed, source.horizon_s))
+        for source, (environment, seed) in zip(sources, replicas, strict=True)
     )
-    with naming(networks[0].topology.labels):
+    with naming(environments[0].topology.labels):
         stream = Stream(sources, marked, record.marks, unequal_samples(setup.problems))
     if record.events is not None and record.events[-1] > len(stream):
         raise record.beyond(len(stream))
-    require_gradients(stream, networks)
+    require_gradients(stream, environments)
     return stream
 
 
-def _timeline(protocol: Protocol, network: Network, stop: Stop, seed: int) -> Trace:
-    with naming(network.topology.labels):
-        trace = protocol.timeline(network, stop, seed)
-    return dataclasses.replace(trace, replicas=(network.marked(trace.replicas[0]),))
+def _timeline(protocol: Protocol, environment: Environment, stop: Stop, seed: int) -> Trace:
+    with naming(environment.topology.labels):
+        trace = protocol.timeline(environment, stop, seed)
+    return dataclasses.replace(trace, replicas=(environment.marked(trace.replicas[0]),))
 
 
-def require_gradients(trace: Trace | Stream, networks: Sequence[Network | None]) -> None:
+def require_gradients(trace: Trace | Stream, environments: Sequence[Environment | None]) -> None:
     """Say so where no gradient is taken: such a run learns nothing.
 
     Args:
         trace: the events.
-        networks: how many there should be, one per replica. 0: none were asked for. None: that is not known.
+        environments: how many there should be, one per replica. 0: none were asked for. None: that is not known.
 
     Raises:
         InvalidInput: each worker should have taken ``MANY``.
     """
-    taken = trace.gradients_of_workers.reshape(len(networks), -1).sum(1)
-    for replica, network, count in zip(trace.replicas, networks, taken.tolist(), strict=True):
-        if count or (network is not None and not network.gradients_per_s and len(trace)):
+    taken = trace.gradients_of_workers.reshape(len(environments), -1).sum(1)
+    for replica, environment, count in zip(trace.replicas, environments, taken.tolist(), strict=True):
+        if count or (environment is not None and not environment.gradients_per_s and len(trace)):
             continue
         got = f"no gradient of any worker in {replica.horizon_s:.3g} s"
-        expected = 0.0 if network is None else network.gradients_per_s * replica.horizon_s
+        expected = 0.0 if environment is None else environment.gradients_per_s * replica.horizon_s
         if expected >= MANY:
             allowed = "workers that stay up, and messages that arrive, long before that"
             advice = f"Workers that never wait would take about {expected:.3g} each."
             advice += " If you wrote the protocol, check that its workers call ctx.compute()."
-            if network is not None and network.cluster_or_default.faults.outage:
+            if environment is not None and environment.cluster_or_default.faults.outage:
                 advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
             raise InvalidInput("cluster", got, allowed, advice)
         warnings.warn(f"{got}: nothing is learned. A later stop may have some.", stacklevel=3)
         return
 
 
-def _realised_networks(trace: Trace | Stream, networks: Sequence[Network]) -> list[Network]:
+def _realised_networks(trace: Trace | Stream, environments: Sequence[Environment]) -> list[Environment]:
     """Return the networks with the exchange rates that occur in the trace.
 
     Raises:
         InvalidInput: The trace has too few pairwise exchanges to determine the rates.
     """
     found = []
-    for index, network in enumerate(networks):
-        realised = trace.realised_topology(network.time_unit_s, index)
-        if realised is None:
+    for index, environment in enumerate(environments):
+        realized = trace.realized_topology(environment.time_unit_s, index)
+        if realized is None:
             raise InvalidInput(
                 "constants",
-                "realised",
+                "realized",
                 "'assumed'",
                 "In this trace pairs of workers meet too rarely, or not in pairs.",
             )
-        nominal = None if network.exchanges_overlap is None else network.undirected
-        found.append(dataclasses.replace(network, topology=realised, nominal_topology=nominal))
+        nominal = None if environment.exchanges_overlap is None else environment.undirected
+        found.append(dataclasses.replace(environment, topology=realized, nominal_topology=nominal))
     return found
 
 
-def has_graph_constants(network: Network | None) -> bool:
+def has_graph_constants(environment: Environment | None) -> bool:
     """Return whether chi_1 and chi_2 are defined for a network, and cheap enough to be reported."""
     return (
-        network is not None
-        and isinstance(network.topology, Topology)
-        and 1 < network.topology.n <= MOST_WORKERS_FOR_CHI
+        environment is not None
+        and isinstance(environment.topology, Topology)
+        and 1 < environment.topology.n <= MOST_WORKERS_FOR_CHI
     )
 
 
 def _warn_of_other_constants(setup: Setup, events: Trace | Stream) -> None:
     """Warn if default step sizes rest on a chi_1 or chi_2 that differs from that of the first seed's exchanges."""
-    network = setup.networks[0]
+    environment = setup.environments[0]
     # On a time-varying graph the step sizes assume the worst graph, not the average one.
-    if not has_graph_constants(network) or network.worst is not None:
+    if not has_graph_constants(environment) or environment.worst is not None:
         return
-    if events.realised_rates()["exchange"] * events.horizon_s < ENOUGH:  # Even a tree has too few.
+    if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH:  # Even a tree has too few.
         return
     if hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1]):
         return
-    realised = events.realised_topology(network.time_unit_s, 0)
-    if realised is None or realised.total_rate * events.horizon_s < ENOUGH * len(realised.edges):
+    realized = events.realized_topology(environment.time_unit_s, 0)
+    if realized is None or realized.total_rate * events.horizon_s < ENOUGH * len(realized.edges):
         return
     for constant in ("chi_1", "chi_2"):
-        assumed, happened = getattr(network, constant), getattr(realised, constant)
+        assumed, happened = getattr(environment, constant), getattr(realized, constant)
         # Step sizes on a cluster already account for the expected losses and waits.
-        expected = getattr(network.delayed.expected_topology, constant)
+        expected = getattr(environment.delayed.expected_topology, constant)
         if min(abs(happened / assumed - 1), abs(happened / expected - 1)) > RATES_WARNING:
             warnings.warn(
                 f"{setup.name}: {constant} of the exchanges as they happened is {happened:.3g}; {assumed:.3g} was assumed "
-                '(in units of time). To derive the step sizes from the former, set constants="realised".',
+                '(in units of time). To derive the step sizes from the former, set constants="realized".',
                 stacklevel=5,
             )
 
@@ -238,7 +238,7 @@ def warn_of_missing_weights(trace: Trace, algorithm: Algorithm) -> None:
         warnings.warn(
             "These events have overlapping exchanges or unequal speeds, but a trace does not store the weights that the step "
             "sizes need for them. All weights are 1, so the results differ and may diverge. Use decentral.replay with "
-            "network=result.networks, or simulate on the original cluster.",
+            "environment=result.environments, or simulate on the original cluster.",
             stacklevel=3,
         )
 

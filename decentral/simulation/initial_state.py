@@ -16,14 +16,14 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.optimizer import bound_to, check_proportional, own_noise
 from decentral.analysis.pipeline import broadcasts_errors
 from decentral.engine.edge_weights import EdgeWeights
-from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, Context, Program
+from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.engine.instructions import Draw
 from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
 from decentral.optical.feedback import as_feedback, check_feedback
 from decentral.problem import Problem
-from decentral.protocol import Network
+from decentral.protocol import Environment
 from decentral.simulation.shapes import Shapes, shapes_of
 from decentral.simulation.sharding import compiled
 from decentral.timing import Purpose, uniforms
@@ -92,7 +92,7 @@ class Start:
             parts.append(points)
         return jax.tree.map(lambda *leaves: jnp.concatenate(leaves), *parts)
 
-    def states_at(self, params: Any, context: Context) -> Any:
+    def states_at(self, params: Any, context: ExecutionContext) -> Any:
         """The states of all models at the start, from :meth:`starting_points`; may be traced.
 
         Where workers meet servers ``{"worker": states, "server": states}``; servers start where the first worker does.
@@ -105,7 +105,7 @@ class Start:
 def _starter(program: Program, models: int, servers: int) -> Callable:
     n = program.n_workers
 
-    def states_at(params: Any, context: Context) -> Any:
+    def states_at(params: Any, context: ExecutionContext) -> Any:
         def begun(name: str, first: slice | np.ndarray, keys: jax.Array) -> Any:
             def start(params, key, replica):
                 algorithm = program.algorithm_of(context, replica)
@@ -273,7 +273,7 @@ def gradient_scale(
         scale = worker_weights(problems, trace.n_workers)
     if scale is not None and (holder == "worker" or served) and np.ptp(scale):
         check_proportional(algorithm)
-    if algorithm.rescale == "realised_rate":
+    if algorithm.rescale == "realized_rate":
         applied = trace.gradients_of_workers.reshape(len(trace.replicas), -1).astype(float)
         even = (applied.mean(1, keepdims=True) / np.maximum(applied, 1)).ravel()
         scale = even if scale is None else scale * even
@@ -281,18 +281,24 @@ def gradient_scale(
 
 
 def step_weights(
-    algorithms: Sequence[Algorithm], networks: Sequence[Network | None], dtype
+    algorithms: Sequence[Algorithm], environments: Sequence[Environment | None], dtype
 ) -> tuple[EdgeWeights | None, jax.Array | None]:
     """Return the weights of all replicas' exchanges and of their workers' updates. Each is None if all are 1."""
-    known = [network for network in networks if network is not None and network.exchanges_overlap is not None]
-    if len(known) < len(networks):
+    known = [
+        environment
+        for environment in environments
+        if environment is not None and environment.exchanges_overlap is not None
+    ]
+    if len(known) < len(environments):
         return None, None
     pairs = list(zip(algorithms, known, strict=True))
-    exchanges = [algorithm.exchange_weights(network) for algorithm, network in pairs]
-    updates = [algorithm.update_weights(network) for algorithm, network in pairs]
+    exchanges = [algorithm.exchange_weights(environment) for algorithm, environment in pairs]
+    updates = [algorithm.update_weights(environment) for algorithm, environment in pairs]
     n, of_edges, of_workers = known[0].topology.n, None, None
     if any(weights is not None for weights in exchanges):
-        of_edges = EdgeWeights.of(n, [network.undirected.edges for network in known], exchanges, dtype)
+        of_edges = EdgeWeights.of(
+            n, [environment.undirected.edges for environment in known], exchanges, dtype
+        )
     if any(weights is not None for weights in updates):
         of_workers = jnp.asarray(
             np.concatenate([np.ones(n) if each is None else each for each in updates]), dtype
@@ -344,7 +350,11 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
     """Raise an :class:`InvalidInput` where a pipeline's trace was made for other stages, or the algorithm knows none."""
     stages, own = problem.stages.shapes, type(algorithm)
     broadcasts = broadcasts_errors(trace)
-    if own.learn is Algorithm.learn if broadcasts else own.turn is Algorithm.turn:
+    if (
+        own.feedback_update is Algorithm.feedback_update
+        if broadcasts
+        else own.forward_backward is Algorithm.forward_backward
+    ):
         words = "with an error for all stages, e.g. DFA," if broadcasts else "e.g. PETRA,"
         raise InvalidInput("algorithm", own.__name__, f"one for pipelines, {words} with such a trace")
     sizes = {f"stage:{stage.kind}": 0 for stage in stages}
@@ -365,14 +375,14 @@ def each(name: str, value: Any, count: int) -> tuple:
     return tuple(value)
 
 
-def resolved(algorithm: Algorithm, problem: Problem, network: Network | None) -> Algorithm:
+def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | None) -> Algorithm:
     """The algorithm with its step sizes."""
     if not isinstance(algorithm, Algorithm):
         raise InvalidInput("algorithm", algorithm, "an instance of decentral.Algorithm")
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=as_feedback(algorithm.feedback))
         check_feedback(algorithm.feedback, algorithm.oracle, type(algorithm).__name__, problem)
-    return bound_to(algorithm.resolve(problem, network), problem)
+    return bound_to(algorithm.resolve(problem, environment), problem)
 
 
 def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm, bool]:

@@ -12,7 +12,7 @@ from decentral.engine.stream import window_events
 from decentral.errors import InvalidInput, check_integer
 from decentral.host_memory import available_bytes
 from decentral.problem import Problem
-from decentral.protocol import Network, Protocol, Recorded, Stop, Time
+from decentral.protocol import Environment, Protocol, Recorded, Stop, StopAtTime
 from decentral.simulation.record import Record
 from decentral.simulation.shapes import size_of
 from decentral.timing.compute import MOST_EVENTS
@@ -34,28 +34,28 @@ class Size(NamedTuple):
     memory_bytes: float
 
 
-def can_stream(protocol: Protocol, record: Record, network: Network) -> bool:
+def can_stream(protocol: Protocol, record: Record, environment: Environment) -> bool:
     """Return whether the events of a run can be generated and executed window by window."""
     # The utilization of optical units is computed from the whole trace.
-    return not record.trace and network.demand.service is None and hasattr(protocol, "stream")
+    return not record.trace and environment.requirements.service is None and hasattr(protocol, "stream")
 
 
-def expected_events(protocol: Protocol, stop: Stop, network: Network, n: int) -> float:
+def expected_events(protocol: Protocol, stop: Stop, environment: Environment, n: int) -> float:
     """Return the expected events of one seed with ``n`` workers. An event with many gradients counts once for each."""
     if isinstance(protocol, Recorded):
         return float(len(protocol.trace))
-    rate = n * network.gradients_per_s
+    rate = n * environment.gradients_per_s
     if not rate:  # The workers only gossip.
-        return n * network.exchanges_per_s / 2 * (stop.time_s if isinstance(stop, Time) else 0.0)
-    gradients = rate * stop.time_s if isinstance(stop, Time) else stop.gradients
-    return gradients * max(1.0, protocol.events_per_gradient(network))
+        return n * environment.exchanges_per_s / 2 * (stop.time_s if isinstance(stop, StopAtTime) else 0.0)
+    gradients = rate * stop.time_s if isinstance(stop, StopAtTime) else stop.gradients
+    return gradients * max(1.0, protocol.events_per_gradient(environment))
 
 
 def check_memory(
     protocol: Protocol,
     stop: Stop,
     record: Record,
-    network: Network,
+    environment: Environment,
     *,
     replicas: int = 1,
     may_stream: bool = False,
@@ -72,10 +72,10 @@ def check_memory(
         protocol: The protocol of the run.
         stop: Its stop condition.
         record: Its recording options.
-        network: The rates of its first seed.
+        environment: The rates of its first seed.
         replicas: The number of seeds.
         may_stream: Whether the caller can work without the whole trace.
-        n: The number of workers per seed, if it differs from that of ``network``.
+        n: The number of workers per seed, if it differs from that of ``environment``.
         problem: The problem of the first seed. Without it, states and data are not counted.
         algorithm: The algorithm with resolved step sizes.
         data_sets: The number of different problems among the seeds.
@@ -86,10 +86,10 @@ def check_memory(
     Raises:
         InvalidInput: The machine has too little free memory, or there are more workers or events than can be indexed.
     """
-    n = network.topology.n if n is None else n
+    n = environment.topology.n if n is None else n
     workers, records = n * replicas, record.number
-    events = replicas * expected_events(protocol, stop, network, n)
-    is_streamed = may_stream and can_stream(protocol, record, network)
+    events = replicas * expected_events(protocol, stop, environment, n)
+    is_streamed = may_stream and can_stream(protocol, record, environment)
     held = min(events, window_events(workers)) if is_streamed else events
     parts = {
         f"a graph of {n:,} workers": BYTES_PER_WORKER * n,

@@ -16,14 +16,14 @@ from decentral.analysis.link_load import link_load
 from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.statistics import AXES, time_to_target_summary
-from decentral.cost.simulated_cluster import Projected
+from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.engine.arrays import wrap_keys
+from decentral.engine.batching import assign_slots
 from decentral.engine.metrics import DECIDING, require_direction
 from decentral.engine.ops import EXCHANGE
-from decentral.engine.plan import assign_slots
 from decentral.engine.stream import Stream, count_events
 from decentral.engine.trace import Trace
-from decentral.protocol import Demand, Network
+from decentral.protocol import Environment, Requirements
 from decentral.results.model import FinalModels
 from decentral.results.result import Info, Result, Session
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, magnitude, remedy
@@ -37,7 +37,7 @@ from decentral.simulation.sharding import fetched
 from decentral.simulation.simulation import Simulation
 
 
-class Outcome:
+class RunOutcome:
     """A view of a simulation up to its last record, or of one run in a batch as if it had run alone.
 
     Wall times and the statistics of batching are those of the whole simulation.
@@ -54,7 +54,7 @@ class Outcome:
         self.trace = run.trace if trace is None else trace
         self.mine = mine = slice(first, first + len(self.trace.replicas))
         self.problems, self.algorithms = run.problems[mine], run.algorithms[mine]
-        self.networks = run.networks[mine]
+        self.environments = run.environments[mine]
         if trace is None:
             self.times_s, self.events, self.slots = run.times_s, run.events, run.slots
         else:
@@ -107,7 +107,7 @@ class Outcome:
         return (
             f"{self.run.name}: the run diverged in {len(grown)} of {len(replicas)} seeds. In seed {replicas[k].seed or 0}, "
             f"{found.quantity} grew{initial} to {found.final:.2g} within {replicas[k].horizon_s:.6g} s. "
-            + remedy(self.algorithms[k], self.networks[k], self.run.holder)
+            + remedy(self.algorithms[k], self.environments[k], self.run.holder)
         )
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
@@ -131,7 +131,7 @@ class Outcome:
             metrics[key] = np.stack([entry[key][self.mine] for entry in recorded], axis=1)
         if "messages_sent" in metrics:  # the trace has what could have been sent
             metrics["messages"] = metrics.pop("messages_sent")
-        metrics["bytes"] = metrics.pop("token_bytes", metrics["messages"] * self.run.message_bytes)
+        metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
         return metrics
 
     def result(self) -> Result:
@@ -162,7 +162,7 @@ class Outcome:
             self._info(),
             dict(run.wall_s),
             problem=self.problems[0].name,
-            topology="" if self.networks[0] is None else self.networks[0].topology.name,
+            topology="" if self.environments[0] is None else self.environments[0].topology.name,
             session=session,
         )
 
@@ -178,7 +178,7 @@ class Outcome:
     def _info(self) -> Info:
         """Return the summary values. Those that take time are computed when they are first read."""
         trace, values = self.trace, self._constants()
-        accounts = accounts_of(trace, self.networks) if self.run.stream is None else ()
+        accounts = accounts_of(trace, self.environments) if self.run.stream is None else ()
         if units := [[unit._asdict() for unit in of_seed] for of_seed in accounts]:
             values["units"] = units
         deferred = {
@@ -186,8 +186,8 @@ class Outcome:
             ("problem_hash",): partial(_problem_hash, self.problems),
         }
         of_events = {("trace_hash",): partial(_trace_hash, trace)}
-        if has_graph_constants(self.networks[0]):
-            of_events[_GRAPH_CONSTANTS] = partial(_graph_constants, trace, self.networks)  # type: ignore[index]
+        if has_graph_constants(self.environments[0]):
+            of_events[_GRAPH_CONSTANTS] = partial(_graph_constants, trace, self.environments)  # type: ignore[index]
         if self.run.record.trace:
             return Info(values, deferred | of_events | {("timeline",): partial(_timeline, trace)})
         # Deferring these would keep the trace in memory.
@@ -213,18 +213,18 @@ class Outcome:
         done["updates"] = updates.reshape(len(trace.replicas), -1, records).sum(1)
         ops = done.pop("ops")
         if self.run.holder == "stage" or self.run.served:
-            done["token_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), ops, 1)
+            done["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), ops, 1)
         return done
 
     def _constants(self) -> dict[str, Any]:
-        run, trace, network = self.run, self.trace, self.networks[0]
+        run, trace, environment = self.run, self.trace, self.environments[0]
         rates = run.rates[self.mine]
         constants: dict[str, Any] = {
             "workers": trace.n_workers,
             "events": len(trace),
             "counts": trace.counts,
             "message_bytes": run.message_bytes,
-            "realised_per_worker_and_s": trace.realised_rates(),
+            "realized_per_worker_and_s": trace.realized_rates(),
             "rate_spread": float(rates.std(1).mean()) if trace.gradients_of_workers.any() else None,
             "slots_in_flight": self.slots,
             "memory_bytes": self._memory_bytes(),
@@ -237,22 +237,22 @@ class Outcome:
         if run.mesh is not None:
             constants["devices"] = {"count": run.mesh.size, "platform": run.mesh.devices.flat[0].platform}
         if not self._in_pairs:
-            del constants["realised_per_worker_and_s"]["exchange"]
-        if network is not None:
-            constants["assumed_per_worker_and_s"] = {"gradient": network.gradients_per_s}
+            del constants["realized_per_worker_and_s"]["exchange"]
+        if environment is not None:
+            constants["assumed_per_worker_and_s"] = {"gradient": environment.gradients_per_s}
             # there the protocol counts passes between exchanges
             if run.holder != "stage" and self._in_pairs:
-                constants["assumed_per_worker_and_s"]["exchange"] = network.exchanges_per_s
-            if isinstance(network.cluster, Projected):
+                constants["assumed_per_worker_and_s"]["exchange"] = environment.exchanges_per_s
+            if isinstance(environment.cluster, CostModelCluster):
                 seconds = float(np.mean([replica.horizon_s for replica in trace.replicas]))
-                constants["cost"] = network.cluster.cost(
+                constants["cost"] = environment.cluster.cost(
                     seconds, float(trace.gradients_of_workers.sum()) / len(trace.replicas)
                 )
         if any(optimizer_costs(self.algorithms[0])):
-            demand = Demand() if network is None else network.demand
+            requirements = Requirements() if environment is None else environment.requirements
             constants["optimizer"] = {  # zeros where nothing is charged
-                "share_of_gradient": demand.optimizer_share,
-                "after_meeting_s": demand.optimizer_s,
+                "share_of_gradient": requirements.optimizer_share,
+                "after_meeting_s": requirements.optimizer_s,
             }
         if run.plan is not None and run.stream is None:
             plan = run.plan
@@ -276,8 +276,8 @@ class Outcome:
             in_flight(self.trace.replica(0)),
             [size[f"stage:{stage.kind}"] for stage in order],
             stash=[size.get(f"stash:{stage.kind}", 0) for stage in order],
-            token=[size.get(f"token:{stage.gives}", 0) for stage in order],
-            cotoken=[size.get(f"cotoken:{stage.takes}", 0) for stage in order],
+            activation=[size.get(f"token:{stage.gives}", 0) for stage in order],
+            activation_gradient=[size.get(f"cotoken:{stage.takes}", 0) for stage in order],
             error=size.get("error", 0),
         )
         return {"stages": held.tolist()}
@@ -306,7 +306,7 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     target = {"metric": metric, "target": level} | ({"direction": side} if record.target_direction else {})
     return [
         dataclasses.replace(
-            result, constants=Info(result.constants, {("to_target",): partial(_to_target, result, target)})
+            result, constants=Info(result.info, {("to_target",): partial(_to_target, result, target)})
         )
         for result in results
     ]
@@ -337,22 +337,25 @@ def _timeline(trace: Trace) -> dict[str, Any]:
     return {"timeline": summary_of(trace)}
 
 
-_GRAPH_CONSTANTS = ("chi_1", "realised_chi_1", "chi_2", "realised_chi_2")
+_GRAPH_CONSTANTS = ("chi_1", "realized_chi_1", "chi_2", "realized_chi_2")
 
 
-def _graph_constants(trace: Trace | Stream, networks: Sequence[Network]) -> dict[str, Any]:
+def _graph_constants(trace: Trace | Stream, environments: Sequence[Environment]) -> dict[str, Any]:
     """Return chi_1 and chi_2 of each seed, as assumed and as the exchanges happened."""
-    realised = [trace.realised_topology(network.time_unit_s, index) for index, network in enumerate(networks)]
+    realized = [
+        trace.realized_topology(environment.time_unit_s, index)
+        for index, environment in enumerate(environments)
+    ]
     found: dict[str, Any] = {}
     for constant in ("chi_1", "chi_2"):
-        found[constant] = [getattr(network, constant) for network in networks]
-        found[f"realised_{constant}"] = [None if one is None else getattr(one, constant) for one in realised]
+        found[constant] = [getattr(environment, constant) for environment in environments]
+        found[f"realized_{constant}"] = [None if one is None else getattr(one, constant) for one in realized]
     return found
 
 
 def _link_load(setup: Setup) -> dict[str, np.ndarray]:
     """Return the first seed's load per link. A report could not derive the capacities without running the spec's code."""
-    load = link_load(setup.trace.replica(0), setup.protocol, setup.networks[0])
+    load = link_load(setup.trace.replica(0), setup.protocol, setup.environments[0])
     return {field: np.asarray(value) for field, value in load._asdict().items()}
 
 
@@ -385,4 +388,4 @@ def _final_models(
 
 @jax.jit
 def _parameters(algorithm: Algorithm, states: Any, elapsed: jax.Array) -> Any:
-    return jax.vmap(lambda state, rest: algorithm.estimate(algorithm.flow(state, rest)))(states, elapsed)
+    return jax.vmap(lambda state, rest: algorithm.eval_params(algorithm.flow(state, rest)))(states, elapsed)

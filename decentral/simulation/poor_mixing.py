@@ -20,7 +20,7 @@ from scipy.special import xlogy
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
-from decentral.protocol import Network, Poisson, Recorded, Rounds
+from decentral.protocol import Environment, Poisson, Recorded, Rounds
 from decentral.timing.transport import LinkTable
 from decentral.topology import Topology, spectra
 
@@ -35,28 +35,28 @@ _MOST_EDGES = 100_000
 """In larger graphs, only a sample of the edges is searched for slow links."""
 
 
-def mixing_warning(trace: Trace | Stream, networks: Sequence[Network], protocol: Any) -> str | None:
+def mixing_warning(trace: Trace | Stream, environments: Sequence[Environment], protocol: Any) -> str | None:
     """Return a warning about the first seed that mixes much worse than assumed, or None if there is no such seed.
 
     Args:
         trace: The events, with one replica per seed.
-        networks: The assumed rates of each seed.
+        environments: The assumed rates of each seed.
         protocol: The protocol that generated the events, which is used to name the cause.
     """
     if isinstance(protocol, Recorded):  # Its network is derived from the events, so nothing was assumed.
         return None
     if trace.has_stages or not any(op.meeting in (EXCHANGE.meeting, MIX.meeting) for op in trace.ops):
         return None
-    gradients = trace.gradients_of_workers.reshape(len(networks), -1).mean(1)
-    for index, (replica, network) in enumerate(zip(trace.replicas, networks, strict=True)):
-        if not _assumes_fixed_graph(network):
+    gradients = trace.gradients_of_workers.reshape(len(environments), -1).mean(1)
+    for index, (replica, environment) in enumerate(zip(trace.replicas, environments, strict=True)):
+        if not _assumes_fixed_graph(environment):
             continue
-        graph, rate = network.undirected, network.gradients_per_s
-        duration = (gradients[index] / rate if rate else replica.horizon_s) / network.time_unit_s
+        graph, rate = environment.undirected, environment.gradients_per_s
+        duration = (gradients[index] / rate if rate else replica.horizon_s) / environment.time_unit_s
         # By Foster's theorem some edge has at least this resistance, so short runs are dismissed without linear algebra.
         if not duration or not _is_significant(0.0, graph.n, (graph.n - 1) / (graph.total_rate * duration)):
             continue
-        edges, counts = trace.meetings.edges(graph.n, index)
+        edges, counts = trace.pair_counts.edges(graph.n, index)
         share = _share_of_connectivity(graph, duration, edges, counts)
         if share > 1 / SHORTFALL or not _is_significant(share, graph.n, 2 * graph.chi_2 / duration):
             continue
@@ -69,20 +69,20 @@ def mixing_warning(trace: Trace | Stream, networks: Sequence[Network], protocol:
         realized = spectra.weighted_laplacian(graph.n, edges, counts)
         return (
             f"the realized communication graph of seed {replica.seed} {finding}. "
-            f"{_starved(graph, realized, graph.laplacian * duration)} {_causes(network, protocol, replica.seed or 0)}"
+            f"{_starved(graph, realized, graph.laplacian * duration)} {_causes(environment, protocol, replica.seed or 0)}"
         )
     return None
 
 
-def _assumes_fixed_graph(network: Network) -> bool:
+def _assumes_fixed_graph(environment: Environment) -> bool:
     """Return whether the edge rates of the network's topology say how often each pair of workers should communicate."""
     return (
-        isinstance(network.topology, Topology)
-        and network.topology.n > 1
-        and network.rates_are_known
-        and network.worst is None
-        and network.demand.meetings not in (("average",), ("pairs",), ("push_sum",))
-        and (network.schedule is None or network.schedule.symmetric)
+        isinstance(environment.topology, Topology)
+        and environment.topology.n > 1
+        and environment.rates_are_known
+        and environment.worst is None
+        and environment.requirements.patterns not in (("average",), ("pairs",), ("push_sum",))
+        and (environment.schedule is None or environment.schedule.symmetric)
     )
 
 
@@ -155,9 +155,9 @@ def _listed(items: Sequence[str]) -> str:
     return ", ".join(items[:_NAMED]) + (f" and {len(items) - _NAMED} more" if len(items) > _NAMED else "")
 
 
-def _causes(network: Network, protocol: Any, seed: int) -> str:
+def _causes(environment: Environment, protocol: Any, seed: int) -> str:
     """Return sentences that name the settings that can starve edges, each with its remedy."""
-    faults, causes = network.cluster_or_default.faults, []
+    faults, causes = environment.cluster_or_default.faults, []
     if faults.partitions:
         causes.append(
             "a network partition (shorten cluster.faults.partitions, or run for longer after it ends)"
@@ -172,28 +172,28 @@ def _causes(network: Network, protocol: Any, seed: int) -> str:
         )
     # Edge clocks never wait, and rounds wait for everyone, so neither loses exchanges to slow links or workers.
     if not isinstance(protocol, Poisson | Rounds):
-        causes += _slow_parts(network, protocol, seed)
+        causes += _slow_parts(environment, protocol, seed)
     if not causes:
         return "Check that the protocol uses every edge at the rate that its network method declares."
     return f"The likely cause is {', or '.join(causes)}."
 
 
-def _slow_parts(network: Network, protocol: Any, seed: int) -> list[str]:
+def _slow_parts(environment: Environment, protocol: Any, seed: int) -> list[str]:
     """Return the slow links and workers that can keep workers from exchanging, each with its remedy."""
-    cluster, graph, causes = network.cluster_or_default, network.undirected, []
+    cluster, graph, causes = environment.cluster_or_default, environment.undirected, []
     edges = graph.edges_in_use[:: 1 + len(graph.edges_in_use) // _MOST_EDGES]
     links = LinkTable.between(
-        cluster.links, edges.ravel(), edges[:, ::-1].ravel(), network.demand.message_bytes, seed
+        cluster.links, edges.ravel(), edges[:, ::-1].ravel(), environment.requirements.message_bytes, seed
     )
     delay_s = (links.latency_ns + links.transmission_ns) / 1e9
-    if delay_s.max() > network.time_unit_s / 2:
+    if delay_s.max() > environment.time_unit_s / 2:
         if getattr(protocol, "pairing", None) == "released" and delay_s.max() > 2 * delay_s.min():
             causes.append(
                 'pairing="released", which locks workers into pairs across slow links (use the default pairing)'
             )
         causes.append(
             f"slow links, on which a message takes up to {delay_s.max():.3g} s while a gradient takes "
-            f"{network.time_unit_s:.3g} s (use Poisson(), which keeps several messages in flight, send smaller messages, "
+            f"{environment.time_unit_s:.3g} s (use Poisson(), which keeps several messages in flight, send smaller messages, "
             "or choose a topology without these links)"
         )
     gradient_s = cluster.gradient_s(graph.n, seed)

@@ -19,9 +19,9 @@ from decentral.optical.feedback import Feedback
 from decentral.optical.maps import Direction, Features
 from decentral.optical.newma import DETECTORS, Newma
 from decentral.problem import Problem
-from decentral.protocol import Network, Poisson, Protocol, Stop
+from decentral.protocol import Environment, Poisson, Protocol, Stop
 from decentral.protocol.base import as_stop
-from decentral.simulation.environment import network_of
+from decentral.simulation.environment import environment_of
 from decentral.simulation.initial_state import each, resolved
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.record import Record
@@ -30,7 +30,7 @@ from decentral.simulation.unused_settings import warn_of_unused
 from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
 
-CONSTANTS = ("assumed", "realised")
+CONSTANTS = ("assumed", "realized")
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -44,19 +44,19 @@ class Setup:
         name: The name of the result.
         seeds: The seed of each replica.
         problems: The problem of each replica.
-        networks: The rates and message sizes of each replica. They are None if a trace is replayed without a topology.
+        environments: The rates and message sizes of each replica. They are None if a trace is replayed without a topology.
         algorithms: The algorithm of each replica, with resolved step sizes.
         given: The algorithm of the first replica as the user gave it.
         record: The recording options.
         protocol: The protocol, or None if a trace is replayed.
         cluster: The cluster as the user gave it.
         stop: The stop condition, or None if a trace is replayed.
-        constants: Whether default step sizes follow from the ``"assumed"`` or the ``"realised"`` rates.
+        constants: Whether default step sizes follow from the ``"assumed"`` or the ``"realized"`` rates.
         may_stream: Whether the events may be generated window by window if the trace is not kept.
         size: The expected number of events and bytes of memory.
         initial: The initial parameters, if they are not the problem's.
         states: The initial states of all workers, if they are not those of the algorithm's ``init``.
-        executor: ``"rows"`` or ``"eager"``.
+        executor: ``"batched"`` or ``"eager"``.
         devices: The devices over which the workers are sharded.
         events: The events of all replicas, once they are known.
         trace_name: The name of the first setup that has the same events.
@@ -67,7 +67,7 @@ class Setup:
     name: str
     seeds: tuple[int, ...]
     problems: tuple[Problem, ...]
-    networks: tuple[Any, ...]
+    environments: tuple[Any, ...]
     algorithms: tuple[Algorithm, ...]
     given: Algorithm
     record: Record
@@ -79,7 +79,7 @@ class Setup:
     size: Size | None = None
     initial: Any = None
     states: Any = None
-    executor: str = "rows"
+    executor: str = "batched"
     devices: Devices | int | None = None
     events: Trace | Stream | None = None
     trace_name: str = ""
@@ -99,7 +99,7 @@ class Setup:
             InvalidInput: The run does not fit into memory.
         """
         return check_memory(
-            self.protocol, self.stop, self.record, self.networks[0], replicas=replicas or len(self.seeds),
+            self.protocol, self.stop, self.record, self.environments[0], replicas=replicas or len(self.seeds),
             may_stream=self.may_stream, problem=self.problems[0], algorithm=self.algorithms[0],
             data_sets=data_sets or len(set(map(id, self.problems))),
         )  # fmt: skip
@@ -130,21 +130,21 @@ def make_setup(
     """
     check_choice("constants", constants, CONSTANTS)
     # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
-    shared: dict[tuple[int, int], Network] = {}
-    networks = []
+    shared: dict[tuple[int, int], Environment] = {}
+    environments = []
     for topology, problem, seed in zip(topologies, problems, seeds, strict=True):
         key = id(topology), id(problem)
         if key not in shared:
-            shared[key] = network_of(protocol, topology, algorithm, problem, cluster)
-        networks.append(shared[key].for_seed(seed))
+            shared[key] = environment_of(protocol, topology, algorithm, problem, cluster)
+        environments.append(shared[key].for_seed(seed))
     setup = Setup(
-        name=name, seeds=tuple(seeds), problems=tuple(problems), networks=tuple(networks),
-        algorithms=resolve_all((algorithm,) * len(seeds), problems, networks), given=algorithm, record=record,
+        name=name, seeds=tuple(seeds), problems=tuple(problems), environments=tuple(environments),
+        algorithms=resolve_all((algorithm,) * len(seeds), problems, environments), given=algorithm, record=record,
         protocol=protocol, cluster=cluster, stop=stop, constants=constants, trace_name=name, **fields,
     )  # fmt: skip
     size = setup.checked_size(data_sets=data_sets)
     if constants == "assumed":
-        _warn_of_unknown_rates(name, algorithm, protocol, problems[0], networks[0])
+        _warn_of_unknown_rates(name, algorithm, protocol, problems[0], environments[0])
     return dataclasses.replace(setup, size=size)
 
 
@@ -188,7 +188,7 @@ def user_setup(
     )  # fmt: skip
     if check_unused:
         warn_of_unused(
-            [({"cluster": cluster, "protocol": protocol, "algorithm": algorithm}, setup.networks[0])]
+            [({"cluster": cluster, "protocol": protocol, "algorithm": algorithm}, setup.environments[0])]
         )
     return setup
 
@@ -198,7 +198,7 @@ def replay_setup(
     problem: Problem | Sequence[Problem],
     algorithm: Algorithm | Sequence[Algorithm],
     *,
-    network: Network | Sequence[Network] | Topology | None = None,
+    environment: Environment | Sequence[Environment] | Topology | None = None,
     record: Record | None = None,
     name: str | None = None,
     **fields: Any,
@@ -209,15 +209,15 @@ def replay_setup(
         InvalidInput: The sizes do not match, or a step size cannot be resolved.
     """
     replicas = len(trace.replicas)
-    if isinstance(network, Topology):
-        network = Network(network).with_unit(trace.replicas[0].unit_s or 1.0)
-    networks, problems = each("network", network, replicas), each("problem", problem, replicas)
+    if isinstance(environment, Topology):
+        environment = Environment(environment).with_time_unit(trace.replicas[0].unit_s or 1.0)
+    environments, problems = each("environment", environment, replicas), each("problem", problem, replicas)
     check_workers(problems, trace)
     given = each("algorithm", algorithm, replicas)
-    algorithms = resolve_all(given, problems, networks)
+    algorithms = resolve_all(given, problems, environments)
     name = name or type(algorithms[0]).__name__.lower()
     return Setup(
-        name=name, seeds=tuple(replica.seed or 0 for replica in trace.replicas), problems=problems, networks=networks,
+        name=name, seeds=tuple(replica.seed or 0 for replica in trace.replicas), problems=problems, environments=environments,
         algorithms=algorithms, given=given[0], record=record or Record(), events=trace, trace_name=name, **fields,
     )  # fmt: skip
 
@@ -231,10 +231,12 @@ def check_workers(problems: Sequence[Problem], trace: Trace | Stream) -> None:
 
 
 def resolve_all(
-    algorithms: Sequence[Algorithm], problems: Sequence[Problem], networks: Sequence[Network | None]
+    algorithms: Sequence[Algorithm], problems: Sequence[Problem], environments: Sequence[Environment | None]
 ) -> tuple[Algorithm, ...]:
     """Resolve the step sizes of each replica. Replicas that consist of the same objects share one result."""
-    replicas = [(tuple(map(id, parts)), parts) for parts in zip(algorithms, problems, networks, strict=True)]
+    replicas = [
+        (tuple(map(id, parts)), parts) for parts in zip(algorithms, problems, environments, strict=True)
+    ]
     found = {key: resolved(*parts) for key, parts in dict(replicas).items()}
     return tuple(found[key] for key, _ in replicas)
 
@@ -264,14 +266,14 @@ def hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
 
 
 def _warn_of_unknown_rates(
-    name: str, algorithm: Algorithm, protocol: Protocol, problem: Problem, network: Network
+    name: str, algorithm: Algorithm, protocol: Protocol, problem: Problem, environment: Environment
 ) -> None:
     """Warn if the algorithm's default step sizes depend on edge rates that the protocol has not declared."""
-    graph = network.topology
-    if network.rates_are_known or not isinstance(graph, Topology) or graph.n == 1:
+    graph = environment.topology
+    if environment.rates_are_known or not isinstance(graph, Topology) or graph.n == 1:
         return
-    slower = dataclasses.replace(network, topology=graph.with_total_rate(graph.total_rate / 100))
-    assumed, other = (jax.tree.leaves(algorithm.resolve(problem, rates)) for rates in (network, slower))
+    slower = dataclasses.replace(environment, topology=graph.with_total_rate(graph.total_rate / 100))
+    assumed, other = (jax.tree.leaves(algorithm.resolve(problem, rates)) for rates in (environment, slower))
     if not all(map(np.array_equal, assumed, other)):
         warnings.warn(
             f"{name}: its default step sizes depend on how often each edge is used, which {type(protocol).__name__} does not "

@@ -60,7 +60,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
 
 
 def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, Any]:
-    """The bytes that a ``Demand`` has, by the ``size`` of a tree."""
+    """The bytes that a ``Requirements`` has, by the ``size`` of a tree."""
     message = shapes.params if shapes.message is None else shapes.message
     return {
         "message_bytes": size(message),
@@ -110,39 +110,39 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
     shard = jax.ShapeDtypeStruct((), jnp.int32)
     inputs, labels = jax.eval_shape(problem.batch, problem.shards, shard, key, count)
     below = []
-    token = inputs
+    activation = inputs
     for shape in problem.stages.shapes:
         stage = problem.stages.kinds[shape.kind]
         state = jax.tree.map(
             lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), shapes.state[shape.kind]
         )
         elements[f"stage:{shape.kind}"] = state
-        elements[f"message:{shape.kind}"] = jax.eval_shape(algorithm.estimate, state)
-        below.append((shape, stage, state, token))
+        elements[f"message:{shape.kind}"] = jax.eval_shape(algorithm.eval_params, state)
+        below.append((shape, stage, state, activation))
         if shape.gives:
-            arguments = (state, token, None) if shape.takes else (state, None, token)
-            token, stash = jax.eval_shape(partial(algorithm.forward, stage), *arguments)
-            elements |= {f"token:{shape.gives}": token, f"stash:{shape.kind}": stash}
-    if type(algorithm).learn is not Algorithm.learn:
-        shape, stage, state, token = below[-1]
-        error = partial(algorithm.error, stage, problem.stages.loss)
-        elements["error"], elements[f"stash:{shape.kind}"] = jax.eval_shape(error, state, token, labels)
+            arguments = (state, activation, None) if shape.takes else (state, None, activation)
+            activation, stash = jax.eval_shape(partial(algorithm.forward, stage), *arguments)
+            elements |= {f"token:{shape.gives}": activation, f"stash:{shape.kind}": stash}
+    if type(algorithm).feedback_update is not Algorithm.feedback_update:
+        shape, stage, state, activation = below[-1]
+        error = partial(algorithm.forward_error, stage, problem.stages.loss)
+        elements["error"], elements[f"stash:{shape.kind}"] = jax.eval_shape(error, state, activation, labels)
         return elements
-    cotoken = None
-    for shape, stage, state, token in reversed(below):
+    activation_gradient = None
+    for shape, stage, state, activation in reversed(below):
         if shape.gives:
-            inputs = None if shape.takes else token
-            arguments = (state, cotoken, elements[f"stash:{shape.kind}"], count, inputs)
-            cotoken = jax.eval_shape(partial(algorithm.backward, stage), *arguments)[1]
+            inputs = None if shape.takes else activation
+            arguments = (state, activation_gradient, elements[f"stash:{shape.kind}"], count, inputs)
+            activation_gradient = jax.eval_shape(partial(algorithm.backward, stage), *arguments)[1]
         else:
-            turn = partial(algorithm.turn, stage, problem.stages.loss)
-            cotoken = jax.eval_shape(turn, state, token, labels, count)[1]
+            turn = partial(algorithm.forward_backward, stage, problem.stages.loss)
+            activation_gradient = jax.eval_shape(turn, state, activation, labels, count)[1]
         if shape.takes:
-            elements[f"cotoken:{shape.takes}"] = cotoken
+            elements[f"cotoken:{shape.takes}"] = activation_gradient
     return elements
 
 
-def token_bytes(problem: Problem, elements: dict[str, Any]) -> tuple[tuple[int, int], ...]:
+def activation_bytes(problem: Problem, elements: dict[str, Any]) -> tuple[tuple[int, int], ...]:
     """Bytes that go up and down between each two neighbouring stages."""
     shapes = [shape.gives for shape in problem.stages.shapes if shape.gives]
     return tuple(

@@ -15,29 +15,29 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from decentral.cost.simulated_cluster import Projected
+from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
+from decentral.engine.batching import (
+    ROW_BYTES,
+    BatchPlan,
+    Carry,
+    assign_slots,
+    choose_widths,
+    lasting_banks,
+    make_plan,
+)
 from decentral.engine.execute import (
     BLOCKS,
     EVERYWHERE,
     Banks,
-    Context,
     EagerClock,
+    ExecutionContext,
     Program,
     executor,
     run_events,
 )
 from decentral.engine.instructions import FromWorker, Pair
 from decentral.engine.ops import RESET, SERVER, SYNC, Op
-from decentral.engine.plan import (
-    ROW_BYTES,
-    Carry,
-    Plan,
-    assign_slots,
-    choose_widths,
-    lasting_banks,
-    make_plan,
-)
 from decentral.engine.record import held, recorder
 from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import ColumnHash, Trace
@@ -83,15 +83,15 @@ class Simulation:
     def __init__(self, setup: Setup, *, tolerant: bool = False) -> None:
         trace, executor = setup.events, setup.executor
         assert trace is not None
-        if executor not in ("rows", "eager"):
-            raise InvalidInput("executor", executor, "'rows' or 'eager'")
+        if executor not in ("batched", "eager"):
+            raise InvalidInput("executor", executor, "'batched' or 'eager'")
         self.mesh: Mesh | None = mesh_of(as_devices(setup.devices), trace.total_workers)
         if self.mesh is not None and executor == "eager":
             advice = "One event keeps one of them busy."
-            raise InvalidInput("executor", executor, "'rows' on several devices", advice)
+            raise InvalidInput("executor", executor, "'batched' on several devices", advice)
         check_workers(setup.problems, trace)
         replicas, stored_s = len(trace.replicas), trace.replicas[0].unit_s or 1.0
-        self.setup, self.networks, self.algorithms = setup, setup.networks, setup.algorithms
+        self.setup, self.environments, self.algorithms = setup, setup.environments, setup.algorithms
         self.problems = setup.problems if self.mesh is None else on_host(setup.problems)
         self.trace: Trace = trace  # type: ignore[assignment]  # a stream answers what is asked of the whole
         self.stream = trace if isinstance(trace, Stream) else None
@@ -99,7 +99,7 @@ class Simulation:
         # The metrics of the initial and the final state, if no record falls there. They serve to detect divergence.
         self.unrecorded: dict[str, dict[str, np.ndarray]] = {}
         self.dtype = np.dtype(self.problems[0].dtype)
-        self.unit_s = stored_s if self.networks[0] is None else self.networks[0].time_unit_s
+        self.unit_s = stored_s if self.environments[0] is None else self.environments[0].time_unit_s
         self.wall_s: dict[str, float] = dict.fromkeys(("timeline", "plan", "compile", "run", "record"), 0.0)
         self.wall_s["timeline"] = setup.events_wall_s
         self.recorded: list[dict[str, np.ndarray]] = []
@@ -143,20 +143,20 @@ class Simulation:
 
         self.message_bytes = size_of(shapes.params if shapes.message is None else shapes.message)
         self.elements = slot_shapes(self.problems[0], self.algorithms[0], shapes)
-        exchange_weights, update_weights = step_weights(self.algorithms, self.networks, self.dtype)
+        exchange_weights, update_weights = step_weights(self.algorithms, self.environments, self.dtype)
         if exchange_weights is not None:
             sent = FromWorker(shapes.message, jax.ShapeDtypeStruct((), jnp.int32))
             self.elements["pair"] = Pair(sent, sent)
         self.element_bytes = {bank: size_of(element) for bank, element in self.elements.items()}
         # Their slots hold what was sent beside what comes.
         wire = {"pair": size_of(shapes.message), "reply": size_of(shapes.reply)}
-        if self.networks[0] is not None and isinstance(self.networks[0].cluster, Projected):
-            demand = self.networks[0].demand
-            self.message_bytes = demand.message_bytes
+        if self.environments[0] is not None and isinstance(self.environments[0].cluster, CostModelCluster):
+            requirements = self.environments[0].requirements
+            self.message_bytes = requirements.message_bytes
             wire = {
-                "pair": demand.message_bytes,
-                "message": demand.message_bytes,
-                "reply": demand.reply_bytes,
+                "pair": requirements.message_bytes,
+                "message": requirements.message_bytes,
+                "reply": requirements.reply_bytes,
             }
         self.op_bytes = [_wire_bytes(op, self.element_bytes | wire) for op in trace.ops]
 
@@ -168,7 +168,7 @@ class Simulation:
         scale = gradient_scale(
             self.program, trace, self.problems, self.algorithms[0], self.holder, self.served
         )
-        context = Context(
+        context = ExecutionContext(
             algorithm,
             None,
             jnp.asarray(shard_of, jnp.int32),
@@ -181,7 +181,7 @@ class Simulation:
         )
         self.rates = relative_rates(trace, self.models)
         # Decided by what the run is, not by what its seeds drew: a seed's metrics do not depend on its companions.
-        cluster = None if self.networks[0] is None else self.networks[0].cluster
+        cluster = None if self.environments[0] is None else self.environments[0].cluster
         weighted = self.rates if cluster is not None and cluster.unequal else None
         targets = targets_of(
             self.problems, trace, self.per_problem, self.models, self.record.workers, weighted
@@ -235,7 +235,7 @@ class Simulation:
         trace, stream = self.trace, self.stream
         self.times_s, self.events = self.record.schedule(trace)
         self._weights = worker_weights(self.problems, trace.n_workers)
-        self.plan: Plan | None = None
+        self.plan: BatchPlan | None = None
         self.clock: EagerClock | None = None
         self.window_number, self._widths, self._carry = -1, None, None
         self._past_windows = ColumnHash()
@@ -296,7 +296,7 @@ class Simulation:
             for op in self.trace.ops
         ]
 
-    def _capacities(self, plan: Plan) -> tuple[int, int]:
+    def _capacities(self, plan: BatchPlan) -> tuple[int, int]:
         """Rows and sections of one call to the device, as many as lie between two records where that is less."""
         if self.stream is None:
             rows = int(np.diff(plan.segment_rows).max(initial=1))

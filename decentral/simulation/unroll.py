@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from decentral.engine.execute import Banks, Context, group_step, row_step, scan_rows
+from decentral.engine.execute import Banks, ExecutionContext, group_step, row_step, scan_rows
 from decentral.engine.metrics import require_recorded
 from decentral.engine.record import held, measures
 from decentral.errors import InvalidInput
@@ -42,8 +42,8 @@ class Chunk(NamedTuple):
     A frame is some rows and then the group ops, where the run has any; what is missing is padding.
 
     Attributes:
-        rows: as ``Plan.rows`` has them, with axes (pieces, frames, rows) in front.
-        groups: as ``Plan.group_rows`` has them, with axes (pieces, frames) in front.
+        rows: as ``BatchPlan.rows`` has them, with axes (pieces, frames, rows) in front.
+        groups: as ``BatchPlan.group_rows`` has them, with axes (pieces, frames) in front.
         elapsed: ``(models,)``: how long the states flow from their last events to the record.
     """
 
@@ -89,7 +89,7 @@ class Unroll:
     def __init__(self, simulation: Simulation) -> None:
         if simulation.plan is None:
             raise InvalidInput(
-                "simulation.executor", simulation.executor, "'rows': events alone have no arrays"
+                "simulation.executor", simulation.executor, "'batched': events alone have no arrays"
             )
         self.simulation = simulation
         self.algorithm = simulation.context.algorithm
@@ -171,7 +171,7 @@ class Unroll:
 
         def one(state, elapsed, replica):
             own = self.program.algorithm_of(context, replica)
-            return own.estimate(own.flow(state, elapsed))
+            return own.eval_params(own.flow(state, elapsed))
 
         replica = jnp.repeat(jnp.arange(replicas), simulation.models)
         states = held(moment.banks, simulation.holder, len(replica))
@@ -202,7 +202,7 @@ class Unroll:
 
         return lax.scan(one, moment, self.chunks)[1]
 
-    def _context(self, algorithm: Any, moment: Moment) -> Context:
+    def _context(self, algorithm: Any, moment: Moment) -> ExecutionContext:
         return self.simulation.context._replace(algorithm=algorithm, keys=moment.keys, start=moment.start)
 
 

@@ -8,20 +8,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from decentral.errors import shown
-from decentral.protocol import Network
+from decentral.protocol import Environment
 
 Things = Mapping[str, Any]
 """What a run of one algorithm is made of, by the dotted key that a spec has for it."""
 
 
-def warn_of_unused(runs: Iterable[tuple[Things, Network]]) -> None:
+def warn_of_unused(runs: Iterable[tuple[Things, Environment]]) -> None:
     """Warn of every setting that changes nothing in any of these runs, by the tables ``needs`` of the classes.
 
     Args:
         runs: for each algorithm what it is made of, and the clocks it got. What several share has one key.
     """
     seen: dict[str, list[str | None]] = {}
-    for things, network in runs:
+    for things, environment in runs:
         inside = dict(pair for path, thing in things.items() for pair in _inside(path, thing))
         settings = {
             f"{path}.{field.name}": (getattr(thing, field.name), field.default)
@@ -33,7 +33,7 @@ def warn_of_unused(runs: Iterable[tuple[Things, Network]]) -> None:
             for name, (words, needed) in getattr(thing, "needs", {}).items():
                 key = name if "." in name else f"{path}.{name}"
                 value, default = settings.get(key, (None, None))
-                if _differ(value, default) and not needed(thing, network):
+                if _differ(value, default) and not needed(thing, environment):
                     said = f" = {shown(value)}" if isinstance(value, str | int | float) else ""
                     unused[key] = f"{key}{said} is not used: {words}."
         for key in settings:

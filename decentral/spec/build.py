@@ -19,7 +19,7 @@ from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, InvalidInputs, attempt
 from decentral.problem import Problem
 from decentral.problem.workload import computed_samples, measure
-from decentral.protocol import Network
+from decentral.protocol import Environment
 from decentral.simulation.memory import check_memory, require_memory
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, hyperparameters, make_setup, replay_setup
@@ -77,10 +77,10 @@ class Shared:
         """The problem of one seed."""
         return self._of("problem", spec, seed, spec.problem_of)
 
-    def _of(self, room: str, spec: Spec, seed: int, build: Callable[[int], Any]) -> Any:
-        table = getattr(spec, room)
-        what = dataclasses.asdict(table), spec.topology.n, seed if spec.drawn_per_seed(room) else None
-        key = json.dumps([room, *what], sort_keys=True, default=str)
+    def _of(self, category: str, spec: Spec, seed: int, build: Callable[[int], Any]) -> Any:
+        table = getattr(spec, category)
+        what = dataclasses.asdict(table), spec.topology.n, seed if spec.drawn_per_seed(category) else None
+        key = json.dumps([category, *what], sort_keys=True, default=str)
         return self.built(key, lambda: build(seed))
 
     def built(self, key: Any, build: Callable[[], Any]) -> Any:
@@ -159,7 +159,7 @@ def build_setups(
     if check_unused:
         warn_of_unused(
             [
-                (_settings(table, setup), setup.networks[0])
+                (_settings(table, setup), setup.environments[0])
                 for table, setup in zip(spec.algorithm, setups, strict=True)
             ]
         )
@@ -179,11 +179,13 @@ def _check_size(spec: Spec, may_stream: bool) -> None:
     for name, algorithm in spec.algorithms().items():
         protocol = spec.protocols()[name]
         try:
-            network = protocol.network(pair, algorithm.demand(Network(pair)), spec.cluster_object())
+            environment = protocol.environment(
+                pair, algorithm.requirements(Environment(pair)), spec.cluster_object()
+            )
         except InvalidInput:
             continue  # not on two workers; what else is wrong comes up with the run's own graph
         check_memory(
-            protocol, spec.stop_object(), spec.record_object(), network, replicas=spec.seeds, may_stream=may_stream,
+            protocol, spec.stop_object(), spec.record_object(), environment, replicas=spec.seeds, may_stream=may_stream,
             n=spec.topology.n,
         )  # fmt: skip
 
@@ -191,17 +193,17 @@ def _check_size(spec: Spec, may_stream: bool) -> None:
 def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
     """See whether the metrics that a spec names are recorded; of pipelines and of several devices their run says it."""
     record, tune = spec.record_object(), spec.tune_object()
-    problem, algorithm, network = setup.problems[0], setup.algorithms[0], setup.networks[0]
+    problem, algorithm, environment = setup.problems[0], setup.algorithms[0], setup.environments[0]
     named_one = record.target_metric or (tune and tune.metric)
     if named_one is None or spec.devices is not None or problem.workers_per_model > 1:
         return
-    unequal = network.cluster is not None and network.cluster.unequal
+    unequal = environment.cluster is not None and environment.cluster.unequal
 
     def names() -> tuple[str, ...]:
         nothing = Trace.from_arrays([], [], np.zeros((0, 2), int), n_workers=spec.topology.n)
         every = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
         return Simulation(
-            replay_setup(nothing, problem, algorithm, network=network, record=every)
+            replay_setup(nothing, problem, algorithm, environment=environment, record=every)
         ).metric_names()
 
     key = (

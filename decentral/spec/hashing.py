@@ -15,11 +15,11 @@ import numpy as np
 
 from decentral.algorithm import Optimizer
 from decentral.algorithm.compression import COMPRESSORS
-from decentral.algorithm.optimizer import SCHEDULES, Schedule, optimizers
+from decentral.algorithm.optimizer import SCHEDULES, LearningRateSchedule, optimizers
 from decentral.config.plugins import code_of
 from decentral.optical.newma import DETECTORS
 from decentral.spec.input_files import hashes_under, input_hashes
-from decentral.spec.registry import ROOMS
+from decentral.spec.registry import REGISTRIES
 from decentral.spec.spec import Spec
 from decentral.timing.compute import COMPUTE
 from decentral.timing.links import LINKS
@@ -54,7 +54,7 @@ def _said(value: Any) -> Any:
         return [_said(item) for item in value]
     if isinstance(value, np.ndarray | jax.Array):
         return hash_of(np.asarray(value).tobytes())
-    if isinstance(value, Optimizer | Schedule):
+    if isinstance(value, Optimizer | LearningRateSchedule):
         kind, arguments, build = value.kind, value.arguments, (SCHEDULES | optimizers())[value.kind]
     elif dataclasses.is_dataclass(value):
         arguments = {
@@ -75,7 +75,7 @@ def _registered_kind(cls: type) -> str | None:
 
     The package's other classes need no label, because their place in the spec and their fields identify them.
     """
-    for kinds in (*ROOMS.values(), COMPRESSORS, DETECTORS, COMPUTE, LINKS):
+    for kinds in (*REGISTRIES.values(), COMPRESSORS, DETECTORS, COMPUTE, LINKS):
         for kind, registered in kinds.items():
             if registered is cls:
                 return kind
@@ -95,7 +95,9 @@ def _contents(key: str, value: Any) -> Any:
 @cache
 def _usual(build: Callable) -> dict[str, Any]:
     """The defaults of a class or function; of a spec's table, those of what it names."""
-    tables = {f"{kind}_{room}": made for room, kinds in ROOMS.items() for kind, made in kinds.items()}
+    tables = {
+        f"{kind}_{category}": made for category, kinds in REGISTRIES.items() for kind, made in kinds.items()
+    }
     functions = (named, tables[build.__name__]) if build.__name__ in tables else (build,)
     parameters = [one for function in functions for one in inspect.signature(function).parameters.values()]
     return {parameter.name: _said(parameter.default) for parameter in parameters}

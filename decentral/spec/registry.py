@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.optimizer import optimizers
 from decentral.config.plugins import NAMED, registered, remember
-from decentral.cost.cluster_config import projected
+from decentral.cost.cluster_config import cost_model_cluster
 from decentral.errors import (
     InvalidInput,
     check_choice,
@@ -23,11 +23,11 @@ from decentral.spec.tune import Tune
 from decentral.timing.cluster import CLUSTERS
 from decentral.topology import DIRECTED, TOPOLOGIES
 
-ROOMS: dict[str, MutableMapping[str, Any]] = {
+REGISTRIES: dict[str, MutableMapping[str, Any]] = {
     "topology": ChainMap(TOPOLOGIES, DIRECTED),
     "problem": ChainMap(PROBLEMS, OPTICAL_PROBLEMS),
     "protocol": PROTOCOLS,
-    "cluster": ChainMap(CLUSTERS, {"projection": projected}),
+    "cluster": ChainMap(CLUSTERS, {"cost_model": cost_model_cluster}),
     "stop": STOPS,
     "record": {"uniform": Record},
     "tune": {"grid": Tune},
@@ -46,13 +46,13 @@ DEFAULT_KINDS = {
 Thing = TypeVar("Thing", bound=Callable[..., Any])
 
 
-def register(room: str, name: str | None = None) -> Callable[[Thing], Thing]:
+def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]:
     """A decorator: specs can then ask for a class or function of yours by its name, as for those of the package.
 
     Its arguments are the keys of the spec's table. From a shell the module has to be named as well: ``--import my_module``.
 
     Args:
-        room: ``"algorithm"`` or ``"protocol"`` for a class; ``"topology"`` for a function of ``n`` that returns an undirected
+        category: ``"algorithm"`` or ``"protocol"`` for a class; ``"topology"`` for a function of ``n`` that returns an undirected
             networkx graph; ``"problem"`` for one of ``n`` that returns a :class:`decentral.Problem`; ``"optimizer"`` for one of
             ``learning_rate`` that returns an ``optax.GradientTransformation``.
         name: the ``kind`` in a spec; by default the class's or function's own name.
@@ -68,19 +68,19 @@ def register(room: str, name: str | None = None) -> Callable[[Thing], Thing]:
         ...     return networkx.lollipop_graph(n - stick, stick)
         >>> runs = decentral.run("quickstart", topology={"kind": "kite"}, smoke=True)
     """
-    check_choice("register", room, NAMED)
+    check_choice("register", category, NAMED)
 
     def named(given: Thing) -> Thing:
         thing: Any = given
 
         kind = name or thing.__name__
-        known = optimizers() if room == "optimizer" else ROOMS[room]
-        if kind in known and kind not in registered(room):
-            raise InvalidInput("register", kind, f"a name that no {room} of the package has")
-        if room in ("algorithm", "protocol") and not hasattr(thing, "__dataclass_fields__"):
+        known = optimizers() if category == "optimizer" else REGISTRIES[category]
+        if kind in known and kind not in registered(category):
+            raise InvalidInput("register", kind, f"a name that no {category} of the package has")
+        if category in ("algorithm", "protocol") and not hasattr(thing, "__dataclass_fields__"):
             raise InvalidInput("register", kind, "a frozen dataclass", "Runs are told apart by its fields.")
         known[kind] = thing
-        remember(room, kind, thing)
+        remember(category, kind, thing)
         return given
 
     return named

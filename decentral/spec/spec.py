@@ -39,7 +39,7 @@ from decentral.protocol import Protocol, Stop
 from decentral.results.folder import check_name
 from decentral.simulation.record import Record
 from decentral.simulation.sharding import Devices
-from decentral.spec.registry import DEFAULT_KINDS, ROOMS
+from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.tune import Tune
 from decentral.timing.cluster import Cluster, cluster_from
 from decentral.topology import DIRECTED, DirectedTopology, Topology, named, named_directed
@@ -47,7 +47,7 @@ from decentral.topology import DIRECTED, DirectedTopology, Topology, named, name
 OPTIMIZERS = ("optimizer", "outer_optimizer")
 MORE: dict[str, dict[str, Any]] = {
     "algorithm": {"name": str, "constants": str, "protocol": Any},
-    "topology": {"rates": str, "units": dict[str, Any] | list[dict[str, Any]]},
+    "topology": {"rates": str, "optical_units": dict[str, Any] | list[dict[str, Any]]},
 }
 """Keys of a table beside the arguments of what it names."""
 TYPES: dict[str, dict[str, Any]] = {
@@ -101,7 +101,7 @@ class Spec:
         table = self.problem
         while getattr(table, "inner", None) is not None:
             table = table.inner
-        parameter = inspect.signature(ROOMS["problem"][table.kind]).parameters.get("dtype")
+        parameter = inspect.signature(REGISTRIES["problem"][table.kind]).parameters.get("dtype")
         return "float32" if parameter is None else table.dtype or parameter.default
 
     def algorithm_names(self) -> list[str]:
@@ -116,9 +116,9 @@ class Spec:
 
     # -- from tables to objects ----------------------------------------------------------------------------------------
 
-    def drawn_per_seed(self, room: str) -> bool:
+    def drawn_per_seed(self, category: str) -> bool:
         """Whether the room's table, ``"topology"`` or ``"problem"``, means something else for every seed."""
-        return hasattr(getattr(self, room), "seed") and getattr(self, room).seed is None
+        return hasattr(getattr(self, category), "seed") and getattr(self, category).seed is None
 
     def topology_of(self, seed: int) -> Topology | DirectedTopology:
         """The graph of one seed."""
@@ -133,7 +133,7 @@ class Spec:
         """What the tables say, built once: a spec does not change."""
         rooms = ("cluster", "stop", "record", "tune", "devices")
         tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
-        return {room: _object(room, getattr(self, room)) for room in rooms} | {
+        return {category: _object(category, getattr(self, category)) for category in rooms} | {
             "algorithms": {name: _object("algorithm", table) for name, table in tables.items()},
             "protocols": {
                 name: _object("protocol", table.protocol or self.protocol) for name, table in tables.items()
@@ -149,7 +149,7 @@ class Spec:
         return self._built["protocols"]
 
     def constants_of(self, name: str) -> str:
-        """Where an algorithm's open step sizes come from: ``"assumed"`` or ``"realised"`` rates."""
+        """Where an algorithm's open step sizes come from: ``"assumed"`` or ``"realized"`` rates."""
         return self.algorithm[self.algorithm_names().index(name)].constants or "assumed"
 
     def cluster_object(self) -> Cluster | None:
@@ -238,7 +238,9 @@ def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
         advice = "This is a meta-training: decentral meta-train SPEC."
         raise InvalidInputs(where, [str(InvalidInput("pes", "a table", "nothing", advice))])
     problems: list[str] = []
-    tables = {key: value for key, value in tables.items() if key != "league"}  # for decentral league alone
+    tables = {
+        key: value for key, value in tables.items() if key != "leaderboard"
+    }  # for decentral leaderboard alone
     attempt(lambda: require_imported(tables.pop("import", [])), problems)
     if problems:
         raise InvalidInputs(where, problems)
@@ -255,9 +257,9 @@ def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
         text = f"{seed} ... {seed + seeds - 1}"
         problems.append(str(InvalidInput("seeds", text, "seeds up to 2**31 - 1")))
     values = {
-        room: _table(room, tables.get(room, {}), room, problems, seed or 0)
-        for room in ROOMS
-        if room != "algorithm" and (room in tables or room not in ("cluster", "tune", "devices"))
+        category: _table(category, tables.get(category, {}), category, problems, seed or 0)
+        for category in REGISTRIES
+        if category != "algorithm" and (category in tables or category not in ("cluster", "tune", "devices"))
     }
     values["algorithm"] = _algorithm_tables(tables.get("algorithm"), problems)
     spec = None if problems else Spec(**values, name=tables["name"], seed=seed or 0, seeds=seeds or 1)
@@ -334,20 +336,20 @@ def _misspelled_names(tables: Mapping[str, Any], names: Sequence[str]) -> Iterat
 
 
 @cache
-def table_type(room: str, kind: str, build: Callable) -> type:
+def table_type(category: str, kind: str, build: Callable) -> type:
     """The frozen dataclass of a table: ``kind``, and what a file can say of the arguments of ``build``."""
-    more = {"kind": Literal[kind]} | MORE.get(room, {})
+    more = {"kind": Literal[kind]} | MORE.get(category, {})
     if kind in DIRECTED:  # no edge of theirs is used both ways
         more.pop("rates", None)
-    return grammar.table_type(f"{kind}_{room}", build, more, types=TYPES.get(room))
+    return grammar.table_type(f"{kind}_{category}", build, more, types=TYPES.get(category))
 
 
-def _table(key: str, table: Any, room: str, problems: list[str], seed: int = 0) -> Any:
+def _table(key: str, table: Any, category: str, problems: list[str], seed: int = 0) -> Any:
     """The table as a frozen dataclass, or None with what is wrong added to ``problems``."""
     if not isinstance(table, Mapping):
         problems.append(str(InvalidInput(key, table, "a table with kind and its arguments")))
         return None
-    kinds, kind = ROOMS[room], table.get("kind", DEFAULT_KINDS.get(room))
+    kinds, kind = REGISTRIES[category], table.get("kind", DEFAULT_KINDS.get(category))
     if not isinstance(kind, str) or kind not in kinds:
         got = "missing" if kind is None else f"got {kind!r}"
         problems.append(f"{key}.kind: {got}. {suggest('' if kind is None else str(kind), kinds)}")
@@ -355,7 +357,7 @@ def _table(key: str, table: Any, room: str, problems: list[str], seed: int = 0) 
 
     def sound(read: Any) -> Any:
         """Tables inside it are read too, and what is cheap is built once."""
-        inner = {"inner": room, "protocol": "protocol"} if room in ("algorithm", "problem") else {}
+        inner = {"inner": category, "protocol": "protocol"} if category in ("algorithm", "problem") else {}
         for part, its_room in inner.items():
             given = getattr(read, part, None)
             if given is not None:
@@ -364,23 +366,23 @@ def _table(key: str, table: Any, room: str, problems: list[str], seed: int = 0) 
                 if given is None:
                     return None
                 read = dataclasses.replace(read, **{part: given})
-        if room != "problem" and (room != "topology" or read.n <= CHEAP_N):
-            _object(room, read, seed)
+        if category != "problem" and (category != "topology" or read.n <= CHEAP_N):
+            _object(category, read, seed)
         return read
 
     def called(name: str) -> str:
-        name = name.removeprefix(f"{room}.")
-        return key if name in (room, "graph") else f"{key}.{name}"
+        name = name.removeprefix(f"{category}.")
+        return key if name in (category, "graph") else f"{key}.{name}"
 
-    checked = table_type(room, kind, kinds[kind])
+    checked = table_type(category, kind, kinds[kind])
     return grammar.read(key, {**table, "kind": kind}, checked, sound, problems, called)
 
 
-def _object(room: str, table: Any, seed: int = 0, n: int = 0) -> Any:
+def _object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
     """What a checked table says; None of none.
 
     Args:
-        room: the table's.
+        category: the table's.
         table: of :func:`table_type`.
         seed: of graphs and problems that have none of their own.
         n: workers of a problem.
@@ -389,19 +391,19 @@ def _object(room: str, table: Any, seed: int = 0, n: int = 0) -> Any:
         return None
     given = grammar.arguments(table)
     kind = given.pop("kind")
-    build = ROOMS[room][kind]
+    build = REGISTRIES[category][kind]
     if hasattr(table, "seed"):
         given.setdefault("seed", seed)
-    if room == "topology":
+    if category == "topology":
         return (named_directed if kind in DIRECTED else named)(kind, **given)
-    if room == "cluster":
-        return cluster_from({"kind": kind} | given, ROOMS[room])
+    if category == "cluster":
+        return cluster_from({"kind": kind} | given, REGISTRIES[category])
     if "inner" in given:
-        given["inner"] = _object(room, given["inner"], seed, n)
-    elif room == "problem":  # the workers are the inner problem's
+        given["inner"] = _object(category, given["inner"], seed, n)
+    elif category == "problem":  # the workers are the inner problem's
         given["n"] = n
-    if room == "algorithm":
-        for key in MORE[room]:
+    if category == "algorithm":
+        for key in MORE[category]:
             given.pop(key, None)
         for key in set(OPTIMIZERS) & set(given):
             check_choice(f"{key}.kind", given[key].get("kind", "sgd"), optimizers())

@@ -4,7 +4,7 @@ from decentral.timing.cluster import CLUSTERS, Cluster, cluster_from
 from decentral.timing.compute import COMPUTE, ComputeModel
 from decentral.timing.faults import Faults
 from decentral.timing.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
-from decentral.timing.tapes import PoissonClocks, Purpose, poisson_ticks, uniforms
+from decentral.timing.random_streams import PoissonClocks, Purpose, poisson_ticks, uniforms
 
 __all__ = [
     "CLUSTERS",

@@ -23,8 +23,8 @@ from decentral.timing.compute import (
 )
 from decentral.timing.faults import Faults
 from decentral.timing.links import LINKS, GraphLinks, LinkModel, Links, NodeLinks, TableLinks
-from decentral.timing.tapes import Purpose, uniform_runs
-from decentral.topology import DirectedTopology, RealNetwork, Topology, load_network, neighbours
+from decentral.timing.random_streams import Purpose, uniform_runs
+from decentral.topology import DirectedTopology, RealNetwork, Topology, load_network, neighbors
 
 NANOSECOND_S = 1e-9
 
@@ -52,8 +52,11 @@ class Cluster:
     needs: ClassVar[Needs] = {
         "slow_workers": ("it needs slow_factor above 1", lambda self, _: self.slow_factor > 1),
         "slow_factor": ("it needs slow_workers", lambda self, _: self.slow_workers),
-        "server_site": ("this protocol has no server", lambda self, network: network.has_server),
-        "server_nic_bytes_per_s": ("this protocol has no server", lambda self, network: network.has_server),
+        "server_site": ("this protocol has no server", lambda self, environment: environment.has_server),
+        "server_nic_bytes_per_s": (
+            "this protocol has no server",
+            lambda self, environment: environment.has_server,
+        ),
     }
     compute: ComputeModel = Constant(1.0)  # noqa: RUF009  frozen
     links: LinkModel = Links()  # noqa: RUF009  frozen
@@ -208,7 +211,7 @@ def links_of_network(network: RealNetwork | Topology | DirectedTopology) -> Link
         if isinstance(table.get("nic_bytes_per_s"), tuple):
             table["site_nic_bytes_per_s"] = table.pop("nic_bytes_per_s")
         return TableLinks(**table)
-    start, target = neighbours(network)
+    start, target = neighbors(network)
     source = np.repeat(np.arange(network.n), np.diff(start))
     return GraphLinks(**table, arcs=frozenset(zip(source.tolist(), target.tolist(), strict=True)))
 
@@ -240,12 +243,12 @@ def _tuples(value: Any) -> Any:
     return tuple(map(_tuples, value)) if isinstance(value, list | tuple) else value
 
 
-def _build(room: str, table: Any, kinds: Mapping[str, Callable], default: str | None) -> Any:
+def _build(category: str, table: Any, kinds: Mapping[str, Callable], default: str | None) -> Any:
     """What a table says: ``kind`` and the arguments of that kind."""
     if not isinstance(table, Mapping):
-        raise InvalidInput(room, table, "a table with kind and its arguments")
+        raise InvalidInput(category, table, "a table with kind and its arguments")
     arguments = {key: _tuples(value) for key, value in table.items() if key != "kind"}
-    return function_of(room, kinds, table.get("kind", default), arguments)(**arguments)
+    return function_of(category, kinds, table.get("kind", default), arguments)(**arguments)
 
 
 def cluster_from(table: Mapping[str, Any], kinds: Mapping[str, Callable] = CLUSTERS) -> Cluster:

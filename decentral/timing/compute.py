@@ -19,7 +19,7 @@ from scipy.special import gammaincinv, ndtri
 from decentral import files
 from decentral.errors import InvalidInput, check_number
 from decentral.hardware import device
-from decentral.timing.tapes import LONGEST_S, Purpose, uniform_runs
+from decentral.timing.random_streams import LONGEST_S, Purpose, uniform_runs
 
 LONGEST_NS = int(LONGEST_S / 2) * 10**9
 """Times and durations end here (146 years), so that the sum of two fits in 64 bits."""
@@ -77,7 +77,7 @@ class ComputeModel:
             workers: one worker or (W,) of them.
             first: count of the first draw, one for all or (W,).
             draws: how many, for all or (W,).
-            n: workers in the whole cluster; matters to a log that they share (:class:`Recorded`), to no other model.
+            n: workers in the whole cluster; matters to a log that they share (:class:`RecordedTimes`), to no other model.
 
         Returns:
             (sum of draws,) float64 seconds.
@@ -293,7 +293,7 @@ class Markov(ComputeModel):
 
 
 @dataclass(frozen=True)
-class Recorded(ComputeModel):
+class RecordedTimes(ComputeModel):
     """Times that were measured, in the order they were measured, cycled.
 
     A log of one column is shared: worker i of n starts at row i * rows // n, so its times depend on n. In a log of
@@ -353,13 +353,13 @@ class Recorded(ComputeModel):
 
 
 @dataclass(frozen=True)
-class Device(ComputeModel):
+class DeviceTime(ComputeModel):
     """Constant: FLOPs / (peak x efficiency) of a known device.
 
     Args:
         name: as in :data:`decentral.hardware.DEVICES`, or the beginning of one such name.
         flops: FLOPs of one gradient.
-        efficiency: share of the peak that is reached (model FLOPs utilisation), in (0, 1].
+        efficiency: share of the peak that is reached (model FLOPs utilization), in (0, 1].
         dtype: which peak: "bf16", "fp16", "fp32", "tf32", "fp8", ...
     """
 
@@ -393,8 +393,8 @@ COMPUTE: dict[str, Callable[..., ComputeModel]] = {
     "normal": Normal,
     "pareto": Pareto,
     "markov": Markov,
-    "recorded": Recorded,
-    "device": Device,
+    "recorded": RecordedTimes,
+    "device": DeviceTime,
 }
 """The kinds of ``cluster.compute`` in a spec."""
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
 from decentral.timing.compute import LONGEST_NS, check_draws, to_ns
-from decentral.timing.tapes import Purpose, uniforms
+from decentral.timing.random_streams import Purpose, uniforms
 
 ON_RETURN = ("keep", "reset", "copy")
 

@@ -17,8 +17,8 @@ import numpy as np
 
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
 from decentral.timing.compute import WIDEST_SIGMA, log_normal
-from decentral.timing.tapes import Purpose, uniform_runs
-from decentral.topology.units import link_numbers
+from decentral.timing.random_streams import Purpose, uniform_runs
+from decentral.topology.optical_units import link_numbers
 
 JITTERS = ("none", "exponential", "log_normal")
 """The distributions of the factor on a message's transmission time."""

@@ -14,9 +14,9 @@ import numpy as np
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.links import LinkModel
+from decentral.timing.random_streams import Purpose, four_uniforms
 from decentral.timing.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
-from decentral.timing.tapes import Purpose, four_uniforms
-from decentral.topology import DirectedTopology, Topology, neighbours
+from decentral.topology import DirectedTopology, Topology, neighbors
 
 _LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
 _FIRST_PORT = 2**32
@@ -123,7 +123,7 @@ class LinkTable:
         cls, links: LinkModel, topology: Topology | DirectedTopology, message_bytes: float, seed: int
     ) -> LinkTable:
         """Return the links of a graph, sorted by sender and receiver. An undirected edge gives two links."""
-        start, target = neighbours(topology)
+        start, target = neighbors(topology)
         source = np.repeat(np.arange(topology.n), np.diff(start))
         return cls.between(links.for_workers(topology.n), source, target, message_bytes, seed)
 

@@ -1,6 +1,7 @@
 """Graphs of workers, fixed and changing, directed and not; real networks; and the constants that theory asks for."""
 
-from decentral.topology.directed import DirectedTopology, named_directed, neighbours
+from decentral.topology.base import Topology, named
+from decentral.topology.directed import DirectedTopology, named_directed, neighbors
 from decentral.topology.graphs import (
     DIRECTED,
     TOPOLOGIES,
@@ -20,11 +21,10 @@ from decentral.topology.graphs import (
     torus,
     watts_strogatz,
 )
-from decentral.topology.network import Topology, named
 from decentral.topology.networks import RealNetwork, load_network, network_graph, network_names
+from decentral.topology.optical_units import OpticalUnitNode, optical_units_from
 from decentral.topology.rates import RATES
 from decentral.topology.schedules import SCHEDULES, Schedule
-from decentral.topology.units import UnitNode, units_from
 
 __all__ = [
     "DIRECTED",
@@ -32,10 +32,10 @@ __all__ = [
     "SCHEDULES",
     "TOPOLOGIES",
     "DirectedTopology",
+    "OpticalUnitNode",
     "RealNetwork",
     "Schedule",
     "Topology",
-    "UnitNode",
     "barbell",
     "complete",
     "erdos_renyi",
@@ -46,9 +46,10 @@ __all__ = [
     "lollipop",
     "named",
     "named_directed",
-    "neighbours",
+    "neighbors",
     "network_graph",
     "network_names",
+    "optical_units_from",
     "path",
     "pipelines",
     "random_geometric",
@@ -56,6 +57,5 @@ __all__ = [
     "ring",
     "star",
     "torus",
-    "units_from",
     "watts_strogatz",
 ]

@@ -11,10 +11,10 @@ import numpy as np
 import scipy.sparse as sp
 
 from decentral.errors import InvalidInput, function_of
+from decentral.topology.base import Topology
 from decentral.topology.graphs import DIRECTED
-from decentral.topology.network import Topology
 from decentral.topology.nodes import Workers, links_of, read_graph, require_connected
-from decentral.topology.units import UnitNode, units_from
+from decentral.topology.optical_units import OpticalUnitNode, optical_units_from
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -26,7 +26,7 @@ class DirectedTopology(Workers):
         n: number of workers.
         arcs: (A, 2) integers (source, target): source sends to target. In lexicographic order, none twice, no self
             loops.
-        units: optical units that serve workers; they are no workers.
+        optical_units: optical units that serve workers; they are no workers.
         labels: as of a :class:`Topology`.
         links: as of a :class:`Topology`.
 
@@ -38,7 +38,7 @@ class DirectedTopology(Workers):
     name: str
     n: int
     arcs: np.ndarray
-    units: tuple[UnitNode, ...] = ()
+    optical_units: tuple[OpticalUnitNode, ...] = ()
     labels: tuple[Hashable, ...] = ()
     links: Mapping[str, Any] | None = None
 
@@ -49,11 +49,11 @@ class DirectedTopology(Workers):
 
     @classmethod
     def from_graph(
-        cls, graph: nx.DiGraph, name: str | None = None, *, units: object = None
+        cls, graph: nx.DiGraph, name: str | None = None, *, optical_units: object = None
     ) -> DirectedTopology:
         """Any directed networkx graph; worker k is its k-th node, as in :meth:`Topology.from_graph`. Parallel arcs count once.
 
-        ``units`` are as :func:`decentral.topology.units.units_from` takes them.
+        ``optical_units`` are as :func:`decentral.topology.optical_units.optical_units_from` takes them.
 
         Raises:
             InvalidInput: not a directed graph; no nodes; self loops; not strongly connected.
@@ -63,7 +63,7 @@ class DirectedTopology(Workers):
             raise InvalidInput("graph", type(graph).__name__, "a directed networkx graph", advice)
         nodes, labels, ends = read_graph(graph)
         name, arcs, links = name or graph.name or "graph", np.unique(ends, axis=0), links_of(graph, ends)
-        return cls(name, len(nodes), arcs, units_from(units, len(nodes)), labels, links)
+        return cls(name, len(nodes), arcs, optical_units_from(optical_units, len(nodes)), labels, links)
 
     @property
     def out_degrees(self) -> np.ndarray:
@@ -105,7 +105,7 @@ def push_sum_weights(n: int, arcs: np.ndarray) -> sp.csr_matrix:
     return sp.csr_matrix((weights[columns], (rows, columns)), shape=(n, n))
 
 
-def neighbours(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.ndarray]:
+def neighbors(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.ndarray]:
     """Whom each worker sends to, as (start (n+1,) int64, targets int32), sorted; worker i has targets[start[i]:start[i+1]].
 
     Of an undirected topology: the other ends of the edges in use (rate above 0), so each edge counts twice.
@@ -119,12 +119,14 @@ def neighbours(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.nd
     return start, arcs[:, 1].astype(np.int32)
 
 
-def named_directed(kind: str, *, n: int, units: object = None, **arguments: object) -> DirectedTopology:
-    """A directed topology by name: ``named_directed("random_digraph", n=16, degree=3)``; ``units`` as for ``from_graph``.
+def named_directed(
+    kind: str, *, n: int, optical_units: object = None, **arguments: object
+) -> DirectedTopology:
+    """A directed topology by name: ``named_directed("random_digraph", n=16, degree=3)``; ``optical_units`` as for ``from_graph``.
 
     Raises:
         InvalidInput: an unknown name or argument (with the nearest allowed one), or what the graph's function refuses.
     """
     build = function_of("topology", DIRECTED, kind, {"n": n} | arguments)
     graph = nx.empty_graph(1, nx.DiGraph) if n == 1 else build(n, **arguments)  # alone, whatever the kind
-    return DirectedTopology.from_graph(graph, kind, units=units)
+    return DirectedTopology.from_graph(graph, kind, optical_units=optical_units)

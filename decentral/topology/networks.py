@@ -33,10 +33,10 @@ from decentral.errors import (
     function_of,
     suggest,
 )
+from decentral.topology.base import Topology
 from decentral.topology.graphs import TOPOLOGIES
-from decentral.topology.network import Topology
 from decentral.topology.nodes import require_connected
-from decentral.topology.units import UnitNode, link_numbers, units_from, with_units
+from decentral.topology.optical_units import OpticalUnitNode, link_numbers, optical_units_from, with_units
 
 FIBRE_KM_PER_S = 200_000.0
 """Two thirds of the speed of light: the refractive index of glass is about 1.5."""
@@ -78,7 +78,7 @@ class RealNetwork:
         hardware: the file's table, empty if it has none: ``device``, ``devices_per_worker`` (1 unless given),
             ``peak_flops_per_s`` of a device and ``efficiency``, the part of it that training reaches.
         sources: dotted key -> where its value is from, e.g. ``"links.inter_bytes_per_s": "measured: ..."``.
-        units: optical units that serve the workers.
+        optical_units: optical units that serve the workers.
     """
 
     name: str
@@ -89,7 +89,7 @@ class RealNetwork:
     links: dict[str, Any]
     hardware: dict[str, Any]
     sources: dict[str, str]
-    units: tuple[UnitNode, ...] = ()
+    optical_units: tuple[OpticalUnitNode, ...] = ()
 
     @property
     def n_sites(self) -> int:
@@ -98,7 +98,7 @@ class RealNetwork:
 
     def topology(self, rate: float = 1.0) -> Topology:
         """``graph`` with uniform rates: ``rate`` exchanges per worker and unit time; sites are the workers' labels."""
-        return Topology.from_graph(self._named_graph(), self.name, rate, units=self.units)
+        return Topology.from_graph(self._named_graph(), self.name, rate, optical_units=self.optical_units)
 
     def _named_graph(self) -> nx.Graph:
         if self.links["kind"] != "sites":  # several workers at a place
@@ -153,14 +153,14 @@ def network_graph(n: int, name: str = "jean_zay_a100") -> nx.Graph:
     For clusters a ring of nodes, complete inside: worker r of a node is also joined to worker r of the next.
     """
     network = load_network(name, check_integer("topology.n", n, 2))
-    return with_units(network._named_graph(), network.units)
+    return with_units(network._named_graph(), network.optical_units)
 
 
 # -- from tables to a network ------------------------------------------------------------------------------------------
 
 
 def _build(tables: Mapping[str, Any], n: int | None) -> RealNetwork:
-    optional = "hardware", "units"
+    optional = "hardware", "optical_units"
     check_keys("network", tables, ("name", "description", "graph", "links", "sources", *optional), optional)
     graph, links = _table("graph", tables["graph"]), _table("links", tables["links"])
     kind = links.get("kind")
@@ -183,7 +183,7 @@ def _build(tables: Mapping[str, Any], n: int | None) -> RealNetwork:
         links={"kind": kind} | links | wide_area,
         hardware=_hardware(tables),
         sources=_flat_sources(_table("sources", tables["sources"])),
-        units=units_from(tables.get("units"), n),
+        optical_units=optical_units_from(tables.get("optical_units"), n),
     )
 
 

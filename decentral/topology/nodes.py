@@ -15,7 +15,7 @@ import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components, shortest_path
 
 from decentral.errors import DecentralError, InvalidInput, check_integer, check_number
-from decentral.topology.units import LINK, UnitNode, units_from
+from decentral.topology.optical_units import LINK, OpticalUnitNode, optical_units_from
 
 MOST_LINKED = 4096
 
@@ -24,7 +24,7 @@ class Workers:
     """Workers that are joined in pairs, may have names and may be served by optical units: what all topologies share."""
 
     n: int
-    units: tuple[UnitNode, ...]
+    optical_units: tuple[OpticalUnitNode, ...]
     labels: tuple[Hashable, ...]
 
     def _settle(self, name: str) -> None:
@@ -48,15 +48,15 @@ class Workers:
             advice = f"{type(self).__name__}.from_graph takes {name} in any order."
             raise InvalidInput(name, pairs[:5].tolist(), allowed, advice)
         pairs.setflags(write=False)
-        units = units_from(self.units, n)
-        for field, value in (("n", n), ("labels", labels), ("units", units), (name, pairs)):
+        optical_units = optical_units_from(self.optical_units, n)
+        for field, value in (("n", n), ("labels", labels), ("optical_units", optical_units), (name, pairs)):
             object.__setattr__(self, field, value)
 
     @property
     def unit_of(self) -> np.ndarray:
-        """(n,) int64: the place in ``units`` of the unit that serves each worker, -1 for none."""
+        """(n,) int64: the place in ``optical_units`` of the unit that serves each worker, -1 for none."""
         places = np.full(self.n, -1)
-        for number, unit in enumerate(self.units):
+        for number, unit in enumerate(self.optical_units):
             places[list(unit.serves)] = number
         return places
 
@@ -86,7 +86,10 @@ class Workers:
 
     def _extras(self) -> dict[str, Any]:
         """For ``summary()``, where there are any."""
-        found = {"units": [unit.as_dict() for unit in self.units], "labels": list(map(str, self.labels))}
+        found = {
+            "optical_units": [unit.as_dict() for unit in self.optical_units],
+            "labels": list(map(str, self.labels)),
+        }
         return {key: value for key, value in found.items() if value}
 
 
@@ -109,7 +112,7 @@ def naming(labels: Sequence) -> Iterator[None]:
         raise
 
 
-def require_neighbours(n: int, constant: str) -> None:
+def require_neighbors(n: int, constant: str) -> None:
     """Refuse to make up a constant of the graph for one worker alone."""
     if n == 1:
         advice = "Give what follows from it, e.g. optimizer.learning_rate, or take SGD() as the baseline."

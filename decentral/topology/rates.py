@@ -36,7 +36,7 @@ TOLERANCE, WARN_ABOVE = 5e-3, 2e-2
 
 
 def edge_shares(rates: str, n: int, edges: np.ndarray, multiplicities: np.ndarray) -> np.ndarray:
-    """(E,) rates up to a common factor; see :meth:`decentral.topology.network.Topology.from_graph`.
+    """(E,) rates up to a common factor; see :meth:`decentral.topology.base.Topology.from_graph`.
 
     Args:
         rates: one of ``RATES``.

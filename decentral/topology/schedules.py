@@ -22,9 +22,9 @@ from scipy.sparse.csgraph import connected_components
 from decentral import files
 from decentral.errors import SEEDS, InvalidInput, check_flag, check_integer, check_number
 from decentral.topology import graphs, spectra
-from decentral.topology.directed import DirectedTopology, neighbours, push_sum_weights
-from decentral.topology.network import Topology
-from decentral.topology.nodes import require_connected, require_neighbours, worker_name
+from decentral.topology.base import Topology
+from decentral.topology.directed import DirectedTopology, neighbors, push_sum_weights
+from decentral.topology.nodes import require_connected, require_neighbors, worker_name
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -120,7 +120,7 @@ class Schedule:
         Raises:
             InvalidInput: it names the first two.
         """
-        start, targets = neighbours(topology)
+        start, targets = neighbors(topology)
         joined = sp.csr_matrix((np.ones(len(targets)), targets, start), shape=(self.n, self.n)).T
         receiver, sender = (self._union - self._union.multiply(joined)).nonzero()
         if len(receiver):
@@ -183,7 +183,7 @@ class Schedule:
         """
         if not self.symmetric:
             raise InvalidInput("protocol.mixing", self.name, "a schedule whose rounds are symmetric")
-        require_neighbours(self.n, "eigenvalues of I - W")
+        require_neighbors(self.n, "eigenvalues of I - W")
         gossip = [sp.csr_matrix(sp.identity(self.n) - matrix) for matrix in self.rounds]
         for k, matrix in enumerate(self.rounds):
             if connected_components(matrix, directed=False)[0] > 1:
@@ -265,17 +265,17 @@ def metropolis(topology: Topology) -> Schedule:
     return Schedule("metropolis", topology.n, (spectra.metropolis(topology.n, edges),))
 
 
-def uniform_neighbours(topology: Topology) -> Schedule:
+def uniform_neighbors(topology: Topology) -> Schedule:
     """The same graph in every round, each neighbour with weight 1/(1 + largest degree): 1/3 each on a ring."""
     edges = _edges(topology)
     weights = np.full(len(edges), 1 / (1 + topology.degrees.max()))
-    return Schedule("uniform_neighbours", topology.n, (spectra.mixing(topology.n, edges, weights),))
+    return Schedule("uniform_neighbors", topology.n, (spectra.mixing(topology.n, edges, weights),))
 
 
 def laplacian(topology: Topology) -> Schedule:
     """The same graph in every round, W = I - L / lambda_max(L), L the Laplacian with weights 1: MSDA's and ADOM+'s."""
     edges = _edges(topology)
-    require_neighbours(topology.n, "Laplacian")
+    require_neighbors(topology.n, "Laplacian")
     return _laplacian(topology.n, edges.tobytes())
 
 
@@ -298,7 +298,7 @@ def push_sum(topology: DirectedTopology) -> Schedule:
 def _matchings(topology: Topology) -> list[np.ndarray]:
     """The edges in use, cut into matchings (an edge colouring): each a (P, 2) array, no worker twice in one."""
     edges = _edges(topology)
-    colours = int(topology.degrees.max())
+    colors = int(topology.degrees.max())
     partner: list[dict[int, int]] = [{} for _ in range(topology.n)]  # of a worker: colour -> other end
 
     def swap(v: int, c: int, d: int, avoid: int) -> bool:
@@ -315,15 +315,15 @@ def _matchings(topology: Topology) -> list[np.ndarray]:
         return True
 
     for u, v in edges.tolist():
-        free_u, free_v = ([c for c in range(colours) if c not in partner[w]] for w in (u, v))
+        free_u, free_v = ([c for c in range(colors) if c not in partner[w]] for w in (u, v))
         shared = next((c for c in free_u if c in set(free_v)), None)
         if shared is None:  # c is free at u, d at v: recolour so that c is free at both
             # always succeeds in a bipartite graph, whose colours are then as few as can be
             shared = next((c for c in free_u for d in free_v if swap(v, c, d, u)), None)
         if shared is None:
-            shared, colours = colours, colours + 1
+            shared, colors = colors, colors + 1
         partner[u][shared], partner[v][shared] = v, u
-    found = [[(u, e[c]) for u, e in enumerate(partner) if u < e.get(c, -1)] for c in range(colours)]
+    found = [[(u, e[c]) for u, e in enumerate(partner) if u < e.get(c, -1)] for c in range(colors)]
     return [np.array(pairs, dtype=np.int64) for pairs in found if pairs]
 
 
@@ -524,7 +524,7 @@ def from_graphs(
 SCHEDULES: dict[str, Callable[..., Schedule]] = {
     schedule.__name__: schedule
     for schedule in (
-        metropolis, uniform_neighbours, laplacian, push_sum, matchings, one_peer_exponential, base_k, matcha, random_geometric,
+        metropolis, uniform_neighbors, laplacian, push_sum, matchings, one_peer_exponential, base_k, matcha, random_geometric,
     )
 } | {"list": from_graphs}  # fmt: skip
 """Every schedule by the name a spec uses."""

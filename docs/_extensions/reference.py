@@ -29,10 +29,10 @@ import decentral
 
 logger = logging.getLogger(__name__)
 
-ROOMS = {
+PACKAGES = {
     "experiment": (
         "Running things",
-        ["executors", "coordinates", "unroll", "live", "verification", "projected"],
+        ["launchers", "coordinates", "unroll", "live", "verification", "projected"],
     ),
     "planning": ("Plans", ["command", "report"]),
     "problem": ("Problems", []),
@@ -71,12 +71,15 @@ class Entry(typing.NamedTuple):
     object: object
 
 
-def public(room: str) -> dict[str, list[Entry]]:
+def public(package: str) -> dict[str, list[Entry]]:
     """Module -> its public names, each where it is met first."""
-    home = importlib.import_module(f"decentral.{room}")
+    home = importlib.import_module(f"decentral.{package}")
     known: set[int] = set()
     pages: dict[str, list[Entry]] = {}
-    for module in (home, *(importlib.import_module(f"decentral.{room}.{name}") for name in ROOMS[room][1])):
+    for module in (
+        home,
+        *(importlib.import_module(f"decentral.{package}.{name}") for name in PACKAGES[package][1]),
+    ):
         entries = []
         for name in names_of(module):
             thing = getattr(module, name)
@@ -140,20 +143,20 @@ def constant(module: types.ModuleType, name: str) -> tuple[str, str | None]:
 @cache
 def everything() -> Mapping[str, Mapping[str, list[Entry]]]:
     """Room -> module -> entries."""
-    rooms = {room: public(room) for room in ROOMS}
-    known = {one.name for room in rooms.values() for some in room.values() for one in some}
+    packages = {package: public(package) for package in PACKAGES}
+    known = {one.name for package in packages.values() for some in package.values() for one in some}
     for name in decentral.__all__:  # what the package hands out of a room that does not do so itself
         thing = getattr(decentral, name)
-        room = getattr(thing, "__module__", "").split(".")[1:2]
-        if f"decentral.{name}" not in known and room and room[0] in rooms:
-            rooms[room[0]][f"decentral.{room[0]}"].append(entry(decentral, name, thing))
-    return rooms
+        package = getattr(thing, "__module__", "").split(".")[1:2]
+        if f"decentral.{name}" not in known and package and package[0] in packages:
+            packages[package[0]][f"decentral.{package[0]}"].append(entry(decentral, name, thing))
+    return packages
 
 
 def entries() -> Iterator[Entry]:
     """All public names."""
-    for room in everything().values():
-        for some in room.values():
+    for package in everything().values():
+        for some in package.values():
             yield from some
 
 
@@ -173,8 +176,8 @@ def write_pages(app: Sphinx) -> None:
     ]
     for name in lost:
         logger.warning("decentral.%s is public and on no page", name, type="api", subtype="undocumented")
-    for room, (title, _) in ROOMS.items():
-        (folder / f"{room}.rst").write_text(page(room, title))
+    for package, (title, _) in PACKAGES.items():
+        (folder / f"{package}.rst").write_text(page(package, title))
     (folder / "index.rst").write_text(index(known))
 
 
@@ -182,11 +185,11 @@ def heading(text: str, line: str) -> str:
     return f"{text}\n{line * len(text)}\n\n"
 
 
-def page(room: str, title: str) -> str:
+def page(package: str, title: str) -> str:
     """One room: its names with a line each, then each at length."""
-    home = importlib.import_module(f"decentral.{room}")
+    home = importlib.import_module(f"decentral.{package}")
     text = heading(title, "=")
-    for module, some in everything()[room].items():
+    for module, some in everything()[package].items():
         loaded = importlib.import_module(module)
         if loaded is home:
             text += f".. module:: {module}\n\n"
@@ -211,7 +214,7 @@ def index(known: Mapping[str, Entry]) -> str:
         if one := known.get(f"decentral.{name}"):
             text += f"   * - :py:obj:`{name} <{one.documented}>`\n     - {one.line}\n"
     text += "\n" + heading("Rooms", "-") + ".. toctree::\n   :maxdepth: 1\n\n"
-    return text + "".join(f"   {room}\n" for room in ROOMS)
+    return text + "".join(f"   {package}\n" for package in PACKAGES)
 
 
 # -- specs -------------------------------------------------------------------------------------------------------------
@@ -220,7 +223,11 @@ NESTED = {
     "cluster.compute": ("decentral.timing.compute", "COMPUTE", "Seconds of a gradient."),
     "cluster.links": ("decentral.timing.links", "LINKS", "What a message passes."),
     "cluster.faults": ("decentral.timing.faults", "Faults", "What fails."),
-    "topology.units": ("decentral.topology.units", "units_from", "Optical units that serve the workers."),
+    "topology.optical_units": (
+        "decentral.topology.optical_units",
+        "optical_units_from",
+        "Optical units that serve the workers.",
+    ),
     "algorithm.optimizer": (
         "decentral.algorithm.optimizer",
         "Optimizer",
@@ -250,19 +257,21 @@ def write_spec_page(app: Sphinx) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     text = heading("What is in a spec", "=") + SPEC_WORDS
-    for room, kinds in spec.ROOMS.items():
-        text += heading(f"``[{room}]``" if room != "algorithm" else "``[[algorithm]]``", "-")
-        default = spec.DEFAULT_KINDS.get(room)
+    for package, kinds in spec.REGISTRIES.items():
+        text += heading(f"``[{package}]``" if package != "algorithm" else "``[[algorithm]]``", "-")
+        default = spec.DEFAULT_KINDS.get(package)
         if default and len(kinds) > 1:
             text += f"``kind`` is ``{default}`` where it is left out.\n\n"
         keys = {
-            kind: [field.name for field in dataclasses.fields(spec.table_type(room, kind, build))]
+            kind: [field.name for field in dataclasses.fields(spec.table_type(package, kind, build))]
             for kind, build in kinds.items()
         }
-        shared = [key for key in COMMON if room in COMMON[key] and any(key in own for own in keys.values())]
+        shared = [
+            key for key in COMMON if package in COMMON[key] and any(key in own for own in keys.values())
+        ]
         if shared:
             text += "Beside ``kind`` and the keys of each:\n\n"
-            text += listed((key, *COMMON[key][room]) for key in shared)
+            text += listed((key, *COMMON[key][package]) for key in shared)
         for kind, build in kinds.items():
             own = [key for key in keys[kind] if key != "kind" and key not in shared]
             text += table(kind, build, own, len(kinds) > 1)
@@ -288,11 +297,11 @@ spec is told at once, before anything runs.
 COMMON: dict[str, dict[str, tuple[str, str]]] = {
     "name": {"algorithm": ("its kind", "what it is called in tables and files.")},
     "constants": {
-        "algorithm": ('``"assumed"``', 'or ``"realised"``: the rates that open step sizes are computed from.')
+        "algorithm": ('``"assumed"``', 'or ``"realized"``: the rates that open step sizes are computed from.')
     },
     "protocol": {"algorithm": ("the spec's", "a table: how its workers meet.")},
     "n": {"topology": ("*required*", "number of workers.")},
-    "units": {"topology": ("none", "a table: see ``topology.units``.")},
+    "optical_units": {"topology": ("none", "a table: see ``topology.optical_units``.")},
     "rates": {
         "topology": (
             '``"uniform"``',

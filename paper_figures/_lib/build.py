@@ -20,8 +20,8 @@ from decentral.config.plugins import make_importable
 from decentral.errors import InvalidInput, suggest
 from decentral.plotting.metrics import save_figure
 from decentral.results import folder as folders
-from decentral.runner.executors import carry_out, executor_from
 from decentral.runner.interrupt import interruptible
+from decentral.runner.launchers import launcher_from, run_tasks
 from paper_figures._lib.claims import Claim, markdown_table
 from paper_figures._lib.runs import Experiment, Runs
 
@@ -172,11 +172,11 @@ def make_figures(
         work.update(later)
 
     claims: dict[str, list[Claim]] = {}
-    place = executor_from("spawn" if jobs is None else f"spawn:{jobs}", runs / "jobs")
-    with interruptible() as way_on, place as (executor, at_once):
-        way_on("Runs that are finished stay. To go on: the same command again.")
+    place = launcher_from("spawn" if jobs is None else f"spawn:{jobs}", runs / "jobs")
+    with interruptible() as resume_hint, place as (launcher, at_once):
+        resume_hint("Runs that are finished stay. To go on: the same command again.")
         draw_what_is_ready()
-        for name, answer in carry_out(executor, at_once, "operator:call", work):
+        for name, answer in run_tasks(launcher, at_once, "operator:call", work):
             missing.discard(name)
             draw_what_is_ready()
             if answer.error is not None:

@@ -13,7 +13,7 @@ from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace
 from decentral.plotting.canvas import curve
 from decentral.plotting.metrics import AXES, INK, styles
-from decentral.protocol import AllReduce, Demand, Overlapped, Pipeline, Stop
+from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, Stop
 from decentral.results.result import RunFolder
 from decentral.timing import Cluster
 from decentral.topology import named
@@ -72,18 +72,18 @@ def bars(
     axes: Axes,
     names: Sequence[str],
     values: Sequence[float],
-    colours: Sequence[str],
+    colors: Sequence[str],
     notes: Sequence[str],
     *,
     errors: Sequence[float] | None = None,
-    room: float = 0.6,
+    label_space: float = 0.6,
 ) -> None:
-    """Horizontal bars from the top down, with a note behind each; ``room`` for the notes: a share of the longest bar."""
+    """Horizontal bars from the top down, with a note behind each; ``label_space`` for the notes: a share of the longest bar."""
     drawn = axes.barh(
-        names, values, 0.7, color=colours, xerr=errors, error_kw={"capsize": 2.5, "linewidth": 1}
+        names, values, 0.7, color=colors, xerr=errors, error_kw={"capsize": 2.5, "linewidth": 1}
     )
     axes.bar_label(drawn, notes, padding=4, fontsize=7.5)
-    axes.set_xlim(0, (1 + room) * (max(values) or 1))
+    axes.set_xlim(0, (1 + label_space) * (max(values) or 1))
     axes.invert_yaxis()
     axes.grid(axis="y", visible=False)
 
@@ -142,13 +142,13 @@ def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster
     """What equal stages do, one on a worker, without a network that is trained."""
     dfa = protocol.schedule == "dfa"
     inner = [StageShape("block", "x", "x")] * (stages - 2)
-    demand = Demand(
-        meetings=("feedback" if dfa else "stages",),
+    requirements = Requirements(
+        patterns=("feedback" if dfa else "stages",),
         stages=(StageShape("stem", "", "x"), *inner, StageShape("head", "x", "")),
         local_steps=protocol.micro_batches or 1,
     )
     graph = named("pipelines", n=stages, stages=stages, broadcast=dfa)
-    return protocol.timeline(protocol.network(graph, demand, cluster), stop, seed=0)
+    return protocol.timeline(protocol.environment(graph, requirements, cluster), stop, seed=0)
 
 
 def all_reduce_trace(
@@ -156,5 +156,7 @@ def all_reduce_trace(
 ) -> Trace:
     """What n workers do that all reduce their gradients together, without a model that is trained."""
     meeting = "batches" if isinstance(protocol, Overlapped) else "gradient"
-    demand = Demand(meetings=(meeting,), model_bytes=int(model_bytes))
-    return protocol.timeline(protocol.network(named("complete", n=n), demand, cluster), stop, seed=1)
+    requirements = Requirements(patterns=(meeting,), model_bytes=int(model_bytes))
+    return protocol.timeline(
+        protocol.environment(named("complete", n=n), requirements, cluster), stop, seed=1
+    )

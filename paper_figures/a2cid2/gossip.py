@@ -4,7 +4,7 @@ from functools import cache
 
 import numpy as np
 
-from decentral import A2CiD2, Gossip, Network
+from decentral import A2CiD2, Environment, Gossip
 from decentral.algorithm.moments import second_moment_decay
 from decentral.analysis.statistics import decay_rate
 from decentral.plotting.canvas import canvas, curve
@@ -28,7 +28,7 @@ ALGORITHMS = {"gossip": Gossip, "a2cid2": A2CiD2}
 @cache
 def decay(name: str, kind: str, n: int, rate: float = 1.0) -> float:
     """Exact decay rate of E consensus by gossip alone, at so many exchanges per worker and unit of time."""
-    clocks = Network(named(kind, n=n, rate=rate))
+    clocks = Environment(named(kind, n=n, rate=rate))
     unused = {"kind": "sgd", "learning_rate": 1.0}
     return second_moment_decay(ALGORITHMS[name](optimizer=unused).resolve(None, clocks), clocks.topology).rate
 

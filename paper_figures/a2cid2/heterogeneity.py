@@ -4,7 +4,7 @@ from functools import cache
 
 import numpy as np
 
-from decentral import A2CiD2, Gossip, Network
+from decentral import A2CiD2, Environment, Gossip
 from decentral.algorithm.moments import stationary_consensus
 from decentral.analysis.statistics import paired
 from decentral.plotting.canvas import canvas, curve
@@ -40,7 +40,7 @@ METHODS = {  # algorithm, exchanges per gradient, label, mark
 def exact(source: str, n: int, name: str) -> float:
     """Stationary consensus distance of one coordinate, for a step and a source of size 1."""
     algorithm, rate, *_ = METHODS[name]
-    clocks = Network(named("ring", n=n, rate=rate))
+    clocks = Environment(named("ring", n=n, rate=rate))
     optimizer = {"kind": "sgd", "learning_rate": 1.0, "momentum": 0.9 if source == "momentum" else 0.0}
     kind = "persistent" if source == "persistent" else "white"
     return stationary_consensus(algorithm(optimizer=optimizer).resolve(None, clocks), clocks.topology, kind)

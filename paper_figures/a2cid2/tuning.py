@@ -8,7 +8,7 @@ import numpy as np
 from scipy.optimize import minimize
 
 import decentral
-from decentral import A2CiD2, Network, Poisson, Record
+from decentral import A2CiD2, Environment, Poisson, Record
 from decentral.algorithm.moments import second_moment_decay
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, INK, RED
@@ -29,14 +29,14 @@ WRONG = 4.0
 @cache
 def theory(n: int) -> A2CiD2:
     unused = {"kind": "sgd", "learning_rate": 1.0}
-    return A2CiD2(optimizer=unused).resolve(None, Network(named("ring", n=n)))
+    return A2CiD2(optimizer=unused).resolve(None, Environment(named("ring", n=n)))
 
 
 @cache
 def decay(n: int, **values: float) -> float:
     """Exact decay rate of E consensus by gossip alone, with the theory's eta and alpha_tilde or others."""
     algorithm = dataclasses.replace(theory(n), **values)
-    return second_moment_decay(algorithm, Network(named("ring", n=n)).topology).rate
+    return second_moment_decay(algorithm, Environment(named("ring", n=n)).topology).rate
 
 
 @cache

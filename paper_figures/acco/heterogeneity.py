@@ -7,7 +7,7 @@ import numpy as np
 
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREY, ORANGE
-from decentral.protocol import AllReduce, Gradients, Overlapped
+from decentral.protocol import AllReduce, Overlapped, StopAtGradients
 from decentral.timing import Cluster
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import (
@@ -59,7 +59,9 @@ def taken(name: str, slower: int) -> Taken:
         batch = round(taken("acco", slower).per_update) if large else 8
         how = {"batches": "speed", "per_round": batch} if by_speed else {"accumulate": round(batch / 4)}
         protocol, collectives = AllReduce(collective_s=COLLECTIVE_S, overlap=overlap, **how), 1
-    trace = all_reduce_trace(protocol, 4, Gradients(GRADIENTS), Cluster(speeds=(1.0, 1.0, 1.0, 1 / slower)))
+    trace = all_reduce_trace(
+        protocol, 4, StopAtGradients(GRADIENTS), Cluster(speeds=(1.0, 1.0, 1.0, 1 / slower))
+    )
     gradients = trace.gradients_of_events[trace.gradients_of_events > 0]
     return Taken(trace.horizon_s, len(gradients) / collectives, collectives * gradients[1:].mean())
 
@@ -88,10 +90,10 @@ def draw(runs):
     )
     with canvas("", rows=2, columns=2, panel=(4.9, 3.3), note=note) as (figure, grid):
         (slow, ratios), (over_time, over_samples) = grid
-        words, colours = ([look[key] for look in LOOKS.values()] for key in ("label", "color"))
+        words, colors = ([look[key] for look in LOOKS.values()] for key in ("label", "color"))
         found = [taken(name, 4) for name in LOOKS]
         notes = ["{:,.0f} s, {:.0f} updates of {:.3g}".format(*each) for each in found]
-        bars(slow, words, [each.seconds for each in found], colours, notes, room=0.9)
+        bars(slow, words, [each.seconds for each in found], colors, notes, label_space=0.9)
         slow.set(xlabel="seconds to 4,000 micro-batches", title="One worker 4 times slower")
         for name, look in LOOKS.items():
             ratios.plot(LISTED.keys(), [ratio(name, slower) for slower in LISTED], **look)

@@ -64,8 +64,8 @@ def draw(runs):
         legend_above(losses, "ACCO trains like DDP; gradients one update old do not", 5)
         seconds, updates, samples = (at_end(runs, metric) for metric in ("time_s", "updates", "samples"))
         notes = [*map("{:,.0f} s, {:.0f} updates,\n{:,.0f} samples".format, seconds, updates, samples)]
-        words, colours = zip(*METHODS.values(), strict=True)
-        bars(costs, words, seconds, colours, notes)
+        words, colors = zip(*METHODS.values(), strict=True)
+        bars(costs, words, seconds, colors, notes)
         costs.set(xlabel="simulated time (s)", title="What it took")
     return figure
 

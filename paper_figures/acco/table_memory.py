@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from decentral.cost.algorithms import Algorithm
+from decentral.cost.algorithms import Strategy
 from decentral.cost.cluster import of_device
 from decentral.cost.layout import Layout
-from decentral.cost.memory import memory
+from decentral.cost.memory_usage import memory
 from decentral.cost.workload import Measured
 from decentral.hardware import device
 from decentral.plotting.canvas import canvas
@@ -33,7 +33,7 @@ def gigabytes(method: str, n=WORKERS):
     _, kind, sharding = METHODS[method]
     layout = Layout(dp=n, workers=n if sharding == "none" else 1, global_batch=n, sharding=sharding)
     cluster = of_device(device("A100-SXM4-80GB"), n, 1, 1e9)
-    found = memory(Measured(PARAMETERS, 2 * PARAMETERS), layout, cluster, Algorithm(kind))
+    found = memory(Measured(PARAMETERS, 2 * PARAMETERS), layout, cluster, Strategy(kind))
     return (found.total_bytes - found.parts["reserved"]) / 1e9
 
 
@@ -47,7 +47,7 @@ def draw(runs):
     title = "What each worker keeps in memory"
     with canvas(title, columns=2, panel=(4.9, 3.5), note=note) as (figure, ((left, right),)):
         names, total = [*METHODS], [gigabytes(method) for method in METHODS]
-        bars(left, names, total, [SKY], [f"  {value:.1f}" for value in total], room=0.15)
+        bars(left, names, total, [SKY], [f"  {value:.1f}" for value in total], label_space=0.15)
         left.barh(names, [gigabytes(method, 2**30) for method in METHODS], 0.7, color=BLUE)
         left.plot([listed for listed, *_ in METHODS.values()], names, "D", color=INK, markersize=4)
         left.set(xlabel="GB per worker", title=f"{WORKERS} workers")

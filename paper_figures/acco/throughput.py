@@ -12,7 +12,7 @@ from decentral.analysis.activity import throughput
 from decentral.hardware import HARDWARE, device
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, BROWN, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, RED
-from decentral.protocol import AllReduce, Gradients, Overlapped, Time
+from decentral.protocol import AllReduce, Overlapped, StopAtGradients, StopAtTime
 from decentral.timing import Cluster, NodeLinks
 from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import load_network
@@ -53,7 +53,7 @@ def timeline(name: str, cluster: Cluster, n: int, stop, collective_s=None, accum
 
 
 def rates(name: str, cluster: Cluster, n: int, collective_s: float) -> Rates:
-    stop = Time(100 * max(cluster.compute.mean_s, collective_s))
+    stop = StopAtTime(100 * max(cluster.compute.mean_s, collective_s))
     gradients, collectives = throughput(timeline(name, cluster, n, stop, collective_s))
     updates = collectives / (2 if name == "acco" else 1)
     return Rates(gradients, updates, gradients / updates)
@@ -75,7 +75,7 @@ def all_reduce_s(gpus: int, between: float = INTER_BYTES_PER_S) -> float:
     """Seconds of an all-reduce of the model's gradient among nodes of eight, with so many bytes/s between them."""
     links = NodeLinks(node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, nic_bytes_per_s=between)
     cluster, model_bytes = Cluster(Constant(micro_batch_s()), links), BYTES * MODEL_PARAMETERS
-    trace = timeline("ddp", cluster, gpus, Gradients(gpus), accumulate=1, model_bytes=model_bytes)
+    trace = timeline("ddp", cluster, gpus, StopAtGradients(gpus), accumulate=1, model_bytes=model_bytes)
     return float(trace.duration_s[-1])
 
 
@@ -199,7 +199,7 @@ def claims(runs):
         checked.check("A5", words, (None, 0.01), away, source="the released code", tag="code")
 
     def seconds(name):
-        return timeline(name, Cluster(), 8, Gradients(8000), 2.0, accumulate=4).horizon_s
+        return timeline(name, Cluster(), 8, StopAtGradients(8000), 2.0, accumulate=4).horizon_s
 
     for name, listed in (("ddp", 1.5), ("released", 3.0)):
         words = f"Time to 8000 gradients, T = 2, over ACCO's: {METHODS[name][0]['label']}, 4 micro-batches per update"

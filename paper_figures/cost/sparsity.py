@@ -14,12 +14,12 @@ from scipy.special import betainc
 
 from decentral.analysis.statistics import mean_interval
 from decentral.cost import kernels
-from decentral.cost.algorithms import Algorithm
+from decentral.cost.algorithms import Strategy
 from decentral.cost.cluster import of_device
+from decentral.cost.estimation import estimate
 from decentral.cost.layout import Layout
 from decentral.cost.moe import routing_shares
-from decentral.cost.projection import project
-from decentral.cost.step import CONSTANTS
+from decentral.cost.step_time import CONSTANTS
 from decentral.cost.trust import trust
 from decentral.cost.workload import MoE, Transformer
 from decentral.hardware import DEVICES
@@ -80,7 +80,7 @@ def projected(
         precision=precision, overlap=overlap, exchange_overlap=overlap, dispatcher="deepep" if limited else "alltoall",
     )  # fmt: skip
     cluster = of_device(device, GPUS, NODE, NODE * NIC, precision=precision)
-    return project(model, layout, cluster, Algorithm("fsdp"))
+    return estimate(model, layout, cluster, Strategy("fsdp"))
 
 
 def per_token(seconds):
@@ -127,7 +127,7 @@ def weight_casts(one):
     """Seconds of quantization that go to weights: the only part that sparsity changes."""
     dense = (one.model.layer_parameters - one.model.expert_parameters) / one.model.layers
     numbers = one.model.layers * dense + one.model.expert_parameters / one.layout.ep
-    return ACCUMULATED * kernels.quantise_s(numbers, one.layout.payload_bytes, one.cluster)
+    return ACCUMULATED * kernels.quantize_s(numbers, one.layout.payload_bytes, one.cluster)
 
 
 def padding_error(assignments: int, shares: np.ndarray) -> float:
@@ -195,8 +195,8 @@ def stacked(axes, x, one) -> None:
     """Where the time for a token goes."""
     parts = [sum(np.asarray(one.parts[part]) for part in of) for of, _ in GROUPS.values()]
     areas = [np.broadcast_to(per_token(seconds), x.shape) for seconds in parts]
-    colours = [colour for _, colour in GROUPS.values()]
-    axes.stackplot(x, areas, colors=colours, labels=GROUPS, linewidth=0)
+    colors = [colour for _, colour in GROUPS.values()]
+    axes.stackplot(x, areas, colors=colors, labels=GROUPS, linewidth=0)
     axes.set(xscale="log", ylim=(0, 240), ylabel=PER_TOKEN)
     ticks(axes, x)
     axes.set_xlim(x[0], x[-1])

@@ -5,7 +5,7 @@ from functools import cache
 import numpy as np
 from scipy.optimize import brentq
 
-from decentral import DADAO, Network
+from decentral import DADAO, Environment
 from decentral.algorithm.moments import second_moment_decay
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, INK, PURPLE, RED, YELLOW
@@ -26,7 +26,8 @@ GRAPHS = {
 def experiment(kind: str) -> Experiment:
     rate = 2 * named(kind, n=10).dadao_rate / 10
     rates = [
-        f"algorithm.{name}.protocol.exchanges_per_s={SCALES[name][0] * rate!r}" for name in ("double", "half")
+        f"algorithm.{name}.protocol.exchanges_per_time_unit={SCALES[name][0] * rate!r}"
+        for name in ("double", "half")
     ]
     overrides = (f"topology.kind={kind}", *rates)
     return Experiment("dadao/rate", overrides, folder=f"dadao-rate-{kind}", may_diverge=True)
@@ -40,7 +41,7 @@ EXPERIMENTS = tuple(CASES.values())
 def decay(kind: str, scale: float) -> float:
     """Exact decay rate of the second moment with the theory's rate times ``scale``: n = 6, kappa = 10, curvatures spread."""
     topology = named(kind, n=6)
-    rated = topology.with_total_rate(scale * Network(topology).dadao_rate)
+    rated = topology.with_total_rate(scale * Environment(topology).dadao_rate)
     algorithm = DADAO(mu=1.0, L=10.0, chi_1=rated.chi_1).resolve(None, None)
     return second_moment_decay(algorithm, rated, np.linspace(1.0, 10.0, 6)).rate
 

@@ -3,7 +3,7 @@
 import math
 from functools import cache
 
-from decentral import Network
+from decentral import Environment
 from decentral.algorithm import ADOM, MSDA
 from decentral.analysis.statistics import slopes
 from decentral.plotting.canvas import canvas
@@ -26,11 +26,11 @@ METHODS = {  # look; slope in log-log on each graph
 def communications(kind: str, n: int) -> dict[str, float]:
     """Communications per round: DADAO sqrt(2 chi_1 chi_2), MSDA |E| floor(1/sqrt gamma), ADOM+ |E| ceil(chi ln 2)."""
     topology = named(kind, n=n)
-    network, edges = Network(topology), len(topology.edges)
+    environment, edges = Environment(topology), len(topology.edges)
     return {
         "DADAO": topology.dadao_rate,
-        "MSDA": edges * MSDA().demand(network).mixings,
-        "ADOM+ multi-consensus": edges * ADOM(multi_consensus=True).demand(network).mixings,
+        "MSDA": edges * MSDA().requirements(environment).mixings,
+        "ADOM+ multi-consensus": edges * ADOM(multi_consensus=True).requirements(environment).mixings,
     }
 
 

@@ -4,7 +4,7 @@ from functools import cache
 
 import numpy as np
 
-from decentral import DADAO, Network, Poisson
+from decentral import DADAO, Environment, Poisson
 from decentral.algorithm.moments import second_moment_decay
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, PURPLE, RED, YELLOW
@@ -31,7 +31,7 @@ SPREADS = {
 def ratio(kind: str, kappa: float, spread: str) -> float:
     """Decay rate of E||X - X*||^2 over the theorem's s / 8, s = sqrt(mu / (2 L)); mu = 1, L = kappa, d = 1."""
     topology = named(kind, n=N)
-    clocks = Poisson().network(topology, DADAO().demand(Network(topology)))
+    clocks = Poisson().environment(topology, DADAO().requirements(Environment(topology)))
     algorithm = DADAO(mu=1.0, L=kappa).resolve(None, clocks)
     decay = second_moment_decay(algorithm, clocks.topology, SPREADS[spread](kappa))
     assert np.linalg.eigvalsh(decay.slowest)[0] > -1e-8, "the slowest mode is a covariance"

@@ -13,10 +13,10 @@ from decentral.errors import InvalidInput
 from decentral.plotting.metrics import INK
 from decentral.problem import Problem
 from decentral.problem.measure import gradient_noise, heterogeneity
-from decentral.protocol import Network
+from decentral.protocol import Environment
 from decentral.results.result import RunFolder
 from decentral.runner.batch import precision
-from decentral.simulation.environment import network_of
+from decentral.simulation.environment import environment_of
 from decentral.spec.spec import load_spec
 from decentral.timing import Cluster, Faults
 from decentral.timing.bounds import batch_times, link_seconds
@@ -66,30 +66,30 @@ class Bounds(NamedTuple):
         }
 
 
-def check_setting(problem: Problem, network: Network) -> None:
+def check_setting(problem: Problem, environment: Environment) -> None:
     """Raise an :class:`InvalidInput` where the theorems say nothing of a run."""
     if problem.L is None or problem.optimum is None:
         why = f"Smoothness and optimum of {problem.name} are not known; those of convex problems are."
     elif not problem.is_stochastic:
         why = "They are about gradients with noise: give problem.batch_size or problem.noise."
-    elif network.cluster is not None and network.cluster.faults != Faults():
+    elif environment.cluster is not None and environment.cluster.faults != Faults():
         why = "They know nothing of cluster.faults."
     else:
         return
     raise InvalidInput("lower bounds", problem.name, "a setting that the theorems cover", why)
 
 
-def bounds_of(problem: Problem, network: Network, seed: int) -> Bounds:
+def bounds_of(problem: Problem, environment: Environment, seed: int) -> Bounds:
     """Those of one seed: from mean times of gradients and of models along the graph's edges, and the noise at the optimum.
 
     Raises:
         InvalidInput: the theorems say nothing of this run.
     """
-    check_setting(problem, network)
+    check_setting(problem, environment)
     assert problem.L is not None
-    n, cluster = problem.n_workers, network.cluster or Cluster()
+    n, cluster = problem.n_workers, environment.cluster or Cluster()
     optimum = jax.tree.map(lambda leaf: np.asarray(leaf, problem.dtype), problem.optimum)
-    link_s = link_seconds(network.topology, cluster, network.demand.model_bytes, seed)
+    link_s = link_seconds(environment.topology, cluster, environment.requirements.model_bytes, seed)
     times = batch_times(BATCHES, cluster.gradient_s(n, seed), link_s)
     levels = max(gradient_noise(problem, optimum, jax.random.key(seed)), 1e-200) / BATCHES
     # Leaving one worker out moves the gradient by zeta / n: below that, everyone is needed.
@@ -111,8 +111,10 @@ def bounds_of_run(run: RunFolder, algorithm: str) -> dict[str, np.ndarray]:
     with precision(spec):
         for seed, times, gap in zip(spec.seed_list, time_s, gaps, strict=True):
             problem = spec.problem_of(seed)
-            network = network_of(protocol, spec.topology_of(seed), method, problem, spec.cluster_object())
-            per_seed.append(bounds_of(problem, network, seed).at(times, gap))
+            environment = environment_of(
+                protocol, spec.topology_of(seed), method, problem, spec.cluster_object()
+            )
+            per_seed.append(bounds_of(problem, environment, seed).at(times, gap))
     return {"time_s": time_s} | {name: np.stack([one[name] for one in per_seed]) for name in BOUNDS}
 
 

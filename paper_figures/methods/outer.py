@@ -42,8 +42,8 @@ def draw(runs):
     )
     with canvas("DiLoCo and its relatives at equal gradients", columns=3, note=note) as (figure, (row,)):
         for axes, (title, names) in zip(row, PANELS.items(), strict=True):
-            colours = zip(names, (GREY, BLUE, RED, PURPLE, YELLOW), strict=False)
-            looks = {name: series(name, colour) for name, colour in colours}
+            colors = zip(names, (GREY, BLUE, RED, PURPLE, YELLOW), strict=False)
+            looks = {name: series(name, colour) for name, colour in colors}
             curves(axes, run, "loss", looks, against="gradients", band="interval")
             axes.set(title=title, ylabel="loss", yscale="log", ylim=(0.6, 3.2))
             ticks(axes, y=(0.7, 1, 1.5, 2))

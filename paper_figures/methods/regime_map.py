@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, paired, time_to_target
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import INK, colours
+from decentral.plotting.metrics import INK, colors
 from decentral.timing.cluster import on_network
 from decentral.timing.transport import LinkTable
 from decentral.topology import load_network
@@ -126,7 +126,7 @@ def draw_cell(axes, x: float, y: float, run, look) -> None:
 def draw(runs):
     methods = [*SYNCHRONOUS, *ASYNCHRONOUS]
     # Paler, so that they can be written on.
-    look = {name: 0.45 + 0.55 * np.array(to_rgb(colours(methods)[name])) for name in methods}
+    look = {name: 0.45 + 0.55 * np.array(to_rgb(colors(methods)[name])) for name in methods}
     ratios = {name: message_over_gradient(name) for name in NETWORKS}
     clusters = "; ".join(f"{k} {name} ({ratio:.3g})" for k, (name, ratio) in enumerate(ratios.items(), 1))
     note = (

@@ -6,7 +6,7 @@ Two figures: 64 workers, and the 37 sites of a European network. Where a synchro
 import numpy as np
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import colours
+from decentral.plotting.metrics import colors
 from paper_figures._lib.helpers import GUIDE, bars, curves, legend_above, seeds
 from paper_figures._lib.runs import Experiment
 
@@ -45,7 +45,7 @@ def times_to_target(axes, run) -> None:
         else f"{row['seeds'] - row['reached']} of {row['seeds']} seeds not there"
         for row in (rows[name] for name in order)
     ]
-    bars(axes, order, means, [colours(order)[name] for name in order], notes, errors=errors, room=0.2)
+    bars(axes, order, means, [colors(order)[name] for name in order], notes, errors=errors, label_space=0.2)
     axes.set(title=f"Time to suboptimality {target(run):g}", xlabel="simulated time (s)")
 
 

@@ -191,8 +191,8 @@ def draw(runs):
             ticks(axes, sizes)
         top[1].set(title="Digits", ylim=(86, 100))
         top[2].set(title="MNIST, 5,000 images", ylim=(80, 100))
-        colours = [RED if "real" in words else ORANGE if "sim" in words else GREY for words in PUBLISHED]
-        top[3].scatter(PUBLISHED.values(), PUBLISHED.keys(), color=colours)
+        colors = [RED if "real" in words else ORANGE if "sim" in words else GREY for words in PUBLISHED]
+        top[3].scatter(PUBLISHED.values(), PUBLISHED.keys(), color=colors)
         top[3].invert_yaxis()
         top[3].margins(x=0.05)
         top[3].set(xlabel="test accuracy (%)", title="Fashion-MNIST (published)")

@@ -8,7 +8,7 @@ from functools import cache, partial
 import numpy as np
 
 import decentral
-from decentral import ADPSGD, Poisson, Record, Time
+from decentral import ADPSGD, Poisson, Record, StopAtTime
 from decentral.algorithm import Faulty, Monitored
 from decentral.optical.newma import Newma
 from decentral.plotting.canvas import canvas
@@ -43,7 +43,7 @@ def watched(what: str, features: str) -> dict[str, np.ndarray]:
         algorithm = Faulty(monitored("consensus", recipe), worker=BAD, after=CHANGE, fault="zeros")
     end = CHANGE + 8.0 * WINDOW
     result = decentral.simulate(
-        problem, named("ring", n=WORKERS), algorithm, Poisson(), stop=Time(end), seeds=SEEDS,
+        problem, named("ring", n=WORKERS), algorithm, Poisson(), stop=StopAtTime(end), seeds=SEEDS,
         record=Record(count=int(end) // EVERY + 1, evaluate=False, states=True),
     )  # fmt: skip
     own = [state.own if what == "drift" else state.inner.own for state in result.states]

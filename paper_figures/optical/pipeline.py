@@ -13,13 +13,13 @@ from decentral.cost.pipeline import bubble_s, dfa_times
 from decentral.hardware import optical_unit
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREY, INK, PURPLE, RED
-from decentral.protocol import Gradients, Pipeline, Time
+from decentral.protocol import Pipeline, StopAtGradients, StopAtTime
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks
 
 EXPERIMENTS = ()
 STAGES, MICRO_BATCHES = (2, 4, 8, 16, 32), (1, 4, 8, 32)
-COLOURS = dict(zip(MICRO_BATCHES, (GREY, BLUE, RED, PURPLE), strict=True))
+COLORS = dict(zip(MICRO_BATCHES, (GREY, BLUE, RED, PURPLE), strict=True))
 TABLE = {4: 1.74, 8: 1.96, 16: 2.23, 32: 2.49}
 """Speed-up with 8 micro-batches in so many stages."""
 UNIT = optical_unit("LightOn OPU Gen-3")
@@ -37,7 +37,7 @@ def step_ends(schedule: str, stages: int, micro_batches: int, pass_s: float = 1.
     protocol = Pipeline(
         schedule, micro_batches=micro_batches, forward=pass_s, backward=backward_s, feedback_s=feedback_s
     )
-    long_enough = Time(6.5 * pass_s * (micro_batches + stages) + 2 * micro_batches * feedback_s)
+    long_enough = StopAtTime(6.5 * pass_s * (micro_batches + stages) + 2 * micro_batches * feedback_s)
     ends_s = batch_ends_s(pipeline_trace(protocol, stages, long_enough))[0]
     return ends_s[: 2 * micro_batches].reshape(2, micro_batches).max(1)
 
@@ -78,7 +78,9 @@ def without_flush(parameters: float) -> float:
     pass_s, feedback_s = times(parameters).values()
 
     def rate(protocol: Pipeline) -> float:
-        return throughput(pipeline_trace(protocol, DEVICES, Gradients(140)), 2 * DEVICES - 1).gradients_per_s
+        return throughput(
+            pipeline_trace(protocol, DEVICES, StopAtGradients(140)), 2 * DEVICES - 1
+        ).gradients_per_s
 
     broadcast = Pipeline("dfa", forward=pass_s, backward=pass_s, feedback_s=feedback_s)
     backward = Pipeline(forward=pass_s, backward=2 * pass_s, reconstruct=0.0, streams=1)
@@ -87,7 +89,7 @@ def without_flush(parameters: float) -> float:
 
 def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches: int = 8) -> None:
     """The passes of one step."""
-    trace = pipeline_trace(Pipeline(schedule, micro_batches=micro_batches), stages, Time(34))
+    trace = pipeline_trace(Pipeline(schedule, micro_batches=micro_batches), stages, StopAtTime(34))
     done, look = activity(trace).compute, {"edgecolor": "white", "linewidth": 0.5}
     forward = np.array([op.computes == "after" for op in trace.ops])[trace.op[done.event]]
     widths = done.end_s - done.start_s
@@ -121,7 +123,7 @@ def draw(runs):
         draw_passes(before, "1f1b", "Backpropagation, 1F1B: 3 (M + P - 1)")
         draw_passes(after, "dfa", "Feedback, broadcast: (P - 1) + 2 M")
 
-        for m, colour in COLOURS.items():
+        for m, colour in COLORS.items():
             steps.plot(range(2, 33), [closed(p, m) for p in range(2, 33)], color=colour, label=f"M = {m}")
             steps.plot(STAGES, [speed_up(p, m) for p in STAGES], "o", color=colour, markersize=3.5)
         steps.set(xscale="log", xlabel="stages P", ylabel="1F1B / feedback", title="Makespan of one step")

@@ -9,7 +9,7 @@ from decentral.analysis.activity import throughput
 from decentral.cost.optical import RandomProjection
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE
-from decentral.protocol import Demand, Mailbox, Time
+from decentral.protocol import Mailbox, Requirements, StopAtTime
 from decentral.protocol.service import Service, gradient_rate, turn_of
 from decentral.timing import Cluster
 from decentral.timing.compute import LogNormal
@@ -28,22 +28,23 @@ SERVICE = Service(RandomProjection(1000, 1000, batch=SAMPLES, mode="anchor", sig
 
 def topology(n: int, unit: str):
     units = {"device": f"LightOn OPU {unit}", "latency_s": 5e-6}
-    return named("complete" if n < 4 else "ring", n=n, units=units)
+    return named("complete" if n < 4 else "ring", n=n, optical_units=units)
 
 
 def simulated(n: int, unit: str, cluster: Cluster, gradients: int = 4000) -> float:
     """Gradients per second of all workers."""
-    network = Mailbox().network(topology(n, unit), Demand(service=SERVICE), cluster)
-    horizon_s = gradients / (n * network.gradients_per_s)
-    return throughput(Mailbox().timeline(network, Time(horizon_s), 0)).gradients_per_s
+    environment = Mailbox().environment(topology(n, unit), Requirements(service=SERVICE), cluster)
+    horizon_s = gradients / (n * environment.gradients_per_s)
+    return throughput(Mailbox().timeline(environment, StopAtTime(horizon_s), 0)).gradients_per_s
 
 
 def draw(runs):
-    frames = {unit: turn_of(SERVICE.task, topology(2, unit).units[0]) for unit in UNITS}
+    frames = {unit: turn_of(SERVICE.task, topology(2, unit).optical_units[0]) for unit in UNITS}
     note = (
         f"Dense model of {PARAMETERS:.2g} parameters, {SAMPLES} samples a gradient, 6 operations for each parameter and sample; "
         "direct feedback alignment (DFA) needs two thirds of them and one projection of every sample's error: "
-        f"{SERVICE.task.words(topology(2, 'Gen-2').units[0].hardware)}, so {frames['Gen-2'].frames} frames a gradient. One unit "
+        f"{SERVICE.task.words(topology(2, 'Gen-2').optical_units[0].hardware)}, so {frames['Gen-2'].frames} frames a gradient. "
+        "One unit "
         "serves all workers over PCIe (2 GB/s; 5 µs are assumed), first come, first served. Dots: event simulation (mailbox, "
         "log-normal compute times of sigma 0.2); lines: bounds, no waiting and a unit that is never idle. ρ: frames of a "
         "gradient over its time by backpropagation. DFA, product: workers project by themselves, at no cost. Rates say "

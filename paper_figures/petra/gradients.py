@@ -35,7 +35,7 @@ class SameBatches(StagedProblem):
 def problem(seed: int) -> SameBatches:
     drawn = mlp(
         J, data="clusters", hidden=(32,), activation="tanh", blocks=J - 2, reversible=True, pipeline=True,
-        initialisation="lecun_normal", batch_size=32, seed=seed,
+        initialization="lecun_normal", batch_size=32, seed=seed,
     )  # fmt: skip
     fields = [field.name for field in dataclasses.fields(drawn) if field.init]
     return SameBatches(**{name: getattr(drawn, name) for name in fields})

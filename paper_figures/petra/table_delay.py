@@ -7,7 +7,7 @@ import numpy as np
 from decentral.analysis import pipeline
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED, SILVER, YELLOW
-from decentral.protocol import Gradients, Pipeline, Time
+from decentral.protocol import Pipeline, StopAtGradients, StopAtTime
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import LOCKSTEP, pipeline_trace, ticks
 
@@ -21,7 +21,7 @@ ENDLESS = Pipeline(window="unlimited")
 
 @cache
 def delays(protocol: Pipeline, stages: int, batches: int, k: int = 1) -> pipeline.Delays:
-    return pipeline.delays(pipeline_trace(protocol, stages, Gradients(batches)), k)
+    return pipeline.delays(pipeline_trace(protocol, stages, StopAtGradients(batches)), k)
 
 
 def by_stage(stages: int, k: int = 1) -> np.ndarray:
@@ -38,7 +38,7 @@ def of_first_stage(protocol: Pipeline, stages: int) -> tuple[np.ndarray, np.ndar
 
 
 def in_flight(stages: int) -> np.ndarray:
-    return pipeline.in_flight(pipeline_trace(LOCKSTEP, stages, Time(10.0 * stages))).batches[0]
+    return pipeline.in_flight(pipeline_trace(LOCKSTEP, stages, StopAtTime(10.0 * stages))).batches[0]
 
 
 def behind(stages: int) -> np.ndarray:

@@ -8,7 +8,7 @@ import numpy as np
 from decentral.analysis import pipeline
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREY, INK, RED, SILVER, YELLOW
-from decentral.protocol import Time
+from decentral.protocol import StopAtTime
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import LOCKSTEP, bars, pipeline_trace
 
@@ -90,7 +90,7 @@ def saved(depth: int, kept: tuple[bool, bool]) -> float:
 def of_stages() -> dict[str, np.ndarray]:
     """GB at each stage of RevNet50 with batches in flight as a lock-step timeline has them: label -> ``(stages,)``."""
     sizes = revnet_sizes(50)
-    flying = pipeline.in_flight(pipeline_trace(LOCKSTEP, len(sizes), Time(6.0 * len(sizes))))
+    flying = pipeline.in_flight(pipeline_trace(LOCKSTEP, len(sizes), StopAtTime(6.0 * len(sizes))))
     model = 4.0 * np.array([size.parameters + size.statistics for size in sizes])
     inputs = 4.0 * BATCH * np.array([size.inputs for size in sizes])
     kept = np.array([not size.reversible for size in sizes])
@@ -108,10 +108,10 @@ def draw(runs):
     )
     with canvas("What PETRA keeps", rows=2, columns=2, panel=(5.6, 2.9), note=note) as (figure, grid):
         (fifty, stages), (eighteen, table) = grid
-        names, colours, listed, _ = zip(*KEPT.values(), strict=True)
+        names, colors, listed, _ = zip(*KEPT.values(), strict=True)
         for axes, depth in ((fifty, 50), (eighteen, 18)):
             notes = [f"{gigabytes(depth, kept):.2f} GB ({saved(depth, kept):.1f} % less)" for kept in KEPT]
-            bars(axes, names, [gigabytes(depth, kept) for kept in KEPT], colours, notes)
+            bars(axes, names, [gigabytes(depth, kept) for kept in KEPT], colors, notes)
             axes.set(title=f"RevNet{depth}, by what is kept", xlabel="GB in all stages")
         fifty.plot(listed, names, "|", color=INK, markersize=16)
         j = np.arange(1, 19)

@@ -7,7 +7,7 @@ import numpy as np
 from decentral.analysis.activity import throughput
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
-from decentral.protocol import Gradients, Pipeline
+from decentral.protocol import Pipeline, StopAtGradients
 from decentral.timing import Cluster, Links
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks
@@ -36,7 +36,7 @@ def rate(protocol: Pipeline, stages: int, latency: float = 0, slow: int = -1, fa
     window = 2 * stages - 1 if protocol.window in (None, "unlimited") else int(protocol.window)
     cycle = protocol.micro_batches or window
     cluster = Cluster(speeds=speeds, links=Links(latency_s=latency))
-    trace = pipeline_trace(protocol, stages, Gradients(1 + 12 * max(cycle, stages)), cluster)
+    trace = pipeline_trace(protocol, stages, StopAtGradients(1 + 12 * max(cycle, stages)), cluster)
     return throughput(trace, cycle).gradients_per_s
 
 

@@ -1,4 +1,4 @@
-"""The table and the figure of a league: final losses of many algorithms in several settings."""
+"""The table and the figure of a leaderboard: final losses of many algorithms in several settings."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Score(NamedTuple):
 
 
 @dataclass(frozen=True)
-class League:
+class Leaderboard:
     """``scores``: algorithm -> setting -> what it reached; None where the run failed."""
 
     scores: dict[str, dict[Setting, Score | None]]
@@ -122,7 +122,7 @@ class League:
             row[0].set_ylim(len(self.ranks) - 0.4, -0.6)
             figure.legend(
                 [Line2D([], [], color=colour, marker=marker, linewidth=0) for colour, marker in looks.values()], marks,
-                loc="outside upper left", ncols=len(marks), alignment="left", title="The league: further left is better",
+                loc="outside upper left", ncols=len(marks), alignment="left", title="The leaderboard: further left is better",
                 title_fontproperties={"size": 11, "weight": "bold"},
             )  # fmt: skip
             note = (

@@ -36,10 +36,10 @@ from decentral.errors import InvalidInput, MissingExtra, RunFailed, check_number
 from decentral.host_memory import available_bytes
 from decentral.problem import Problem
 from decentral.progress import bar
-from decentral.protocol import Gradients, Network, Protocol, Rendezvous, Stop, Time
+from decentral.protocol import Environment, Protocol, Rendezvous, Stop, StopAtGradients, StopAtTime
 from decentral.results import folder as folders
 from decentral.results.result import Result
-from decentral.runner.executors import Executor, executor_from, submit
+from decentral.runner.launchers import Launcher, launcher_from, submit
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import require_gradients
 from decentral.simulation.initial_state import weighed, worker_weights
@@ -97,7 +97,7 @@ def live(
         protocol: ``Rendezvous`` (the default), ``Mailbox``, ``Server``, ``Federated``, ``Rounds``, ``AllReduce``, or
             your own :class:`~decentral.NodeProtocol`.
         cluster: gradients and messages are slept out to what it draws, and its faults happen. None: as fast as the machines are.
-        stop: real seconds, :class:`Time` or :class:`Gradients`.
+        stop: real seconds, :class:`StopAtTime` or :class:`StopAtGradients`.
         record: when to record what.
         seeds: how many, or which; one runs after the other.
         name: the result's name.
@@ -135,7 +135,7 @@ class Processes:
     """Where the processes of a live run are started, and how they find each other.
 
     Args:
-        executor: ``"spawn"``: this machine; ``"dask:tcp://HOST:8786"``; ``"submitit?timeout_min=60"`` for SLURM; or an object, as
+        launcher: ``"spawn"``: this machine; ``"dask:tcp://HOST:8786"``; ``"submitit?timeout_min=60"`` for SLURM; or an object, as
             of :func:`decentral.sweep`. It has to run all of them at once.
         listen: ``HOST`` or ``HOST:PORT`` of this machine, at which they reach it. By default nobody outside can.
         folder: for their logs, which all machines see; by default the run folder, or a temporary one.
@@ -143,7 +143,7 @@ class Processes:
         clock_error: make their clocks go fast and slow by this share, to see that it does no harm.
     """
 
-    executor: str | Executor = "spawn"
+    launcher: str | Launcher = "spawn"
     listen: str = "127.0.0.1"
     folder: str | Path | None = None
     wait_s: float = 300.0
@@ -151,9 +151,9 @@ class Processes:
 
     def __post_init__(self) -> None:
         require_live_extra()
-        if self.executor == "inline":
+        if self.launcher == "inline":
             raise InvalidInput(
-                "executor", "inline", "one with a process for each worker: spawn, dask or submitit"
+                "launcher", "inline", "one with a process for each worker: spawn, dask or submitit"
             )
         check_number("wait_s", self.wait_s, 0, math.inf, above=True)
         check_number("clock_error", self.clock_error, 0, 0.5)
@@ -168,8 +168,8 @@ class Processes:
         for setup in setups:
             _check(setup)
         n, most = setups[0].problems[0].n_workers, available_bytes() // PROCESS_BYTES
-        if str(self.executor).startswith("spawn") and n > most:
-            advice = "Take fewer workers, more machines (--executor), or the simulator."
+        if str(self.launcher).startswith("spawn") and n > most:
+            advice = "Take fewer workers, more machines (--launcher), or the simulator."
             raise InvalidInput(
                 "topology.n", n, f"the {most:.0f} processes that this machine's memory holds", advice
             )
@@ -177,7 +177,7 @@ class Processes:
 
     def describe(self) -> dict[str, Any]:
         """Return the settings that the manifest of a live run stores."""
-        return {"executor": str(self.executor), "clock_error": self.clock_error}
+        return {"launcher": str(self.launcher), "clock_error": self.clock_error}
 
     def with_events(self, setups: Sequence[Setup], folder: Path, *, progress: bool) -> list[Setup]:
         """Return the setups with the events of real runs, and store their traces and logged states in a run folder."""
@@ -196,25 +196,27 @@ class Processes:
     ) -> list[Setup]:
         """Return the setups with the events of real runs. ``keep(name, trace, states by seed)`` is called after each."""
         measured = []
-        with _logs(self.folder) as folder, executor_from(self.executor, folder) as (executor, _):
+        with _logs(self.folder) as folder, launcher_from(self.launcher, folder) as (launcher, _):
             for setup in setups:
                 began = time.perf_counter()
-                one = partial(self._run_seed, executor, folder)
-                events, kept, networks = _run_seeds(one, setup, setup.name if progress else "")
+                one = partial(self._run_seed, launcher, folder)
+                events, kept, environments = _run_seeds(one, setup, setup.name if progress else "")
                 trace, wall_s = merge(events), time.perf_counter() - began
                 keep(setup.name, trace, dict(zip(setup.seeds, kept, strict=True)))
                 require_gradients(trace, [None] * len(events))
                 measured.append(
-                    dataclasses.replace(setup, events=trace, networks=tuple(networks), events_wall_s=wall_s)
+                    dataclasses.replace(
+                        setup, events=trace, environments=tuple(environments), events_wall_s=wall_s
+                    )
                 )
         return measured
 
     def _run_seed(
-        self, executor: Executor, folder: Path, run: Setup, title: str,
-        seed: int, problem: Problem, algorithm: Algorithm, network: Network,
+        self, launcher: Launcher, folder: Path, run: Setup, title: str,
+        seed: int, problem: Problem, algorithm: Algorithm, environment: Environment,
     ) -> tuple[Trace, Kept]:  # fmt: skip
-        roles, n, key = roles_of(run.protocol, network), problem.n_workers, new_key()
-        code, initial, _ = at_start(roles.ops, problem, algorithm, network, seed)
+        roles, n, key = roles_of(run.protocol, environment), problem.n_workers, new_key()
+        code, initial, _ = at_start(roles.ops, problem, algorithm, environment, seed)
         layout = f"{title}, seed {seed}: {n} workers " + "{percentage:3.0f}%|{bar}| [{elapsed}]"
         with (
             contextlib.closing(Wire(key, self.listen)) as wire,
@@ -222,12 +224,21 @@ class Processes:
         ):
             paced, logs = run.cluster is not None, Path(tempfile.mkdtemp(dir=folder))
             job = Job(
-                code, run.protocol, network, run.stop, seed, paced, self.clock_error, logs, key, wire.address
+                code,
+                run.protocol,
+                environment,
+                run.stop,
+                seed,
+                paced,
+                self.clock_error,
+                logs,
+                key,
+                wire.address,
             )
 
             def launch(node: int) -> Any:
                 return submit(
-                    executor,
+                    launcher,
                     "decentral.apps.live.roles:take_part",
                     job,
                     node,
@@ -254,52 +265,59 @@ def _logs(parent: str | Path | None) -> Iterator[Path]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def _run_seeds(one: Callable, run: Setup, title: str) -> tuple[list[Trace], Sequence[Kept], list[Network]]:
+def _run_seeds(
+    one: Callable, run: Setup, title: str
+) -> tuple[list[Trace], Sequence[Kept], list[Environment]]:
     """An algorithm's runs, and their clocks. The unit of time is that of a gradient: without a cluster only a run can tell it."""
-    problems, algorithms, networks = run.problems, run.algorithms, list(run.networks)
+    problems, algorithms, environments = run.problems, run.algorithms, list(run.environments)
 
-    def timed_by(trace: Trace) -> list[Network]:
-        return [network.with_unit(1 / (trace.realised_rates()["gradient"] or 1.0)) for network in networks]
+    def timed_by(trace: Trace) -> list[Environment]:
+        return [
+            environment.with_time_unit(1 / (trace.realized_rates()["gradient"] or 1.0))
+            for environment in environments
+        ]
 
     unknown = run.cluster is None
     if unknown and flows(problems[0], algorithms[0]):
-        trial = dataclasses.replace(run, stop=Gradients(TRIAL_GRADIENTS * problems[0].n_workers))
-        networks, unknown = (
-            timed_by(one(trial, "", run.seeds[0], problems[0], algorithms[0], networks[0])[0]),
+        trial = dataclasses.replace(run, stop=StopAtGradients(TRIAL_GRADIENTS * problems[0].n_workers))
+        environments, unknown = (
+            timed_by(one(trial, "", run.seeds[0], problems[0], algorithms[0], environments[0])[0]),
             False,
         )
-    traces, kept = zip(*map(partial(one, run, title), run.seeds, problems, algorithms, networks), strict=True)
-    networks = timed_by(traces[0]) if unknown else networks
+    traces, kept = zip(
+        *map(partial(one, run, title), run.seeds, problems, algorithms, environments), strict=True
+    )
+    environments = timed_by(traces[0]) if unknown else environments
     marked = [
-        dataclasses.replace(trace, replicas=(network.marked(trace.replicas[0]),))
-        for trace, network in zip(traces, networks, strict=True)
+        dataclasses.replace(trace, replicas=(environment.marked(trace.replicas[0]),))
+        for trace, environment in zip(traces, environments, strict=True)
     ]
-    return marked, kept, networks
+    return marked, kept, environments
 
 
 def _check(run: Setup) -> None:
-    name, problem, algorithm, network = run.name, run.problems[0], run.algorithms[0], run.networks[0]
+    name, problem, algorithm, environment = run.name, run.problems[0], run.algorithms[0], run.environments[0]
     later = "Rates are known only when a live run is over."
     if run.constants != "assumed":
         raise InvalidInput(f"algorithm.{name}.constants", run.constants, "'assumed'", later)
-    if algorithm.rescale == "realised_rate":
+    if algorithm.rescale == "realized_rate":
         raise InvalidInput(f"algorithm.{name}.rescale", algorithm.rescale, "nothing", later)
     if not run.record.trace:
         raise InvalidInput("record.trace", False, "true", "The events of a live run cannot be drawn again.")
-    if network.cluster is None:
+    if environment.cluster is None:
         raise InvalidInput(
             "cluster", None, "a cluster for a live run on Poisson clocks",
             "The edge clocks are set from the mean time of a gradient. Give it as cluster.compute, or use "
             "protocol.kind = 'rendezvous', which follows the real gradients.",
         )  # fmt: skip
-    if network.demand.service is not None:
-        raise InvalidInput("topology.units", "optical units", "none in a live run")
-    if any(op.is_group for op in roles_of(run.protocol, network).ops) and flows(problem, algorithm):
+    if environment.requirements.service is not None:
+        raise InvalidInput("topology.optical_units", "optical units", "none in a live run")
+    if any(op.is_group for op in roles_of(run.protocol, environment).ops) and flows(problem, algorithm):
         advice = "Real workers send before they know when the meeting will end. Let them meet in pairs."
         raise InvalidInput("algorithm", name, "one without flow, where all meet at once", advice)
-    cluster, n = network.cluster or Cluster(), problem.n_workers
+    cluster, n = environment.cluster or Cluster(), problem.n_workers
     Partitions(cluster.faults, n)
-    if isinstance(run.stop, Time):
+    if isinstance(run.stop, StopAtTime):
         cluster.faults.outages(0, n, run.stop.time_s)
         if run.record.events is None:
             run.record.schedule(
@@ -322,11 +340,11 @@ def _one_event(ops: Sequence[Op], n: int, table: tuple = ([0], [0], [1.0]), seed
 
 
 def at_start(
-    ops: Sequence[Op], problem: Problem, algorithm: Algorithm, network: Network, seed: int
+    ops: Sequence[Op], problem: Problem, algorithm: Algorithm, environment: Environment, seed: int
 ) -> tuple[Code, Elements, dict[str, Any]]:
     """The simulator's code, first states and shapes of banks. Events are not known yet: one of the first op stands for them."""
     trace = _one_event(ops, problem.n_workers, seed=seed)
-    start = Simulation(replay_setup(trace, problem, algorithm, network=network, executor="eager"))
+    start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor="eager"))
     return export(start.program, start.context, start.elements), states_of(start), start.elements
 
 

@@ -15,7 +15,7 @@ from decentral.apps.live.process import BEAT_S, SILENT_S, Over, Peer, Process
 from decentral.apps.live.watchdog import Watchdog
 from decentral.apps.live.wire import Wire
 from decentral.errors import RunFailed
-from decentral.protocol import Time
+from decentral.protocol import StopAtTime
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import raise_in_node
 
@@ -161,7 +161,7 @@ class Coordinator(Process):
         self._tell_all("beat")
         done = (
             self.clock.now_ns() / 1e9 / stop.time_s
-            if isinstance(stop, Time)
+            if isinstance(stop, StopAtTime)
             else self.gradients / stop.gradients
         )
         self.caller.progress(min(done, 1.0))
@@ -176,11 +176,16 @@ class Coordinator(Process):
 
     def _bury(self, node: int) -> None:
         """A process has died."""
-        words, demand = f"live: the process of {self._name(node)} died", self.demand
+        words, requirements = f"live: the process of {self._name(node)} died", self.requirements
         if not self._running:
             raise RunFailed(f"{words} before the start, perhaps for want of memory.")
         words += f" at {self.clock.now_ns() / 1e9:.3g} s"
-        if node == self.job.n or demand.conserved_sum or demand.fixed_weights or demand.exact_rounds:
+        if (
+            node == self.job.n
+            or requirements.conserved_sum
+            or requirements.fixed_weights
+            or requirements.exact_rounds
+        ):
             raise RunFailed(f"{words}, and this algorithm cannot go on without its state.")
         self._deaths[node] += 1
         then = (

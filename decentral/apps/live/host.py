@@ -45,12 +45,12 @@ class LiveContext(Context):
     is_live = True
 
     def __init__(self, process: Any) -> None:
-        super().__init__(process.environment, process.number)
+        super().__init__(process.shared, process.number)
         self._process = process
         self.slots: dict[Slot | None, Tensors] = {}
         self._offered: dict[Slot, Tensors] = {}
-        self._recorded = {op.name for op in self.protocol.ops(self.network)}
-        self._unrecorded = {op.name for op in self.protocol.unrecorded_ops(self.network)}
+        self._recorded = {op.name for op in self.protocol.ops(self.environment)}
+        self._unrecorded = {op.name for op in self.protocol.unrecorded_ops(self.environment)}
         self._deferred: deque[tuple[Callable, tuple]] = deque()
         self._starting: Callable[[], None] | None = None
         self._at_own_model, self._started_ns = False, 0
@@ -242,8 +242,8 @@ class Host(Process):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.ctx = LiveContext(self)
-        environment = self.environment
-        self.ctx._attach(environment.protocol.nodes(environment.network, environment.seed)[self.number])
+        shared = self.shared
+        self.ctx._attach(shared.protocol.nodes(shared.environment, shared.seed)[self.number])
 
     def settle(self) -> None:
         """Run what the node has deferred."""
@@ -289,7 +289,7 @@ class WorkerHost(Host, Worker):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        ops = self.protocol.ops(self.job.network)
+        ops = self.protocol.ops(self.job.environment)
         self._has_model, self._restores = any(op.is_of_workers for op in ops), RESET in ops
         self.ctx.is_up = self._has_started = False
 
@@ -310,7 +310,7 @@ class WorkerHost(Host, Worker):
         """Restore the model as the simulator does. A process that replaces a dead one copies a neighbor's."""
         if not self._has_model:
             self.go_up()
-        elif self.stateless or (self._restores and not self.demand.common_state):
+        elif self.stateless or (self._restores and not self.requirements.common_state):
             super().come_back(how)
         else:
             super().come_back("keep")

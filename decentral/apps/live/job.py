@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.protocol import Network, Stop, Time
+from decentral.protocol import Environment, Stop, StopAtTime
 from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
 
@@ -39,7 +39,7 @@ class Job:
     Attributes:
         code: what is computed.
         protocol: who meets whom.
-        network: graph, cluster and unit of time.
+        environment: graph, cluster and unit of time.
         stop: in real seconds, or gradients.
         seed: of the tapes.
         paced: gradients are slept out to what the cluster draws.
@@ -51,7 +51,7 @@ class Job:
 
     code: Code
     protocol: Any
-    network: Network
+    environment: Environment
     stop: Stop
     seed: int
     paced: bool
@@ -63,23 +63,23 @@ class Job:
     @property
     def n(self) -> int:
         """Workers."""
-        return self.network.topology.n
+        return self.environment.topology.n
 
     @cached_property
     def cluster(self) -> Cluster:
         """The network's, or one whose links take no time."""
-        return self.network.cluster_or_default
+        return self.environment.cluster_or_default
 
     @cached_property
     def horizon_ns(self) -> int:
         """Nothing happens later."""
-        return int(self.stop.time_s * 1e9) - 1 if isinstance(self.stop, Time) else LONGEST_NS
+        return int(self.stop.time_s * 1e9) - 1 if isinstance(self.stop, StopAtTime) else LONGEST_NS
 
     def outages_ns(self) -> list[list[tuple[int, int]]]:
         """From when until when each worker is down; with a stop by gradients for 100 times as long as they should take."""
-        faults, stop, rate = self.cluster.faults, self.stop, self.n * self.network.gradients_per_s
-        span_s = stop.time_s if isinstance(stop, Time) else 100 * stop.gradients / rate
-        if not isinstance(stop, Time):
+        faults, stop, rate = self.cluster.faults, self.stop, self.n * self.environment.gradients_per_s
+        span_s = stop.time_s if isinstance(stop, StopAtTime) else 100 * stop.gradients / rate
+        if not isinstance(stop, StopAtTime):
             span_s += sum(end - begin for begin, end in faults.all_down_s(self.n).tolist() if end < math.inf)
         start, down_ns, up_ns = faults.outages(self.seed, self.n, span_s)
         both = list(zip(down_ns.tolist(), up_ns.tolist(), strict=True))

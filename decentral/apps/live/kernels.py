@@ -15,7 +15,7 @@ import numpy as np
 
 from decentral.apps.live.job import Code, Tensors
 from decentral.engine.arrays import as_inexact, as_stored, unwrap_keys, wrap_keys
-from decentral.engine.execute import Context, Program
+from decentral.engine.execute import ExecutionContext, Program
 from decentral.engine.instructions import INSTRUCTIONS, Actor, apply_gradient, summand
 from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
 
@@ -47,7 +47,7 @@ def parts_of(op: Op) -> tuple[Op, ...]:
     return () if op.is_mark or op.discards or op == RESET else (op,)
 
 
-def export(program: Program, context: Context, elements: Mapping[str, Any]) -> Code:
+def export(program: Program, context: ExecutionContext, elements: Mapping[str, Any]) -> Code:
     """The kernels of a program's ops; ``elements``: bank -> the shapes of one."""
     leaves, structure = jax.tree.flatten(unwrap_keys(context))
     constants = [np.asarray(leaf) for leaf in leaves]

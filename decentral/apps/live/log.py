@@ -16,7 +16,7 @@ from decentral.apps.live.job import Job, Tensors
 from decentral.engine.groups import Groups
 from decentral.engine.ops import MATCH, OFFER, OPS, Op
 from decentral.engine.trace import Trace
-from decentral.protocol import AllReduce, Time
+from decentral.protocol import AllReduce, StopAtTime
 
 Line = dict[str, Any]
 """``node``, ``time_ns``, ``op``, ``operands`` (a slot is a name), ``took_ns``; ``checksums`` of the node's state afterwards;
@@ -86,7 +86,7 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
     """The logs of a run as one trace. Clocks see to it that a cause has an earlier time than its effect."""
     lines = list(_matched(read_lines(job.folder)))
     events, states, tables, slots, group_at = [], [], [], {}, {}
-    horizon_s = job.stop.time_s if isinstance(job.stop, Time) else None
+    horizon_s = job.stop.time_s if isinstance(job.stop, StopAtTime) else None
     for line in _in_order([*lines, *_orphans(lines, ops)]):
         if line["op"] in OPS:
             named = zip(OPS[line["op"]].operands, line["operands"], strict=False)
@@ -113,7 +113,7 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
         time_ns / 1e9, op, operands.reshape(-1, 4), n_workers=job.n, ops=ops, seed=job.seed, groups=Groups.of(tables),
         horizon_s=horizon_s, duration_s=took_ns / 1e9,
     )  # fmt: skip
-    if not isinstance(job.stop, Time):
+    if not isinstance(job.stop, StopAtTime):
         trace = trace.up_to(job.stop.gradients)[1]
     last_s = trace.time_s[trace.applied[0]].max(initial=0.0)
     if trace.horizon_s - last_s > max(last_s, STUCK_S):

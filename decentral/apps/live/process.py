@@ -17,7 +17,7 @@ from decentral.apps.live.job import Job, Tensors
 from decentral.apps.live.log import path_of
 from decentral.apps.live.wire import Wire
 from decentral.protocol import NodeProtocol
-from decentral.protocol.context import Environment
+from decentral.protocol.context import SharedContext
 
 BEAT_S = 0.2
 """Between two signs of life."""
@@ -76,7 +76,7 @@ class Process:
 
     def __init__(self, job: Job, number: int, wire: Wire) -> None:
         self.job, self.number, self.wire = job, number, wire
-        self.protocol, self.demand = job.protocol, job.network.demand
+        self.protocol, self.requirements = job.protocol, job.environment.requirements
         self.life, self.clock, self.cause_ns = secrets.token_hex(4), Clock(), 0
         self.peers: dict[int, Peer] = {}
         self.finished = queue.SimpleQueue[Callable[[], Any]]()
@@ -90,12 +90,14 @@ class Process:
         return self.protocol
 
     @cached_property
-    def environment(self) -> Environment:
+    def shared(self) -> SharedContext:
         """The links and partitions of the run. Without a cluster, an optimizer's step takes its real time."""
-        network = self.job.network
+        environment = self.job.environment
         if not self.job.paced:
-            network = dataclasses.replace(network, demand=dataclasses.replace(self.demand, optimizer_s=0.0))
-        return Environment(self.node_protocol, network, self.job.seed)
+            environment = dataclasses.replace(
+                environment, requirements=dataclasses.replace(self.requirements, optimizer_s=0.0)
+            )
+        return SharedContext(self.node_protocol, environment, self.job.seed)
 
     def stamp(self) -> int:
         """The time of an event, before anything is changed by it.
@@ -133,7 +135,7 @@ class Process:
     def apart(self, *workers: int) -> bool:
         """Return whether a partition separates any two of the workers now."""
         now_ns = self.clock.now_ns()
-        return self.environment.partitions.healed_ns(now_ns, *workers) > now_ns
+        return self.shared.partitions.healed_ns(now_ns, *workers) > now_ns
 
     def serve(self, until: Callable[[], Any] = lambda: False) -> None:
         """Keep appointments and answer messages until something is true.

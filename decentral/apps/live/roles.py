@@ -12,7 +12,7 @@ from decentral.apps.live.wire import Wire, facing
 from decentral.apps.live.worker import Holder
 from decentral.engine import ops
 from decentral.errors import InvalidInput
-from decentral.protocol import AllReduce, Federated, Network, NodeProtocol, Rendezvous, Rounds
+from decentral.protocol import AllReduce, Environment, Federated, NodeProtocol, Rendezvous, Rounds
 from decentral.protocol.base import kind_of
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import GRADIENT_OPS, raise_in_node
@@ -61,28 +61,28 @@ def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
     return tuple(sorted(dict.fromkeys(own), key=lambda op: op.is_mark))
 
 
-def roles_of(protocol: Any, network: Network) -> Roles:
+def roles_of(protocol: Any, environment: Environment) -> Roles:
     """Return the roles of a protocol that :func:`check_protocol` accepts.
 
     Raises:
         InvalidInput: The protocol has more than one server.
     """
     if isinstance(protocol, NodeProtocol):
-        ranks, n = protocol.nodes(network, 0).keys(), network.topology.n
+        ranks, n = protocol.nodes(environment, 0).keys(), environment.topology.n
         if max(ranks) > n:
             raise InvalidInput(
                 "protocol", f"{max(ranks) - n + 1} servers", "at most one server in a live run"
             )
         coordinator = host.CoordinatorHost if COORDINATOR in ranks else Coordinator
         server = host.ServerHost if n in ranks else None
-        return Roles(_live_ops(protocol.ops(network)), host.WorkerHost, coordinator, server)
+        return Roles(_live_ops(protocol.ops(environment)), host.WorkerHost, coordinator, server)
     if isinstance(protocol, AllReduce):
         return Roles((ops.STEP, ops.WORK), rounds.AllReduceWorker, rounds.AllReduceLeader)
-    pattern = network.demand.meetings[0]
+    pattern = environment.requirements.patterns[0]
     if pattern in ("exchange", "pairs"):
-        own = _live_ops(rounds.PairwiseExchanges().ops(network))
+        own = _live_ops(rounds.PairwiseExchanges().ops(environment))
     else:
-        mean = ops.GATHER if network.demand.gathered else ops.AVERAGE
+        mean = ops.GATHER if environment.requirements.gathered else ops.AVERAGE
         own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS)
     return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
 
@@ -93,7 +93,7 @@ def take_part(job: Job, node: int, state: Tensors) -> Tensors | None:
     Raises:
         ProtocolError: A handler of the protocol raised an exception.
     """
-    roles = roles_of(job.protocol, job.network)
+    roles = roles_of(job.protocol, job.environment)
     role = roles.server if node == job.n and roles.server else roles.worker
     with contextlib.closing(Wire(job.key, facing(job.address))) as wire:
         try:

@@ -34,7 +34,7 @@ from decentral.engine.ops import (
     Op,
 )
 from decentral.errors import RunFailed
-from decentral.protocol import Network, Node, NodeProtocol
+from decentral.protocol import Environment, Node, NodeProtocol
 from decentral.protocol.collectives import Collective
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
@@ -46,18 +46,21 @@ from decentral.timing.transport import LinkTable
 class PairwiseExchanges(NodeProtocol):
     """The links of a synchronous live run, and the nodes that carry out the exchanges of pairwise rounds."""
 
-    def nodes(self, network: Network, seed: int) -> Mapping[int, Callable[[Context], Node]]:
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the workers and the coordinator of exchanges."""
-        return {**dict.fromkeys(range(network.topology.n), ExchangeWorker), COORDINATOR: ExchangeCoordinator}
+        return {
+            **dict.fromkeys(range(environment.topology.n), ExchangeWorker),
+            COORDINATOR: ExchangeCoordinator,
+        }
 
-    def links(self, network: Network, seed: int) -> LinkTable:
+    def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return a link between any two workers."""
-        source, target = np.nonzero(~np.eye(network.topology.n, dtype=bool))
+        source, target = np.nonzero(~np.eye(environment.topology.n, dtype=bool))
         return LinkTable.between(
-            network.cluster_or_default.links, source, target, network.demand.message_bytes, seed
+            environment.cluster_or_default.links, source, target, environment.requirements.message_bytes, seed
         )
 
-    def ops(self, network: Network) -> tuple[Op, ...]:
+    def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of gradients and of paired exchanges."""
         return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
 
@@ -258,7 +261,7 @@ class Leader(Coordinator):
         members: who is in this round still.
         current: who has the state of the last meeting, where all hold one.
         returned: worker -> how it is to be restored, one of ``ON_RETURN``, where they do not.
-        meetings: group ops so far.
+        patterns: group ops so far.
     """
 
     node_protocol: Any = PairwiseExchanges()
@@ -269,7 +272,7 @@ class Leader(Coordinator):
         self.members, self.current, self.seen = set[int](), set(range(self.job.n)), set[int]()
         self.returned: dict[int, str] = {}
         self.reports: dict[int, Any] = {}
-        self.order, self.meetings = 0, 0
+        self.order, self.patterns = 0, 0
 
     def lead(self) -> None:
         """Everyone who is up, and has its state, is in the next round."""
@@ -353,10 +356,8 @@ class Leader(Coordinator):
     ) -> None:
         """Until the cluster's all-reduce would be over, of which so much is hidden, and an optimizer's step after it."""
         length_ns = max(collective.ns(np.isin(np.arange(self.job.n), members)) - hidden_ns, 0)
-        after_s += self.demand.optimizer_s * self.job.paced
-        self.sleep(
-            self.environment.partitions.healed_ns(began_ns, *members) + round(length_ns + after_s * 1e9)
-        )
+        after_s += self.requirements.optimizer_s * self.job.paced
+        self.sleep(self.shared.partitions.healed_ns(began_ns, *members) + round(length_ns + after_s * 1e9))
 
     def commit(self, op: Op, table: tuple, began_ns: int, fields: dict[int, dict], peers: dict) -> None:
         """A meeting counts for these workers; those of their processes, ``peers``, that are alive still apply it."""
@@ -365,7 +366,7 @@ class Leader(Coordinator):
         self.current = {worker for worker in fields if self.peers.get(worker) == peers[worker]}
         for worker in self.current:
             self.tell(worker, "commit", time_ns=time_ns, **fields[worker])
-        self.meetings += 1
+        self.patterns += 1
 
 
 class RoundsLeader(Host, Leader):
@@ -373,26 +374,26 @@ class RoundsLeader(Host, Leader):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        job, demand = self.job, self.demand
-        self.common_state = demand.common_state
-        self.schedule: Any = self.protocol.schedule(job.network.topology, demand.mixing)
-        kind = "gather" if demand.gathered else self.protocol.collective
-        self.collective = Collective(job.cluster, job.n, kind, demand.message_bytes, job.seed)
+        job, requirements = self.job, self.requirements
+        self.common_state = requirements.common_state
+        self.schedule: Any = self.protocol.schedule(job.environment.topology, requirements.mixing)
+        kind = "gather" if requirements.gathered else self.protocol.collective
+        self.collective = Collective(job.cluster, job.n, kind, requirements.message_bytes, job.seed)
         random_pairs(job.seed, job.n, 0)  # compiles
 
     def round(self, number: int) -> None:
         """As the algorithm likes to meet."""
-        began_ns, steps = self.cause_ns, self.protocol.local_steps or self.demand.local_steps
+        began_ns, steps = self.cause_ns, self.protocol.local_steps or self.requirements.local_steps
         self.ask("compute", {worker: {"steps": steps} for worker in self.members})
-        if self.demand.meetings == ("average",):
-            self._average((self.cause_ns - began_ns) * self.demand.sent_before)
+        if self.requirements.patterns == ("average",):
+            self._average((self.cause_ns - began_ns) * self.requirements.sent_before)
             return
-        meet = self._exchange if self.demand.meetings[0] in ("exchange", "pairs") else self._mix
-        for step in range(self.demand.mixings):
-            meet(number * self.demand.mixings + step)
+        meet = self._exchange if self.requirements.patterns[0] in ("exchange", "pairs") else self._mix
+        for step in range(self.requirements.mixings):
+            meet(number * self.requirements.mixings + step)
 
     def _average(self, hidden_ns: int) -> None:
-        began_ns, gathered = self.cause_ns, self.demand.gathered
+        began_ns, gathered = self.cause_ns, self.requirements.gathered
 
         def table(members: list[int]) -> tuple:
             return members, members, [1 / len(members)] * len(members)
@@ -400,9 +401,9 @@ class RoundsLeader(Host, Leader):
         def order(worker: int, members: list[int]) -> dict:
             if gathered:
                 others = [other for other in members if other != worker]
-                return {"count": self.meetings, "targets": others, "sources": others, "linked": False}
+                return {"count": self.patterns, "targets": others, "sources": others, "linked": False}
             weight = self.caller.weigh(table(members))[members.index(worker)]
-            return {"count": self.meetings, "members": members, "weight": weight}
+            return {"count": self.patterns, "members": members, "weight": weight}
 
         if members := self.prepare("send" if gathered else "average", order):
             peers, fields = (
@@ -426,7 +427,7 @@ class RoundsLeader(Host, Leader):
         def order(worker: int, members: list[int]) -> dict:
             targets = [target for source, target in usable if source == worker and target in members]
             sources = [source for source, target in usable if target == worker and source in members]
-            return {"count": self.meetings, "targets": targets, "sources": sources, "linked": True}
+            return {"count": self.patterns, "targets": targets, "sources": sources, "linked": True}
 
         if members := self.prepare("send", order):
             arrived = np.array([source in self.reports.get(target, ()) for source, target in links], bool)
@@ -439,7 +440,7 @@ class RoundsLeader(Host, Leader):
     def _exchange(self, number: int) -> None:
         pairs = (
             random_pairs(self.job.seed, self.job.n, number)
-            if self.schedule is None or self.demand.meetings == ("pairs",)
+            if self.schedule is None or self.requirements.patterns == ("pairs",)
             else self.schedule.pairs(number % self.schedule.period)
         )
         coordinator: Any = self.ctx.node
@@ -455,9 +456,14 @@ class AllReduceLeader(Leader):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         job, protocol = self.job, self.protocol
-        self.steps, self.used = protocol.steps(job.network, job.seed).tolist(), Counter[int]()
+        self.steps, self.used = protocol.steps(job.environment, job.seed).tolist(), Counter[int]()
         self.collective = Collective(
-            job.cluster, job.n, protocol.collective, self.demand.model_bytes, job.seed, protocol.collective_s
+            job.cluster,
+            job.n,
+            protocol.collective,
+            self.requirements.model_bytes,
+            job.seed,
+            protocol.collective_s,
         )
 
     def round(self, number: int) -> None:
@@ -482,7 +488,7 @@ class AllReduceLeader(Leader):
             hidden_ns = self.protocol.overlap * last_ns
             self.sleep_out(self.collective, senders, began_ns, hidden_ns, self.protocol.optimizer_s)
             seconds = [each / 1e9 for worker in members for each in took_ns.get(worker, ())]
-            fields = {worker: {"count": self.meetings} for worker in members}
+            fields = {worker: {"count": self.patterns} for worker in members}
             self.commit(STEP, ([-1] * size, senders, [1 / size] * size, seconds), began_ns, fields, peers)
             self.used.update(senders)
             self.gradients += size

@@ -31,10 +31,10 @@ from decentral.protocol import AllReduce
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder
 from decentral.results.writer import summary_of
-from decentral.runner.executors import Executor, carry_out, executor_from
+from decentral.runner.launchers import Launcher, launcher_from, run_tasks
 from decentral.runner.output import manifest_events
 from decentral.simulation.initial_state import weighed, worker_weights
-from decentral.simulation.outcome import Outcome, with_target
+from decentral.simulation.outcome import RunOutcome, with_target
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.spec.build import build_setups
@@ -119,7 +119,7 @@ class _Mismatch(Exception):
     """The files of a run folder are incomplete or contradict each other."""
 
 
-def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn") -> Verification:
+def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn") -> Verification:
     """Replay a live run and compare its states, its metrics and its summary with the replay.
 
     The trace determines which states the processes must have logged. Each of them must be present and equal to the bit. The
@@ -128,7 +128,7 @@ def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn
 
     Args:
         run: The folder that ``decentral live`` wrote, or the result of :func:`decentral.live`.
-        executor: Where the replay runs. See :class:`Processes`.
+        launcher: Where the replay runs. See :class:`Processes`.
 
     Returns:
         An object that is true if the run is complete and equal to its replay, and that prints the first differences.
@@ -149,7 +149,7 @@ def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn
             )
         setup = dataclasses.replace(session.setup, name=run.name, events=session.trace)
         claim = _Claim(setup, [session.kept[seed] for seed in run.seeds], run.metrics)
-        with _replay_executor(executor, Path()) as where:
+        with _replay_launcher(launcher, Path()) as where:
             return Verification(tuple(_check(where, claim)[0]))
     folder = RunFolder(run.place.run.path if isinstance(run, Result) and run.place else str(run))
     if "live" not in folder.manifest or not (folder.finished or folder.diverged):
@@ -159,7 +159,7 @@ def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn
     runs: list[Checked] = []
     with (
         jax.enable_x64(folder.manifest.get("flags", {}).get("x64") is True),
-        _replay_executor(executor, folder.path) as where,
+        _replay_launcher(launcher, folder.path) as where,
     ):
         try:
             _check_folder(where, folder, runs)
@@ -169,11 +169,11 @@ def verify(run: Result | str | os.PathLike, *, executor: str | Executor = "spawn
 
 
 @contextlib.contextmanager
-def _replay_executor(executor: str | Executor, parent: Path) -> Iterator[Executor]:
+def _replay_launcher(launcher: str | Launcher, parent: Path) -> Iterator[Launcher]:
     """Open an executor. submitit's pickles go into a new directory in ``parent``, which is removed afterward."""
     jobs = parent / f"jobs-{uuid.uuid4().hex}"
     try:
-        with executor_from(executor, jobs) as (where, _):
+        with launcher_from(launcher, jobs) as (where, _):
             yield where
     finally:
         shutil.rmtree(jobs, ignore_errors=True)
@@ -182,7 +182,7 @@ def _replay_executor(executor: str | Executor, parent: Path) -> Iterator[Executo
 # -- run folders --------------------------------------------------------------------------------------------------------
 
 
-def _check_folder(executor: Executor, folder: RunFolder, runs: list[Checked]) -> None:
+def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) -> None:
     """Append the outcome of every seed to ``runs``, and raise ``_Mismatch`` for a difference in the folder as a whole."""
     with _reading(folder.path / "spec.toml"):
         if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
@@ -199,7 +199,7 @@ def _check_folder(executor: Executor, folder: RunFolder, runs: list[Checked]) ->
     claims = [_read_claim(folder, setup, metrics.get(setup.name, {})) for setup in setups]
     results, diverged = {}, False
     for claim in claims:
-        checked, results[claim.setup.name] = _check(executor, claim, hashes[claim.setup.name])
+        checked, results[claim.setup.name] = _check(launcher, claim, hashes[claim.setup.name])
         runs += checked
         if diverged := folder.diverged and results[claim.setup.name] is None:
             break  # The algorithms after the one that diverged have no metrics.
@@ -247,10 +247,14 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
         arrays = folders.read_arrays(file, "states")
         with files.blaming(file, "states", "the states of every seed of the spec"):
             kept = [Kept.of(arrays, seed) for seed in seeds]
-    networks = setup.networks
+    environments = setup.environments
     if setup.cluster is None:  # The unit of time was measured during the run.
-        networks = tuple(network.with_unit(trace.replicas[0].unit_s or 1.0) for network in networks)
-    return _Claim(dataclasses.replace(setup, events=trace, networks=networks), kept, metrics, folder.diverged)
+        environments = tuple(
+            environment.with_time_unit(trace.replicas[0].unit_s or 1.0) for environment in environments
+        )
+    return _Claim(
+        dataclasses.replace(setup, events=trace, environments=environments), kept, metrics, folder.diverged
+    )
 
 
 def _json_differences(stored: Any, replayed: Any, tolerance: float, path: tuple[str, ...]) -> Iterator[str]:
@@ -279,12 +283,12 @@ def _agree(stored: Any, replayed: Any, tolerance: float) -> bool:
 # -- one algorithm ------------------------------------------------------------------------------------------------------
 
 
-def _check(executor: Executor, claim: _Claim, hashes: list | None = None) -> tuple[list[Checked], Any]:
+def _check(launcher: Launcher, claim: _Claim, hashes: list | None = None) -> tuple[list[Checked], Any]:
     """Return the outcome of each seed, and the result of the fast replay (None if the states differ or the run diverged)."""
     checked, states = [], []
     for k, kept in enumerate(claim.kept):
         trace = claim.setup.trace.replica(k)
-        difference, own = _compare_states(executor, claim, trace, k)
+        difference, own = _compare_states(launcher, claim, trace, k)
         if difference is None and hashes is not None and [trace.hash] != hashes[k : k + 1]:
             difference = "in no state that was kept, but the trace is not that of the manifest"
         counts = len(trace), kept.event.size, difference, None, len(kept.final), kept.unapplied.size // 2
@@ -300,7 +304,7 @@ def _check(executor: Executor, claim: _Claim, hashes: list | None = None) -> tup
         if claim.may_diverge and records is None and fast.bad.any():
             # The run ended here. It kept the records before the one that was not finite, if this step made a record.
             records = len(fast.recorded) - (fast.pieces[fast.position - 1][-1] >= 0)
-    metrics = {key: values[:, :records] for key, values in Outcome(fast).metrics().items() if records != 0}
+    metrics = {key: values[:, :records] for key, values in RunOutcome(fast).metrics().items() if records != 0}
     ends = states_of(fast)
     for k, one in enumerate(checked):
         rounding = _distance(ends, states[k], k, claim.setup.trace.n_workers)
@@ -315,10 +319,10 @@ def _check(executor: Executor, claim: _Claim, hashes: list | None = None) -> tup
     if records is not None:
         return checked, None
     # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
-    return checked, dataclasses.replace(Outcome(fast).result(), metrics=dict(claim.metrics))
+    return checked, dataclasses.replace(RunOutcome(fast).result(), metrics=dict(claim.metrics))
 
 
-def _compare_states(executor: Executor, claim: _Claim, trace: Trace, k: int) -> tuple[str | None, Elements]:
+def _compare_states(launcher: Launcher, claim: _Claim, trace: Trace, k: int) -> tuple[str | None, Elements]:
     """Return the first difference in the states of the ``k``-th seed, and the states that the exact replay ends with."""
     seed, kept, problem = trace.replicas[0].seed or 0, claim.kept[k], claim.setup.problems[k]
     if malformed := _malformed(kept, trace):
@@ -334,7 +338,7 @@ def _compare_states(executor: Executor, claim: _Claim, trace: Trace, k: int) -> 
             "There is nothing to compare.",
         )
     code, initial, shapes = at_start(
-        trace.ops, problem, claim.setup.algorithms[k], claim.setup.networks[k], seed
+        trace.ops, problem, claim.setup.algorithms[k], claim.setup.environments[k], seed
     )
     if missing is not None and any(
         place_of(node, initial) not in initial for node in np.unique(kept.node).tolist()
@@ -343,8 +347,8 @@ def _compare_states(executor: Executor, claim: _Claim, trace: Trace, k: int) -> 
     if missing is not None:  # A final state would be compared at the wrong event.
         kept = kept._replace(final={})
     task = code, initial, weighed(trace, worker_weights([problem], trace.n_workers)), kept
-    ((_, answer),) = carry_out(
-        executor, 1, "decentral.apps.live.replay:first_difference", {claim.setup.name: task}
+    ((_, answer),) = run_tasks(
+        launcher, 1, "decentral.apps.live.replay:first_difference", {claim.setup.name: task}
     )
     if answer.error is not None:
         raise RunFailed(f"{claim.setup.name}, seed {seed}: these events cannot be replayed: {answer.error}")

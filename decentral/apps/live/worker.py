@@ -21,7 +21,7 @@ from decentral.engine.ops import ABANDON, COPY, EVALUATE, GRADIENT_COMMIT, GRADI
 from decentral.errors import RunFailed
 from decentral.protocol.context import COORDINATOR
 from decentral.timing.durations import ComputeTimes
-from decentral.timing.tapes import four_uniforms
+from decentral.timing.random_streams import four_uniforms
 
 
 class Holder(Process):
@@ -39,7 +39,7 @@ class Holder(Process):
         self.kernels, self.state, self.initial = Kernels(job.code), state, state
         self.written_ns, self.counts, self.gradients = 0, Counter[tuple[str, int]](), 0
         self.peers[COORDINATOR] = Peer(job.address, "")
-        self.transport = self.environment.transport
+        self.transport = self.shared.transport
         self.links = EmulatedLinks(self, self.transport)
         self._early: list[tuple[dict[str, Any], Tensors]] = []
         four_uniforms(0, 0, 0, 0, 0)  # This compiles the generator before the clock starts.
@@ -118,7 +118,7 @@ class Holder(Process):
 
     def elapsed(self, time_ns: int) -> float:
         """Since the state was written, in the unit of ``flow``; rounded as a replay rounds it."""
-        return (time_ns / 1e9 - self.written_ns / 1e9) / self.job.network.time_unit_s
+        return (time_ns / 1e9 - self.written_ns / 1e9) / self.job.environment.time_unit_s
 
     def do(
         self, op: Op, operands: Sequence[Any], *values: Tensors, recorded: bool = True, **more: Any
@@ -174,7 +174,7 @@ class Worker(Holder):
 
     def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
         super().__init__(job, number, wire, state)
-        self.neighbours = list(self.environment.neighbors_of(number))
+        self.neighbours = list(self.shared.neighbors_of(number))
         self.up, self.in_outage, self.stateless = False, False, False
         self.gradient: str | None = None
         self._thread, self._future = ThreadPoolExecutor(1), Future()

@@ -168,7 +168,7 @@ def load_meta_spec(
         InvalidInputs: everything that is wrong, at once.
     """
     where = "spec" if isinstance(source, Mapping) else str(source)
-    tables = read_tables(source, overrides=overrides, smoke=smoke, room="meta_trainings")
+    tables = read_tables(source, overrides=overrides, smoke=smoke, category="meta_trainings")
     if runs := [key for key in ("topology", "problem", "algorithm", "stop") if key in tables]:
         told = "not of a meta-training, whose tasks have their own. decentral run runs such specs."
         raise InvalidInputs(where, [f"{runs[0]}: {told}"])
@@ -285,7 +285,7 @@ def run_meta_training(
     """
     spec = load_meta_spec(source, overrides=overrides, smoke=smoke)
     folders.require_free(out, overwrite)
-    with interruptible() as way_on:
+    with interruptible() as resume_hint:
         training = spec.training(devices)
         text = tomli_w.dumps(spec.as_dict()).encode()
         manifest = new_manifest(
@@ -293,7 +293,7 @@ def run_meta_training(
             input_hashes=input_hashes(spec.as_dict()),
         )  # fmt: skip
         with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
-            way_on(f"To go on: decentral resume {writer.path}")
+            resume_hint(f"To go on: decentral resume {writer.path}")
             writer.write_spec(text)
             return _execute(writer, spec, training, progress)
 
@@ -309,8 +309,8 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
     manifest = folders.read_manifest(path)
     if manifest.get("status") == "finished":
         raise InvalidInput("DIR", str(path), "a meta-training that is not finished", "This one is.")
-    with interruptible() as way_on, folders.exclusive(path):
-        way_on(f"To go on: decentral resume {path}")
+    with interruptible() as resume_hint, folders.exclusive(path):
+        resume_hint(f"To go on: decentral resume {path}")
         if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
             advice = "Put it back, or start a new one."
             raise InvalidInput("spec.toml", "another text", "the spec this meta-training began with", advice)

@@ -161,7 +161,7 @@ def trace_task(
         algorithm: with one or more learned optimizers; what their meta-parameters are does not matter.
         protocol: when things happen, as in ``simulate``.
         cluster: as in ``simulate``.
-        stop: simulated seconds, ``Time`` or ``Gradients``.
+        stop: simulated seconds, ``StopAtTime`` or ``StopAtGradients``.
         steps: chunks of equal numbers of events that it is cut into: the steps of the longest episode.
         seeds: networks side by side, with events of their own: how many, or which.
         name: by default the problem's and the algorithm's.

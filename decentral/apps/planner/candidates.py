@@ -35,7 +35,7 @@ FULLEST = 0.9
 """Share of their time that links of asynchronous gossip may be in use: beyond, the same pairs meet for ever."""
 
 
-class Method(NamedTuple):
+class CandidateMethod(NamedTuple):
     """A row of :data:`METHODS`.
 
     Attributes:
@@ -62,21 +62,25 @@ class Method(NamedTuple):
 
 
 METHODS = {
-    "all_reduce": Method("all-reduce", "all average their gradients at every step: the usual way (DDP)", "sgd", "all_reduce"),
-    "acco": Method("ACCO", "all average their gradients while they compute the next ones", "acco", "overlapped", "acco"),
-    "local_sgd": Method("local SGD", "each trains alone for some steps, then all average their models",
+    "all_reduce": CandidateMethod("all-reduce",
+        "all average their gradients at every step: the usual way (DDP)", "sgd", "all_reduce"),
+    "acco": CandidateMethod("ACCO", "all average their gradients while they compute the next ones", "acco", "overlapped", "acco"),
+    "local_sgd": CandidateMethod("local SGD", "each trains alone for some steps, then all average their models",
                         "local_sgd", "rounds", steps=(16, 64, 256), patience=8),
-    "diloco": Method("DiLoCo", "each trains alone for many steps, then all follow their mean change, with momentum",
+    "diloco": CandidateMethod("DiLoCo", "each trains alone for many steps, then all follow their mean change, with momentum",
                      "diloco", "rounds", steps=(30, 100, 300, 1000), patience=50, int8=True),
-    "streaming_diloco": Method("streaming DiLoCo", "DiLoCo that sends a quarter of the model at a time while training goes on",
+    "streaming_diloco": CandidateMethod("streaming DiLoCo",
+        "DiLoCo that sends a quarter of the model at a time while training goes on",
                                "streaming_diloco", "rounds", steps=(32, 100, 300, 1000), patience=30, int8=True),
-    "sparse_loco": Method("SparseLoCo", "each trains alone for some steps, then sends the largest 3 % of its changes",
+    "sparse_loco": CandidateMethod("SparseLoCo", "each trains alone for some steps, then sends the largest 3 % of its changes",
                           "sparse_loco", "rounds", steps=(16, 64, 256), patience=5),
-    "dpsgd": Method("synchronous gossip", "each averages its model with one neighbour after the other, all in step (D-PSGD)",
+    "dpsgd": CandidateMethod("synchronous gossip",
+        "each averages its model with one neighbour after the other, all in step (D-PSGD)",
                     "dpsgd", "rounds", "sgp", (1, 16, 64), 8, gossips=True),
-    "gossip": Method("asynchronous gossip", "each averages its model with any neighbour that is free; nobody waits (AD-PSGD)",
+    "gossip": CandidateMethod("asynchronous gossip",
+        "each averages its model with any neighbour that is free; nobody waits (AD-PSGD)",
                      "gossip", "rendezvous", "adpsgd", (1, 4, 16, 64), 8, int8=True, gossips=True),
-    "a2cid2": Method("A2CiD2", "asynchronous gossip with a momentum that spreads changes faster",
+    "a2cid2": CandidateMethod("A2CiD2", "asynchronous gossip with a momentum that spreads changes faster",
                      "a2cid2", "rendezvous", "a2cid2", (1, 4, 16, 64), 8, int8=True, gossips=True),
 }  # fmt: skip
 """What is needed only every so many steps, such as DiLoCo's outer state, is taken to lie in the host's memory."""
@@ -103,7 +107,7 @@ class Candidate:
     asked: str = dataclasses.field(default="", compare=False)
 
     @property
-    def method(self) -> Method:
+    def method(self) -> CandidateMethod:
         """Its row."""
         return METHODS[self.name]
 
@@ -197,7 +201,7 @@ def candidates(workers: int, only: Sequence[str] = (), batches: Sequence[float] 
     return list(dict.fromkeys(found))
 
 
-class Estimate(NamedTuple):
+class CandidateEstimate(NamedTuple):
     """What closed forms say of a candidate.
 
     Attributes:
@@ -220,12 +224,12 @@ class Estimate(NamedTuple):
         return self.pass_s * self.length
 
 
-def estimate(question: Question, one: Candidate) -> Estimate:
+def estimate(question: Question, one: Candidate) -> CandidateEstimate:
     """Memory, bandwidth and waiting; tokens by the critical batch (McCandlish et al. 2018) and by the graph's chi_1, chi_2."""
     try:
         cluster = question.cluster(**one.machines(question))
     except InvalidInput as error:
-        return Estimate(unfit="memory" if isinstance(error, TooLarge) else "layout")
+        return CandidateEstimate(unfit="memory" if isinstance(error, TooLarge) else "layout")
     n, graph, batch = question.workers, _graph(one.graph, question.workers), one.batch
     size = cluster.parameters * _bytes_per_parameter(one.method.kind, one.int8, cluster.message_bits)
     times_s = cluster.gradient_s(n, 0)
@@ -261,12 +265,14 @@ def estimate(question: Question, one: Candidate) -> Estimate:
         )
     share = question.fewest_steps / question.steps
     length = (1 + share * batch) / (1 + share) * math.sqrt(1 + 3 * apart / one.method.patience)
-    return Estimate(
+    return CandidateEstimate(
         float(question.tokens / (cluster.tokens * n) * gradient_s), length, float(message_s), batch, unfit
     )
 
 
-def distinct(question: Question, estimates: Mapping[Candidate, Estimate]) -> dict[Candidate, Estimate]:
+def distinct(
+    question: Question, estimates: Mapping[Candidate, CandidateEstimate]
+) -> dict[Candidate, CandidateEstimate]:
     """Those that can run. Of several that a proxy cannot tell apart the fastest, and of equals who sends most often."""
     best = {}
     for one in sorted(

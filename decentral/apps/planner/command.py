@@ -13,12 +13,12 @@ import tomli_w
 from decentral.apps.planner.candidates import BATCHES, candidates, distinct, estimate
 from decentral.apps.planner.question import ask
 from decentral.apps.planner.race import Race
-from decentral.apps.planner.report import WHY_NOT, Plan, first_answer, setting
+from decentral.apps.planner.report import WHY_NOT, Recommendation, first_answer, setting
 from decentral.errors import InvalidInput, check_number
 from decentral.plotting.metrics import save_figure
 from decentral.progress import say
 from decentral.results import folder as folders
-from decentral.runner.executors import Executor, executor_from
+from decentral.runner.launchers import Launcher, launcher_from
 
 
 def plan(
@@ -32,9 +32,9 @@ def plan(
     price: float | None = None,
     settings: Mapping[str, Any] | None = None,
     out: str | os.PathLike | None = None,
-    executor: str | Executor = "spawn",
+    launcher: str | Launcher = "spawn",
     progress: bool = False,
-) -> Plan:
+) -> Recommendation:
     """Which way to train a model on a cluster gets to the same loss first? Takes some minutes.
 
     Times are the cost model's and the event loop's. How many tokens a method needs is measured on two tiny networks: the answer
@@ -42,15 +42,15 @@ def plan(
 
     Args:
         cluster: a network of ``topologies/``, by name, file or tables.
-        model: a size (``"1b"``), a name (``"llama3_8b"``), or a table ``[model]`` of ``decentral project``, or its file.
+        model: a size (``"1b"``), a name (``"llama3_8b"``), or a table ``[model]`` of ``decentral cost``, or its file.
         budget: seconds, or ``"90min"``, ``"3h"``, ``"2d"``. Without a ``target`` that is what the devices could compute in it.
         target: tokens (``"20b"``): all are to reach the loss that all-reduce has after so many. By default 20 for each parameter.
         only: some methods, each perhaps with steps, graph and ``plain`` or ``int8``: ``["diloco:100", "a2cid2:ring"]``.
         batch: sequences of one step of all workers; by default four sizes are tried.
         price: of an hour of one device, in any currency.
-        settings: dotted keys of a cluster of kind ``projection``: ``{"workers": 4, "network.graph.n": 64}``.
+        settings: dotted keys of a cluster of kind ``cost_model``: ``{"workers": 4, "network.graph.n": 64}``.
         out: a new folder; ``runs/plan-001`` and counting by default.
-        executor: where the simulations run, as of :func:`decentral.sweep`.
+        launcher: where the simulations run, as of :func:`decentral.sweep`.
         progress: tell a first guess, and what is going on.
 
     Raises:
@@ -67,11 +67,13 @@ def plan(
     if not fit:
         why = " or ".join(sorted({WHY_NOT[found.unfit] for found in estimates.values()}))
         raise InvalidInput("--only", ",".join(only), "ways to train that can run here", f"These {why}.")
-    with folders.fresh(out, "plan") as path, executor_from(executor, path / "jobs") as where:
+    with folders.fresh(out, "plan") as path, launcher_from(launcher, path / "jobs") as where:
         tell(f"{setting(question)}\n{first_answer(question, estimates)}")
         race = Race(question, where, tell, progress and sys.stderr.isatty())
         ranking = race.run(fit, named=bool(only))
-        found = Plan(question, ranking, race.dropped(ranking), estimates, race.what_if(ranking), price, path)
+        found = Recommendation(
+            question, ranking, race.dropped(ranking), estimates, race.what_if(ranking), price, path
+        )
     small = ranking[0].trials[0]
     whole = dataclasses.replace(small, length=ranking[0].mean_s / small.pass_s)
     winner = tomli_w.dumps(whole.spec(question, 1.0) | {"record": {"trace": False}})

@@ -14,10 +14,10 @@ from decentral import files
 from decentral.config.overrides import overridden
 from decentral.cost.cluster_config import TooLarge, devices_of, worker_counts
 from decentral.cost.config import COUNTS, amount, model_from
-from decentral.cost.simulated_cluster import Projected
+from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.cost.workload import Transformer
 from decentral.errors import InvalidInput, check_integer
-from decentral.spec.registry import ROOMS
+from decentral.spec.registry import REGISTRIES
 from decentral.timing.cluster import cluster_from
 from decentral.topology import load_network
 from decentral.topology.networks import network_tables
@@ -45,7 +45,7 @@ class Question:
     """A model, a cluster, and how far to train.
 
     Attributes:
-        table: ``[cluster]`` of kind ``projection``, with the usual batch.
+        table: ``[cluster]`` of kind ``cost_model``, with the usual batch.
         tokens: the target is the loss that all-reduce has after so many (or images) at that batch.
         budget_s: the time there is, if that was said.
     """
@@ -54,10 +54,10 @@ class Question:
     tokens: float
     budget_s: float | None = None
 
-    def cluster(self, **changes: Any) -> Projected:
+    def cluster(self, **changes: Any) -> CostModelCluster:
         """What the table says, with other values for some keys."""
-        found = cluster_from(self.table | changes, ROOMS["cluster"])
-        assert isinstance(found, Projected)
+        found = cluster_from(self.table | changes, REGISTRIES["cluster"])
+        assert isinstance(found, CostModelCluster)
         return found
 
     def but(self, **changes: Any) -> Question:
@@ -122,7 +122,7 @@ def ask(
             "what a plan does not work out itself",
             "See --batch, --only and speeds.",
         )
-    table = overridden({"kind": "projection", "network": network_tables(cluster), "model": model}, settings)
+    table = overridden({"kind": "cost_model", "network": network_tables(cluster), "model": model}, settings)
     network, workload = load_network(table["network"]), model_from(table["model"])
     budget_s = None if budget is None else amount("--budget", budget, TIMES)
     if target is None and budget is None and not isinstance(workload, Transformer):

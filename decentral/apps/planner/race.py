@@ -13,12 +13,12 @@ import numpy as np
 
 from decentral.analysis.statistics import mean_interval, paired
 from decentral.apps.planner import trials
-from decentral.apps.planner.candidates import Candidate, Estimate
+from decentral.apps.planner.candidates import Candidate, CandidateEstimate
 from decentral.apps.planner.question import LARGE, SMALL, Question
 from decentral.apps.planner.trials import Trial
 from decentral.errors import RunFailed
 from decentral.progress import bar
-from decentral.runner.executors import Executor, carry_out
+from decentral.runner.launchers import Launcher, run_tasks
 
 FIELDS = (20, 10, 5)
 """Candidates that are tuned, tuned again, and measured on both proxies."""
@@ -112,7 +112,7 @@ class Race:
     """
 
     def __init__(
-        self, question: Question, where: tuple[Executor, float], say: Callable[[str], Any], progress: bool
+        self, question: Question, where: tuple[Launcher, float], say: Callable[[str], Any], progress: bool
     ) -> None:
         self.question, self.where, self.say, self.progress = question, where, say, progress
         self.tuned: dict[Candidate, Trial] = {}
@@ -126,7 +126,7 @@ class Race:
         found = dict.fromkeys(tasks)
         work = {key: (self.question, *arguments) for key, arguments in tasks.items()}
         with bar(shown=self.progress, total=len(tasks), leave=False, unit="run") as shown:
-            for key, answer in carry_out(*self.where, f"{function.__module__}:{function.__name__}", work):
+            for key, answer in run_tasks(*self.where, f"{function.__module__}:{function.__name__}", work):
                 if answer.error is not None:
                     raise RunFailed(f"{words}, {key}: {answer.error}")
                 found[key] = answer.value
@@ -141,7 +141,7 @@ class Race:
         )
 
     def run(
-        self, estimates: Mapping[Candidate, Estimate], *, named: bool, halving: bool = True
+        self, estimates: Mapping[Candidate, CandidateEstimate], *, named: bool, halving: bool = True
     ) -> list[Finalist]:
         """The finalists, fastest first.
 

@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 
 from decentral.analysis.tables import comparison_table
-from decentral.apps.planner.candidates import GRAPHS, Candidate, Estimate, estimate
+from decentral.apps.planner.candidates import GRAPHS, Candidate, CandidateEstimate, estimate
 from decentral.apps.planner.question import PROXY_FEWEST_STEPS, Question
 from decentral.apps.planner.race import Finalist, WhatIf, leaders
 from decentral.apps.planner.trials import Trial
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.metrics import BLUE, GREEN, INK, ORANGE, PURPLE, RED
 
-__all__ = ["Plan"]
+__all__ = ["Recommendation"]
 
 WIDTH = 120
 USUAL = Candidate("all_reduce")
@@ -49,7 +49,7 @@ def hours(seconds: float) -> str:
     return number(seconds / 3600)
 
 
-def label(question: Question, one: Candidate, found: Estimate) -> str:
+def label(question: Question, one: Candidate, found: CandidateEstimate) -> str:
     """A candidate's method and settings."""
     words = [one.method.title + (f" every {one.steps} steps" if one.steps > 1 else "")]
     words += [f"{one.graph} graph"] * one.method.gossips + ["8 bits"] * one.int8
@@ -76,7 +76,7 @@ def setting(question: Question) -> str:
     )
 
 
-def first_answer(question: Question, estimates: Mapping[Candidate, Estimate]) -> str:
+def first_answer(question: Question, estimates: Mapping[Candidate, CandidateEstimate]) -> str:
     """What closed forms say."""
     cut = Counter(found.unfit for found in estimates.values() if found.unfit)
     best: dict[str, Candidate] = {}
@@ -95,7 +95,7 @@ def first_answer(question: Question, estimates: Mapping[Candidate, Estimate]) ->
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Plan:
+class Recommendation:
     """The answer of :func:`decentral.plan`; print it.
 
     Attributes:
@@ -111,7 +111,7 @@ class Plan:
     question: Question
     ranking: list[Finalist]
     dropped: list[Trial]
-    estimates: dict[Candidate, Estimate]
+    estimates: dict[Candidate, CandidateEstimate]
     what_if: dict[str, WhatIf]
     price: float | None
     folder: Path

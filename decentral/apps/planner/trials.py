@@ -17,7 +17,7 @@ import numpy as np
 
 from decentral.apps.planner.candidates import Candidate, estimate
 from decentral.apps.planner.question import NOISE, SMALL, Question
-from decentral.engine.plan import Plan
+from decentral.engine.batching import BatchPlan
 from decentral.engine.trace import Trace, merge
 from decentral.simulation.events import with_events
 from decentral.simulation.record import Record
@@ -112,7 +112,7 @@ def _spec(tables: dict, width: int, gradients: float, time_s: float, learning_ra
 class _Run(Simulation):
     """Its shapes do not depend on length, seeds or times, so that all runs of a method share what is compiled."""
 
-    def _capacities(self, plan: Plan) -> tuple[int, int]:
+    def _capacities(self, plan: BatchPlan) -> tuple[int, int]:
         return 256, 64
 
     def next_window(self) -> None:
@@ -137,25 +137,27 @@ def _decided(tables: dict[str, Any], seeds: range) -> tuple[Trace, Any, Any, Any
             constants=spec.constants_of(name),
         )  # fmt: skip
         (setup,) = with_events([setup])
-    return setup.trace, problem, setup.algorithms[0], setup.networks[0]
+    return setup.trace, problem, setup.algorithms[0], setup.environments[0]
 
 
 def _simulate(tables: dict[str, Any], rates: Sequence[float], seeds: range) -> tuple[np.ndarray, float]:
     """Losses ``(rates, seeds, records)``, never above that of the start, and the gradients of all workers per second."""
     losses, per_s, together = [], [], REPLICAS // len(rates)
     for first in range(0, len(seeds), together):
-        trace, problem, algorithm, network = _decided(tables, seeds[first : first + together])
+        trace, problem, algorithm, environment = _decided(tables, seeds[first : first + together])
         each = np.repeat(rates, together)
         each[0] *= 1 + 1e-6  # replicas that all have one rate would be another program
         algorithms, record = list(map(algorithm.with_learning_rate, each.tolist())), Record(RECORDS)
-        setup = replay_setup(merge([trace] * len(rates)), problem, algorithms, network=network, record=record)
+        setup = replay_setup(
+            merge([trace] * len(rates)), problem, algorithms, environment=environment, record=record
+        )
         run = _Run(setup, tolerant=True)
         while not run.done:
             run.step()
         losses.append(
             np.stack([metrics["loss"] for metrics in run.recorded], 1).reshape(len(rates), together, -1)
         )
-        per_s.append(trace.realised_rates()["gradient"] * trace.n_workers)
+        per_s.append(trace.realized_rates()["gradient"] * trace.n_workers)
     whole = np.concatenate(losses, 1)
     return np.fmin(whole, whole[..., :1]), float(np.mean(per_s))
 
@@ -218,7 +220,7 @@ def slowdown(question: Question, law: Law, trial: Trial, changes: dict[str, Any]
     other = question.but(**changes)
     there = dataclasses.replace(trial, pass_s=estimate(other, trial.candidate).pass_s, seconds=np.zeros(0))
     before, after = (
-        _decided(one.spec(asked, asked.stride), range(1))[0].realised_rates()
+        _decided(one.spec(asked, asked.stride), range(1))[0].realized_rates()
         for one, asked in ((trial, question), (there, other))
     )
     slower = max(before["gradient"] / after["gradient"], 1.0)

@@ -146,7 +146,9 @@ def _run(run: RunFolder) -> _Report:
         comparison = Comparison(results)
         tables = _tables(comparison, json.loads(comparison.table(format="json")))
         for result in results:
-            tables += [element("p", f"{result.name}: {unit.words}") for unit in next(iter(result.units), ())]
+            tables += [
+                element("p", f"{result.name}: {unit.words}") for unit in next(iter(result.optical_units), ())
+            ]
     none = "The events were not kept (record.trace = false), or the run ended before they were written."
     details = [folded(result.name, facts(how_it_ran(result))) for result in results]
     details += [*_tuning(run.tuning), folded("Spec", _text(run.spec_text)), _provenance(run.manifest)]

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral.analysis.activity import Intervals, utilisation, without_overlap
+from decentral.analysis.activity import Intervals, utilization, without_overlap
 from decentral.apps.report.page import numbers, packed
 from decentral.engine.trace import Trace
 from decentral.plotting.gantt import Lane, chart_of
@@ -47,7 +47,7 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     bins = int(np.clip(cells // (len(chart.lanes) * len(chart.names)), 64, MOST_BINS))
     timed = trace.duration_s is not None
     shares, peak = _shares(chart.lanes, len(chart.names), np.linspace(0, horizon_s, bins + 1), timed)
-    busy = utilisation(trace) if timed else None
+    busy = utilization(trace) if timed else None
     return {
         "seed": trace.replicas[0].seed,
         "replicas": replicas,

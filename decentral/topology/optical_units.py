@@ -47,7 +47,7 @@ def link_numbers(name: str, value: Any, *shapes: tuple[int, ...]) -> np.ndarray:
 
 
 @dataclasses.dataclass(frozen=True)
-class UnitNode:
+class OpticalUnitNode:
     """One optical unit, the workers it serves, and the link between it and them.
 
     The link carries one message at a time each way, first come first served; the unit serves one request at a time.
@@ -71,19 +71,22 @@ class UnitNode:
 
     def __post_init__(self) -> None:
         if not isinstance(self.device, str):
-            raise InvalidInput("topology.units.device", self.device, "the name of a known optical unit")
+            raise InvalidInput(
+                "topology.optical_units.device", self.device, "the name of a known optical unit"
+            )
         device, rate = optical_unit(self.device), self.bandwidth_bytes_per_s
-        serves = sorted(check_integer("topology.units.serves", worker, 0) for worker in self.serves)
+        serves = sorted(check_integer("topology.optical_units.serves", worker, 0) for worker in self.serves)
         if not serves or len(set(serves)) < len(serves):
             got = f"{self.name} serves {'a worker twice' if serves else 'nobody'}"
-            raise InvalidInput("topology.units", got, "workers that a unit serves, each once")
+            raise InvalidInput("topology.optical_units", got, "workers that a unit serves, each once")
         checked = {
             "name": str(self.name),
             "device": device.name,
             "serves": tuple(serves),
-            "latency_s": check_number("topology.units.latency_s", self.latency_s, 0, math.inf),
+            "latency_s": check_number("topology.optical_units.latency_s", self.latency_s, 0, math.inf),
             "bandwidth_bytes_per_s": check_rate(
-                "topology.units.bandwidth_bytes_per_s", device.link_bytes_per_s if rate is None else rate
+                "topology.optical_units.bandwidth_bytes_per_s",
+                device.link_bytes_per_s if rate is None else rate,
             ),
         }
         for field, value in checked.items():
@@ -95,16 +98,16 @@ class UnitNode:
         return optical_unit(self.device)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain data that JSON can hold; ``units_from`` reads it."""
+        """Plain data that JSON can hold; ``optical_units_from`` reads it."""
         return dataclasses.asdict(self) | {"serves": list(self.serves)}
 
 
-def units_from(given: Any, n: int) -> tuple[UnitNode, ...]:
+def optical_units_from(given: Any, n: int) -> tuple[OpticalUnitNode, ...]:
     """Units of n workers from what a user writes.
 
     Args:
-        given: None; :class:`UnitNode` objects; a table, or a list of tables, with ``device`` and, each if wanted, ``name``,
-            ``latency_s``, ``bandwidth_bytes_per_s`` and one of
+        given: None; :class:`OpticalUnitNode` objects; a table, or a list of tables, with ``device`` and, each if wanted,
+            ``name``, ``latency_s``, ``bandwidth_bytes_per_s`` and one of
 
             - ``serves``: a list of workers;
             - ``count``: so many units alike, the workers dealt out to them in blocks (1 unless said otherwise);
@@ -112,30 +115,32 @@ def units_from(given: Any, n: int) -> tuple[UnitNode, ...]:
         n: workers.
 
     Raises:
-        InvalidInput: as :class:`UnitNode`; unknown keys; a worker that is not there, or is served by two units; two units of
-            one name.
+        InvalidInput: as :class:`OpticalUnitNode`; unknown keys; a worker that is not there, or is served by two units; two
+            units of one name.
     """
-    given = [given] if isinstance(given, Mapping | UnitNode) else given or ()
-    units: list[UnitNode] = []
+    given = [given] if isinstance(given, Mapping | OpticalUnitNode) else given or ()
+    units: list[OpticalUnitNode] = []
     for one in [given] if isinstance(given, str) else given:
-        if isinstance(one, UnitNode):
+        if isinstance(one, OpticalUnitNode):
             units.append(one)
         elif isinstance(one, Mapping):
             table = {key: value for key, value in one.items() if value is not None}
-            units += function_of("topology.units", {"units": _several}, "units", table)(
-                n, len(units), **table
-            )
+            units += function_of(
+                "topology.optical_units", {"optical_units": _several}, "optical_units", table
+            )(n, len(units), **table)
         else:
-            raise InvalidInput("topology.units", one, "a table with device, count, latency_s, ...")
+            raise InvalidInput("topology.optical_units", one, "a table with device, count, latency_s, ...")
     if twice := [name for name, times in Counter(unit.name for unit in units).items() if times > 1]:
-        raise InvalidInput("topology.units", f"two units called {twice[0]}", "different names")
+        raise InvalidInput("topology.optical_units", f"two units called {twice[0]}", "different names")
     server: dict[int, str] = {}
     for name, worker in ((unit.name, worker) for unit in units for worker in unit.serves):
         if worker >= n:
-            raise InvalidInput("topology.units", f"{name} serves worker {worker}", f"workers 0 to {n - 1}")
+            raise InvalidInput(
+                "topology.optical_units", f"{name} serves worker {worker}", f"workers 0 to {n - 1}"
+            )
         if (other := server.setdefault(worker, name)) != name:
             got = f"worker {worker} is served by {other} and {name}"
-            raise InvalidInput("topology.units", got, "at most one unit for each worker")
+            raise InvalidInput("topology.optical_units", got, "at most one unit for each worker")
     return tuple(units)
 
 
@@ -150,29 +155,29 @@ def _several(
     workers_per_unit: int | None = None,
     latency_s: float = 0.0,
     bandwidth_bytes_per_s: float | None = None,
-) -> list[UnitNode]:
+) -> list[OpticalUnitNode]:
     """The units of one table; their numbers begin with ``first``."""
     if [serves, count, workers_per_unit].count(None) < 2:
-        raise InvalidInput("topology.units", "several", "one of serves, count and workers_per_unit")
+        raise InvalidInput("topology.optical_units", "several", "one of serves, count and workers_per_unit")
     if serves is not None:
         if isinstance(serves, str) or not isinstance(serves, Sequence):
-            raise InvalidInput("topology.units.serves", serves, "a list of workers")
+            raise InvalidInput("topology.optical_units.serves", serves, "a list of workers")
         blocks = [serves]
     elif workers_per_unit is not None:
-        size = check_integer("topology.units.workers_per_unit", workers_per_unit, 1)
+        size = check_integer("topology.optical_units.workers_per_unit", workers_per_unit, 1)
         blocks = [range(k, min(k + size, n)) for k in range(0, n, size)]
     else:
-        count = check_integer("topology.units.count", 1 if count is None else count, 1)
+        count = check_integer("topology.optical_units.count", 1 if count is None else count, 1)
         if count > n:
             got = f"{count} units for {n} workers"
-            raise InvalidInput("topology.units.count", got, "at most one unit for each worker")
+            raise InvalidInput("topology.optical_units.count", got, "at most one unit for each worker")
         blocks = [part.tolist() for part in np.array_split(np.arange(n), count)]
     if name is None:
         names = [f"unit {first + k}" for k in range(len(blocks))]
     else:
         names = [f"{name} {k}" for k in range(len(blocks))] if len(blocks) > 1 else [name]
     return [
-        UnitNode(name, device, tuple(block), latency_s, bandwidth_bytes_per_s)
+        OpticalUnitNode(name, device, tuple(block), latency_s, bandwidth_bytes_per_s)
         for name, block in zip(names, blocks, strict=True)
     ]
 
@@ -180,7 +185,7 @@ def _several(
 # -- as nodes of a graph -----------------------------------------------------------------------------------------------
 
 
-def with_units(graph: nx.Graph, units: Sequence[UnitNode]) -> nx.Graph:
+def with_units(graph: nx.Graph, units: Sequence[OpticalUnitNode]) -> nx.Graph:
     """A copy of a graph of workers with a node for each unit, which :func:`units_of_graph` takes out again."""
     whole, workers = graph.copy(), list(graph)
     for unit in units:
@@ -190,7 +195,7 @@ def with_units(graph: nx.Graph, units: Sequence[UnitNode]) -> nx.Graph:
     return whole
 
 
-def units_of_graph(graph: nx.Graph) -> tuple[nx.Graph, list[UnitNode]]:
+def units_of_graph(graph: nx.Graph) -> tuple[nx.Graph, list[OpticalUnitNode]]:
     """``(graph of the workers, units)``: nodes with the attribute ``optical`` are units, and no workers.
 
     Raises:
@@ -212,5 +217,5 @@ def units_of_graph(graph: nx.Graph) -> tuple[nx.Graph, list[UnitNode]]:
             raise InvalidInput("graph", got, "the same on all edges of a unit: it has one link")
         latency_s, rate = next(iter(links), (None, None))
         serves = tuple(number[worker] for worker in graph.adj[node])
-        units.append(UnitNode(str(node), device, serves, latency_s or 0.0, rate))
+        units.append(OpticalUnitNode(str(node), device, serves, latency_s or 0.0, rate))
     return workers, units

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.algorithms import METHODS, Algorithm
-from decentral.cost.cluster import Cluster
+from decentral.cost.algorithms import METHODS, Strategy
+from decentral.cost.cluster import Machine
 from decentral.cost.layout import Layout
 from decentral.cost.shards import held
 from decentral.cost.workload import Transformer, Workload
@@ -53,8 +53,8 @@ class Memory:
 def memory(
     model: Workload,
     layout: Layout,
-    cluster: Cluster,
-    algorithm: Algorithm,
+    cluster: Machine,
+    algorithm: Strategy,
     optimizer_bytes: float = OPTIMIZER_BYTES,
 ) -> Memory:
     """Bytes on the fullest device of one worker.

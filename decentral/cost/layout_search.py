@@ -9,19 +9,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.cost.algorithms import Algorithm
-from decentral.cost.cluster import Cluster
+from decentral.cost.algorithms import Strategy
+from decentral.cost.cluster import Machine
+from decentral.cost.estimation import NOTHING_ELSE, Conditions, Estimate, estimate
 from decentral.cost.kernels import Constants
 from decentral.cost.layout import Layout, legal
-from decentral.cost.projection import NOTHING_ELSE, Conditions, Projection, project
-from decentral.cost.step import CONSTANTS
+from decentral.cost.step_time import CONSTANTS
 from decentral.cost.workload import Transformer, Workload
 
 LONG = 16384
 """Tokens of a sequence from which context parallelism is tried."""
 
 
-class Candidate(NamedTuple):
+class LayoutCandidate(NamedTuple):
     """A legal configuration that fits into memory.
 
     Attributes:
@@ -30,7 +30,7 @@ class Candidate(NamedTuple):
         tokens_per_s: of all devices (samples, where there are no tokens).
         memory_bytes: of the fullest device.
         device_s: seconds of one device for a million tokens: what it costs, whatever the price.
-        mfu: as :attr:`Projection.mfu` counts.
+        mfu: as :attr:`Estimate.mfu` counts.
     """
 
     layout: Layout
@@ -44,13 +44,13 @@ class Candidate(NamedTuple):
 def search(
     model: Workload,
     layout: Layout,
-    cluster: Cluster,
-    algorithm: Algorithm,
+    cluster: Machine,
+    algorithm: Strategy,
     conditions: Conditions = NOTHING_ELSE,
     *,
     devices: Sequence[int] = (),
     constants: Constants = CONSTANTS,
-) -> list[Candidate]:
+) -> list[LayoutCandidate]:
     """Every legal configuration that fits, quickest first: those of the grid, and the layout itself.
 
     The grid: tp, cp (for sequences of 16,384 tokens and more), ep and micro-batches in powers of two, pp that divides the layers,
@@ -67,7 +67,7 @@ def search(
         devices: numbers of devices to try; none: the cluster's own.
         constants: what no data sheet says.
     """
-    found: list[Candidate] = []
+    found: list[LayoutCandidate] = []
     for count in devices or (int(cluster.devices),):
         machine = replace(cluster, devices=count)
         grid = _grid(model, layout, count, int(machine.node_size))
@@ -86,20 +86,23 @@ def search(
             if not keep.any():
                 continue
             tried = _take(tried, keep)
-            result = project(model, tried, machine, algorithm, conditions, constants)
+            result = estimate(model, tried, machine, algorithm, conditions, constants)
             found += _candidates(tried, result, count, keep.sum())
     own = np.asarray(layout.devices == cluster.devices) & legal(model, layout, cluster.devices)
     if own.ndim == 0 and own:  # arrays of layouts are the caller's own search
         found += _candidates(
-            layout, project(model, layout, cluster, algorithm, conditions, constants), int(cluster.devices), 1
+            layout,
+            estimate(model, layout, cluster, algorithm, conditions, constants),
+            int(cluster.devices),
+            1,
         )
     return sorted(found, key=lambda one: -one.tokens_per_s)
 
 
-def pareto(found: Iterable[Candidate]) -> list[Candidate]:
+def pareto(found: Iterable[LayoutCandidate]) -> list[LayoutCandidate]:
     """Those that no other beats in throughput, memory and cost at once, quickest first."""
     ordered = sorted(found, key=lambda one: (-one.tokens_per_s, one.device_s, one.memory_bytes))
-    kept: list[Candidate] = []
+    kept: list[LayoutCandidate] = []
     for one in ordered:
         if all(one.memory_bytes < other.memory_bytes or one.device_s < other.device_s for other in kept):
             kept.append(one)
@@ -157,7 +160,7 @@ def _take(layout: Layout, keep: np.ndarray) -> Layout:
     return replace(layout, **numbers)
 
 
-def _candidates(tried: Layout, result: Projection, count: int, size: int) -> list[Candidate]:
+def _candidates(tried: Layout, result: Estimate, count: int, size: int) -> list[LayoutCandidate]:
     per_s, used, mfu, fits = (
         np.broadcast_to(np.asarray(value), (size,))
         for value in (result.tokens_per_s, result.memory.total_bytes, result.mfu, result.memory.fits)
@@ -171,7 +174,7 @@ def _candidates(tried: Layout, result: Projection, count: int, size: int) -> lis
             if isinstance(value, np.ndarray) and value.shape == (size,)
         }
         found.append(
-            Candidate(
+            LayoutCandidate(
                 replace(tried, **numbers),
                 count,
                 float(per_s[index]),

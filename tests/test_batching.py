@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decentral.engine.batching import assign_slots, choose_widths, make_plan
 from decentral.engine.ops import EXCHANGE, GRADIENT, Op, Operand
-from decentral.engine.plan import assign_slots, choose_widths, make_plan
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
 

@@ -5,7 +5,7 @@ import pytest
 from scipy import stats
 
 from decentral.timing import PoissonClocks, Purpose, poisson_ticks, uniforms
-from decentral.timing.tapes import philox
+from decentral.timing.random_streams import philox
 
 
 @pytest.mark.parametrize(

@@ -9,16 +9,16 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.algorithms import METHODS, Algorithm, Exchange, between
-from decentral.cost.cluster import Cluster
-from decentral.cost.conventions import applicable, flops_per_token, utilisation
+from decentral.cost.algorithms import METHODS, Exchange, Strategy, between
+from decentral.cost.cluster import Machine
+from decentral.cost.conventions import applicable, flops_per_token, utilization
 from decentral.cost.energy import JOULES_PER_KWH, co2_kg, energy_j, load_power_w, money, power_w
-from decentral.cost.failures import checkpoint_s, data_stall, decentralised_goodput, synchronous_goodput
+from decentral.cost.failures import checkpoint_s, data_stall, decentralized_goodput, synchronous_goodput
 from decentral.cost.kernels import Constants
 from decentral.cost.layout import Layout
-from decentral.cost.memory import OPTIMIZER_BYTES, Memory, memory
+from decentral.cost.memory_usage import OPTIMIZER_BYTES, Memory, memory
 from decentral.cost.optical import RandomProjection, Rivals, feedback
-from decentral.cost.step import CONSTANTS, Step, step
+from decentral.cost.step_time import CONSTANTS, Step, step
 from decentral.cost.stragglers import Spread, cycle_time, expected_max, partners
 from decentral.cost.workload import Transformer, Workload
 from decentral.hardware import optical_unit
@@ -84,8 +84,8 @@ NOTHING_ELSE = Conditions()
 
 
 @dataclass(frozen=True)
-class Projection:
-    """What :func:`project` found; numbers, or arrays of the configurations' shape.
+class Estimate:
+    """What :func:`estimate` found; numbers, or arrays of the configurations' shape.
 
     Attributes:
         model: the workload.
@@ -101,8 +101,8 @@ class Projection:
 
     model: Workload
     layout: Layout
-    cluster: Cluster
-    algorithm: Algorithm
+    cluster: Machine
+    algorithm: Strategy
     conditions: Conditions
     step: Step
     exchange: Exchange
@@ -139,7 +139,7 @@ class Projection:
         flops = flops_per_token(
             self.model, convention, embedding=False, recomputed=self.layout.recompute == "full"
         )
-        return utilisation(self.tokens_per_s, flops, self.cluster.devices, self.cluster.peak_flops)
+        return utilization(self.tokens_per_s, flops, self.cluster.devices, self.cluster.peak_flops)
 
     def conventions(self) -> dict[str, Any]:
         """Convention -> MFU, of all that apply to the workload."""
@@ -212,15 +212,15 @@ class Projection:
         return {"scaleup": inside, "network": out * node}
 
 
-def project(
+def estimate(
     model: Workload,
     layout: Layout,
-    cluster: Cluster,
-    algorithm: Algorithm,
+    cluster: Machine,
+    algorithm: Strategy,
     conditions: Conditions = NOTHING_ELSE,
     constants: Constants = CONSTANTS,
-) -> Projection:
-    """Everything, from closed forms; legality is checked elsewhere (``layout.problems``, ``Algorithm.problems``).
+) -> Estimate:
+    """Everything, from closed forms; legality is checked elsewhere (``layout.problems``, ``Strategy.problems``).
 
     PETRA's stages never flush and reconstruct their inputs; DFA's stages go backward at once, when the error has been projected,
     and so idle only while a batch goes forward.
@@ -248,14 +248,14 @@ def project(
     with np.errstate(divide="ignore"):  # a job that never gets anywhere takes for ever
         parts["failures"] = (seconds + parts["data"]) * (1 / np.asarray(useful) - 1)
     used = memory(model, layout, cluster, algorithm, conditions.optimizer_bytes)
-    return Projection(model, layout, cluster, algorithm, conditions, alone, exchange, used, parts)
+    return Estimate(model, layout, cluster, algorithm, conditions, alone, exchange, used, parts)
 
 
 def feedback_s(
     model: Transformer,
     layout: Layout,
-    cluster: Cluster,
-    algorithm: Algorithm,
+    cluster: Machine,
+    algorithm: Strategy,
     constants: Constants = CONSTANTS,
 ) -> Any:
     """Seconds of a step in which DFA's error is projected: of every token, from the vocabulary to each layer of a stage.
@@ -275,7 +275,7 @@ def _fed_back(model: Transformer, layout: Layout) -> tuple[Any, Any]:
     return rows, np.maximum(np.asarray(model.layers, float) / layout.pp, 1.0)
 
 
-def feedback_task(one: Projection) -> tuple[RandomProjection, Rivals]:
+def feedback_task(one: Estimate) -> tuple[RandomProjection, Rivals]:
     """What DFA projects in a step on one device, before tensor parallelism shares it, and the hardware it may run on.
 
     Args:
@@ -289,7 +289,7 @@ def feedback_task(one: Projection) -> tuple[RandomProjection, Rivals]:
     return task, Rivals(optical_unit(one.algorithm.get("unit")), one.cluster, matrix="generated")
 
 
-def waiting(layout: Layout, algorithm: Algorithm, spread: Spread) -> Any:
+def waiting(layout: Layout, algorithm: Strategy, spread: Spread) -> Any:
     """Mean time of a step over that of a replica alone: waiting inside a worker, and for others as the algorithm does.
 
     Inside, every step lasts as long as its slowest replica. Between workers that meet every H steps, the sum of H counts. Where a
@@ -329,14 +329,14 @@ def _between(spread: Spread, waits: str, steps: float, workers: float) -> float:
 
 
 def goodput(
-    model: Workload, layout: Layout, cluster: Cluster, algorithm: Algorithm, conditions: Conditions
+    model: Workload, layout: Layout, cluster: Machine, algorithm: Strategy, conditions: Conditions
 ) -> Any:
     """Share of the time that does useful work: with a barrier any failure stops everybody, without its worker alone."""
     if conditions.device_mtbf_s is None:
         return 1.0
     island = layout.devices / layout.n_workers
     if METHODS[algorithm.kind].waits == "none" and algorithm.kind != "acco":  # its collective needs all
-        return decentralised_goodput(conditions.device_mtbf_s / island, conditions.restart_s)
+        return decentralized_goodput(conditions.device_mtbf_s / island, conditions.restart_s)
     saved_s = checkpoint_s(
         CHECKPOINT_BYTES * np.asarray(model.parameters, float),
         cluster.nodes,
@@ -357,7 +357,7 @@ HARDWARE_NUMBERS = (
 
 
 def sensitivity(
-    projection: Projection, change: float = 0.01, constants: Constants = CONSTANTS
+    baseline: Estimate, change: float = 0.01, constants: Constants = CONSTANTS
 ) -> dict[str, float]:
     """D log(step time) / d log(number), for each number of the hardware: -1 means twice as fast with twice of it.
 
@@ -366,16 +366,16 @@ def sensitivity(
     """
     found = {}
     for name in HARDWARE_NUMBERS:
-        value = getattr(projection.cluster, name)
+        value = getattr(baseline.cluster, name)
         if value is None or not np.all(np.isfinite(value)) or np.all(np.asarray(value) == 0):
             continue
         seconds = [
-            project(
-                projection.model,
-                projection.layout,
-                replace(projection.cluster, **{name: value * factor}),
-                projection.algorithm,
-                projection.conditions,
+            estimate(
+                baseline.model,
+                baseline.layout,
+                replace(baseline.cluster, **{name: value * factor}),
+                baseline.algorithm,
+                baseline.conditions,
                 constants,
             ).step_s
             for factor in (1 + change, 1 - change)

@@ -18,14 +18,14 @@ import pytest
 
 from decentral import sweep
 from decentral.errors import InvalidInput, RunFailed
-from decentral.runner.executors import Answer, carry_out, executor_from
+from decentral.runner.launchers import Answer, launcher_from, run_tasks
 
 HERE = Path(__file__).parent
 
 
 def answers(opened, task: str, *many: tuple) -> list[Answer]:
     """What a function of ``executor_tasks`` answers to each of some arguments."""
-    done = dict(carry_out(*opened, f"executor_tasks:{task}", dict(enumerate(many))))
+    done = dict(run_tasks(*opened, f"executor_tasks:{task}", dict(enumerate(many))))
     return [done[number] for number in range(len(many))]
 
 
@@ -36,13 +36,13 @@ def check_answers(opened) -> None:
 
 
 def test_in_this_process(tmp_path):
-    with executor_from("inline", tmp_path) as opened:
+    with launcher_from("inline", tmp_path) as opened:
         check_answers(opened)
 
 
 def test_in_processes_of_this_machine(tmp_path):
     """Fresh ones, with one thread each; what one has compiled is there for the others."""
-    with executor_from("spawn:2", tmp_path) as opened:
+    with launcher_from("spawn:2", tmp_path) as opened:
         check_answers(opened)
         process, *threads, cache = answers(opened, "settings", ())[0].value
         assert process != os.getpid()
@@ -65,20 +65,20 @@ def test_in_processes_of_this_machine(tmp_path):
     ],
 )
 def test_bad_names_are_refused(words, message, tmp_path):
-    with pytest.raises(InvalidInput, match=message), executor_from(words, tmp_path):
+    with pytest.raises(InvalidInput, match=message), launcher_from(words, tmp_path):
         pass
 
 
 def test_a_pool_that_forks_is_refused():
     pool = ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork"))
-    with pytest.raises(InvalidInput, match='get_context\\("spawn"\\)'), executor_from(pool, Path()):
+    with pytest.raises(InvalidInput, match='get_context\\("spawn"\\)'), launcher_from(pool, Path()):
         pass
 
 
 def test_leaving_by_an_exception_stops_what_is_under_way(tmp_path):
     def interrupted():
-        with executor_from("spawn:1", tmp_path) as (executor, _):
-            executor.submit(tasks.wait, str(tmp_path / "started"), 60)
+        with launcher_from("spawn:1", tmp_path) as (launcher, _):
+            launcher.submit(tasks.wait, str(tmp_path / "started"), 60)
             written(tmp_path / "started")
             raise KeyboardInterrupt
 
@@ -89,12 +89,12 @@ def test_leaving_by_an_exception_stops_what_is_under_way(tmp_path):
 
 SCRIPT = """
 from pathlib import Path
-from decentral.runner.executors import carry_out, executor_from
+from decentral.runner.launchers import run_tasks, launcher_from
 
 with open("runs", "a") as file:
     file.write("once ")
-with executor_from("spawn:1", Path("jobs")) as opened:
-    list(carry_out(*opened, "executor_tasks:wait", {0: ("started", 60)}))
+with launcher_from("spawn:1", Path("jobs")) as opened:
+    list(run_tasks(*opened, "executor_tasks:wait", {0: ("started", 60)}))
 """
 
 
@@ -154,7 +154,7 @@ def test_an_executor_that_takes_no_more(tmp_path):
             raise RuntimeError("closed for today")
 
     with pytest.raises(RunFailed, match=r"takes no more tasks \(closed for today\)"):
-        sweep(TINY, {RATE: [0.1, 0.2]}, out=tmp_path / "there", executor=Closed())
+        sweep(TINY, {RATE: [0.1, 0.2]}, out=tmp_path / "there", launcher=Closed())
 
 
 @pytest.mark.slow
@@ -180,10 +180,10 @@ def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
     ) as cluster:
         killer = threading.Thread(target=kill_a_worker_midway, daemon=True)
         killer.start()
-        found = sweep(TINY, axes, out=tmp_path / "dask", executor=f"dask:{cluster.scheduler_address}")
+        found = sweep(TINY, axes, out=tmp_path / "dask", launcher=f"dask:{cluster.scheduler_address}")
         killer.join()
         with distributed.Client(cluster, set_as_default=False) as client:  # an executor, too
-            more = sweep(TINY, {RATE: [0.1]}, out=tmp_path / "client", executor=client)
+            more = sweep(TINY, {RATE: [0.1]}, out=tmp_path / "client", launcher=client)
     assert 1 <= killed[0] < 8
     assert [run.status for run in (*found.runs, *more.runs)] == ["finished"] * 9
     assert sorted(path.name for path in runs.iterdir()) == sorted(run.id for run in found.runs)
@@ -195,10 +195,10 @@ def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
 
 @pytest.mark.slow
 def test_nobody_at_an_address(monkeypatch, tmp_path):
-    monkeypatch.setattr("decentral.runner.executors.ANSWER_S", 0.5)
+    monkeypatch.setattr("decentral.runner.launchers.ANSWER_S", 0.5)
     with (
         pytest.raises(InvalidInput, match="a scheduler that can be reached"),
-        executor_from("dask:tcp://127.0.0.1:9", tmp_path),
+        launcher_from("dask:tcp://127.0.0.1:9", tmp_path),
     ):
         pass
 
@@ -206,7 +206,7 @@ def test_nobody_at_an_address(monkeypatch, tmp_path):
 @pytest.mark.slow
 def test_jobs_of_submitit(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(HERE), str(HERE.parent)]))
-    with executor_from("submitit?cluster=local&jobs=2&timeout_min=5", tmp_path / "jobs") as opened:
+    with launcher_from("submitit?cluster=local&jobs=2&timeout_min=5", tmp_path / "jobs") as opened:
         check_answers(opened)
         assert answers(opened, "settings", ())[0].value[1:3] == ("1", 1)
         assert answers(opened, "die", ())[0].died

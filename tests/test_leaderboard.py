@@ -1,4 +1,4 @@
-"""The league: who takes part, what is run again, and what its table says."""
+"""The leaderboard: who takes part, what is run again, and what its table says."""
 
 import csv
 import subprocess
@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.apps.leaderboard.run import league
-from decentral.apps.leaderboard.table import League, Score
+from decentral.apps.leaderboard.run import leaderboard
+from decentral.apps.leaderboard.table import Leaderboard, Score
 
 SPEC = """
 name = "small"
@@ -21,7 +21,7 @@ stop = { kind = "time", time_s = 12.0 }
 record = { count = 2, trace = false }
 tune = { seeds = 1, algorithm.lr = [0.001, 0.5, 30.0] }
 algorithm = [{ kind = "sgd", protocol = "all_reduce" }]
-league.cluster = { equal = {}, slow = { cluster.speeds = [1.0, 0.2] } }
+leaderboard.cluster = { equal = {}, slow = { cluster.speeds = [1.0, 0.2] } }
 """
 OWN = """
 import decentral
@@ -41,18 +41,19 @@ def test_ones_own_method_adds_a_row_and_nothing_else_runs_again(tmp_path):
     folder = tmp_path / "runs" / "small"
 
     def command(*more):
-        words = [sys.executable, "-m", "decentral.cli", "league", "--spec", "small.toml", *more]
+        words = [sys.executable, "-m", "decentral.cli", "leaderboard", "--spec", "small.toml", *more]
         subprocess.run(words, cwd=tmp_path, check=True)
         rows = {
-            row["algorithm"]: row for row in csv.DictReader((folder / "league.csv").read_text().splitlines())
+            row["algorithm"]: row
+            for row in csv.DictReader((folder / "leaderboard.csv").read_text().splitlines())
         }
         return rows, {(path, path.stat().st_mtime_ns) for path in folder.glob("runs/*/tuning.json")}
 
-    (before, ran), (after, ran_now) = command("--executor", "inline"), command("--import", "my_method")
+    (before, ran), (after, ran_now) = command("--launcher", "inline"), command("--import", "my_method")
     assert (set(before), set(after)) == ({"sgd"}, {"sgd", "Mine"})
     assert ran < ran_now
     assert len(ran_now) == 4
-    assert (folder / "league.png").is_file()
+    assert (folder / "leaderboard.png").is_file()
     alone = decentral.run(tomllib.loads(spec), cluster={"speeds": [1.0, 0.2]}, out=tmp_path / "alone")
     assert float(after["sgd"]["slow"]) == pytest.approx(alone["sgd"].metrics["loss"][:, -1].mean())
 
@@ -65,7 +66,9 @@ def test_the_table_tells_the_best_the_edge_and_the_failed():
         "lucky": Score(best * [0.8, 1.2, 1.1], True),
         "always": Score(1.01 * best, False),
     }
-    found = League({name: {("wan",): one} for name, one in (scores | {"best": Score(best, False)}).items()})
+    found = Leaderboard(
+        {name: {("wan",): one} for name, one in (scores | {"best": Score(best, False)}).items()}
+    )
     assert [line.split() for line in found.table().splitlines()[1:5]] == [
         ["best", "1.0", "2.00*"], ["always", "2.0", "2.02"], ["lucky", "3.0", "2.17*!"], ["failed", "4.0", "failed"],
     ]  # fmt: skip
@@ -76,12 +79,12 @@ def test_the_table_tells_the_best_the_edge_and_the_failed():
     ("changes", "only", "words"),
     [
         ({}, ["slw"], "Did you mean 'slow'"),
-        ({"league": {"cluster": 3}}, [], "league.AXIS.SETTING"),
-        ({"league": {"cluster": {"odd": {"cluster": {"sped": 1}}}}}, [], "odd.*cluster.sped"),
+        ({"leaderboard": {"cluster": 3}}, [], "leaderboard.AXIS.SETTING"),
+        ({"leaderboard": {"cluster": {"odd": {"cluster": {"sped": 1}}}}}, [], "odd.*cluster.sped"),
     ],
 )
 def test_refused_before_anything_runs(changes, only, words, tmp_path, monkeypatch):
     monkeypatch.setattr("decentral.config.plugins._registered", {})  # what other tests left would take part
     with pytest.raises(decentral.InvalidInput, match=words):
-        league(tomllib.loads(SPEC) | changes, only=only, out=tmp_path / "out")
+        leaderboard(tomllib.loads(SPEC) | changes, only=only, out=tmp_path / "out")
     assert not (tmp_path / "out").exists()

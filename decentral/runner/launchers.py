@@ -52,7 +52,7 @@ ANSWER_S = 10
 """How long a scheduler may take to answer."""
 
 
-class Executor(Protocol):
+class Launcher(Protocol):
     """Somebody's own executor: a ``ProcessPoolExecutor`` that spawns, a Dask ``Client``, submitit's ``AutoExecutor``."""
 
     def submit(self, function: Callable, /, *arguments: Any) -> Any:
@@ -68,13 +68,13 @@ class Answer(NamedTuple):
     died: bool = False
 
 
-def carry_out(
-    executor: Executor, at_once: float, function: str, tasks: dict[Any, tuple]
+def run_tasks(
+    launcher: Launcher, at_once: float, function: str, tasks: dict[Any, tuple]
 ) -> Iterator[tuple[Any, Answer]]:
     """Have a function called with many arguments; a task whose process dies is tried again.
 
     Args:
-        executor: where.
+        launcher: where.
         at_once: tasks that it is given at a time.
         function: ``"module:name"``.
         tasks: key -> arguments. What is put in meanwhile is done as well.
@@ -92,7 +92,7 @@ def carry_out(
             while tasks and len(under_way) < at_once:
                 key = next(iter(tasks))
                 arguments = tasks.pop(key)
-                under_way[submit(executor, function, *arguments)] = key, arguments
+                under_way[submit(launcher, function, *arguments)] = key, arguments
             finished = [future for future in under_way if future.done()]
             for future in finished:
                 key, arguments = under_way.pop(future)
@@ -114,15 +114,15 @@ def carry_out(
                 future.cancel()
 
 
-def submit(executor: Executor, function: str, *arguments: Any) -> Any:
-    """The future of one task's :class:`Answer`; arguments and errors as of :func:`carry_out`."""
+def submit(launcher: Launcher, function: str, *arguments: Any) -> Any:
+    """The future of one task's :class:`Answer`; arguments and errors as of :func:`run_tasks`."""
     # Dask would give an old answer to what it has been asked before.
     caller = {"imports": modules(), "versions": _versions(), "id": uuid.uuid4().hex}
-    if not isinstance(executor, _Inline):
+    if not isinstance(launcher, _Inline):
         arguments = tuple(map(pack, arguments))
     try:
         with safe_path():
-            return executor.submit(perform, caller, function, *arguments)
+            return launcher.submit(perform, caller, function, *arguments)
     except KeyboardInterrupt:
         raise
     except Exception as error:
@@ -162,7 +162,7 @@ def _versions() -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def executor_from(given: str | Executor, folder: Path) -> Iterator[tuple[Executor, float]]:
+def launcher_from(given: str | Launcher, folder: Path) -> Iterator[tuple[Launcher, float]]:
     """An executor, and how many tasks it is to be given at a time.
 
     Args:
@@ -182,7 +182,7 @@ def executor_from(given: str | Executor, folder: Path) -> Iterator[tuple[Executo
         if forks or isinstance(given, ThreadPoolExecutor):
             advice = "JAX hangs in a process that was forked, and threads share it. "
             advice += 'ProcessPoolExecutor(4, mp_context=multiprocessing.get_context("spawn")) works.'
-            raise InvalidInput("executor", given, "processes that start afresh", advice)
+            raise InvalidInput("launcher", given, "processes that start afresh", advice)
         yield given, math.inf
         return
     name, _, options = given.partition("?")
@@ -200,7 +200,7 @@ def executor_from(given: str | Executor, folder: Path) -> Iterator[tuple[Executo
     elif name == "submitit" and isinstance(at_once := arguments.pop("jobs", 8), int) and at_once > 0:
         yield _submitit(arguments, folder), at_once
     else:
-        raise InvalidInput("executor", given, f"one like {FORMS}")
+        raise InvalidInput("launcher", given, f"one like {FORMS}")
 
 
 class _Inline:
@@ -272,7 +272,7 @@ def _dask(address: str) -> Iterator[Any]:
         client = distributed.Client(address, timeout=ANSWER_S, set_as_default=False)
     except (OSError, ValueError) as error:
         allowed = "a scheduler that can be reached"
-        raise InvalidInput("executor", f"dask:{address}", allowed, f"Dask says: {error}") from error
+        raise InvalidInput("launcher", f"dask:{address}", allowed, f"Dask says: {error}") from error
     with client:
         yield client
 
@@ -283,14 +283,14 @@ def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
     fresh = folder.absolute() / uuid.uuid4().hex
     python = f"{shlex.quote(sys.executable)} -P"  # SLURM may be configured not to export PYTHONSAFEPATH.
     try:
-        executor = submitit.AutoExecutor(
+        launcher = submitit.AutoExecutor(
             str(fresh), cluster=arguments.pop("cluster", None), slurm_python=python
         )
-        executor.update_parameters(**arguments)
+        launcher.update_parameters(**arguments)
     except (NameError, TypeError, ValueError, RuntimeError) as error:
         advice = f"submitit says: {error}"
-        raise InvalidInput("executor", f"submitit?{arguments}", "arguments of submitit", advice) from None
-    return executor
+        raise InvalidInput("launcher", f"submitit?{arguments}", "arguments of submitit", advice) from None
+    return launcher
 
 
 def _installed(package: str, what: str) -> Any:

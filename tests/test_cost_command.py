@@ -1,4 +1,4 @@
-"""`decentral project`: what is typed, what is printed, and what is said of input that cannot be."""
+"""`decentral cost`: what is typed, what is printed, and what is said of input that cannot be."""
 
 import json
 import re
@@ -9,10 +9,10 @@ import pytest
 from decentral import InvalidInput
 from decentral.cli.main import main
 from decentral.config.overrides import packaged
-from decentral.cost.config import CLUSTERS, load_plan
-from decentral.cost.report import WORDS, carry_out, data, text, why
+from decentral.cost.config import CLUSTERS, load_scenario
+from decentral.cost.report import WORDS, data, evaluate_scenario, text, why
 from decentral.hardware import device
-from decentral.plotting.cost import COLOURS
+from decentral.plotting.cost import COLORS
 from decentral.spec.build import measured_workload
 
 SMALL = {
@@ -28,23 +28,23 @@ def with_(**tables):
 
 def wrong(tables):
     with pytest.raises(InvalidInput) as caught:
-        carry_out(load_plan(tables, measure=measured_workload))
+        evaluate_scenario(load_scenario(tables, measure=measured_workload))
     return str(caught.value)
 
 
-@pytest.mark.parametrize("name", packaged("projections"))
+@pytest.mark.parametrize("name", packaged("cost_scenarios"))
 def test_packaged_projections_are_legal_and_say_where_the_time_goes(name):
-    done = carry_out(load_plan(name))
+    done = evaluate_scenario(load_scenario(name))
     said, numbers = text(done), data(done)
     json.dumps(numbers, allow_nan=False)
-    for one in done.projections:
+    for one in done.estimates:
         found = numbers["algorithms"][one.algorithm.label]
         assert sum(found["parts_s"].values()) == pytest.approx(found["step_s"])
         assert 0 < found["mfu"] < 0.8
         assert found["trust"]
-        assert set(found["parts_s"]) <= set(WORDS) == set(COLOURS)
+        assert set(found["parts_s"]) <= set(WORDS) == set(COLORS)
     best = numbers["best_attainable"]["mfu"]
-    assert best >= float(done.projections[0].mfu) * (1 - 1e-9), "no less than that of a synchronous row"
+    assert best >= float(done.estimates[0].mfu) * (1 - 1e-9), "no less than that of a synchronous row"
     for words in (name, "workers", "16 bits", "How sure:", "Best attainable MFU"):
         assert words in said, words
     assert len(said.splitlines()) < 60
@@ -52,9 +52,9 @@ def test_packaged_projections_are_legal_and_say_where_the_time_goes(name):
 
 
 def test_the_report_says_what_is_not_known_and_the_waterfall_ends_at_the_mfu(capsys):
-    assert main(["list", "projections"]) == 0
+    assert main(["list", "cost_scenarios"]) == 0
     assert "llama3_70b" in capsys.readouterr().out
-    assert main(["project", "llama3_70b", "--set", "parallelism.pp=2", "parallelism.dp=16"]) == 0
+    assert main(["cost", "llama3_70b", "--set", "parallelism.pp=2", "parallelism.dp=16"]) == 0
     said = capsys.readouterr().out
     for words in (
         "tp 8, pp 2, cp 1, dp 16", "MFU (6N+causal)", "80 % of measurements", "energy of the run", "6N+full",
@@ -62,14 +62,14 @@ def test_the_report_says_what_is_not_known_and_the_waterfall_ends_at_the_mfu(cap
     ):  # fmt: skip
         assert words in said, words
     assert re.search(r"80 % of measurements .* s +not known +not known +not known", said)
-    done = carry_out(load_plan(with_(stragglers={"kind": "lognormal", "cv": 0.1})))
+    done = evaluate_scenario(load_scenario(with_(stragglers={"kind": "lognormal", "cv": 0.1})))
     last = next(line for line in why(done).splitlines() if line.startswith("stragglers"))
-    assert last.endswith(f"{100 * float(done.projections[0].mfu):.1f} %")
+    assert last.endswith(f"{100 * float(done.estimates[0].mfu):.1f} %")
 
 
 def test_search_sensitivity_and_picture(tmp_path, capsys):
     plot = tmp_path / "bars.png"
-    command = ["project", "slow_network", "--search", "--sensitivity", "--set", "search.devices=[32,64]"]
+    command = ["cost", "slow_network", "--search", "--sensitivity", "--set", "search.devices=[32,64]"]
     assert main([*command, "--json", "--plot", str(plot)]) == 0
     numbers = json.loads(capsys.readouterr().out)
     assert numbers["search"]["legal"] > len(numbers["search"]["pareto"]) > 0
@@ -86,7 +86,7 @@ def test_questions_have_an_answer_each(capsys):
     """What eight bits buy, what a window changes, how much fits: each on one screen."""
 
     def answer(*words):
-        assert main(["project", *words]) == 0
+        assert main(["cost", *words]) == 0
         said = capsys.readouterr().out
         assert len(said.splitlines()) < 40
         return said
@@ -109,22 +109,22 @@ def test_questions_have_an_answer_each(capsys):
     full = "llama3_70b", "--set", "training.convention=6N+full"
     mfu = re.search(r"has an MFU of ([\d.]+ %)\. Of its time it loses most to: ", answer(*full, "--why"))[1]
     assert re.search(rf"MFU \(6N\+full\) +{mfu}", answer(*full))
-    assert main(["project", "plain", "--against", "model.layers=16", "--json"]) == 2
+    assert main(["cost", "plain", "--against", "model.layers=16", "--json"]) == 2
     assert "--against: got 'with --json'" in capsys.readouterr().err
     for key in ("model.name", "nothing", "model.moe.experts"):
-        assert main(["project", "llama3_70b", "--most", key]) == 2
+        assert main(["cost", "llama3_70b", "--most", key]) == 2
         assert "e.g. model.moe.experts" in capsys.readouterr().err
 
 
 def test_the_answers_to_questions_are_those_of_now(capsys):
     """docs/questions.md: each command, and the time of a step beside it."""
     page = (Path(__file__).parents[1] / "docs" / "questions.md").read_text()
-    found = re.findall(r"A step takes ([\d.]+) s\.\n\n```sh\ndecentral project (.+?)```", page, re.DOTALL)
+    found = re.findall(r"A step takes ([\d.]+) s\.\n\n```sh\ndecentral cost (.+?)```", page, re.DOTALL)
     answers = re.findall(r"^\| \[\d+\].*? \| (.*?) \|", page, re.MULTILINE)
     assert len(found) == len(answers) == 10
     for (seconds, command), answer in zip(found, answers, strict=True):
         words = command.replace("\\\n", " ").partition("--against")[0].split()
-        assert main(["project", *words, "--json"]) == 0
+        assert main(["cost", *words, "--json"]) == 0
         now = json.loads(capsys.readouterr().out)
         one, cluster = now["algorithms"]["ddp"], now["cluster"]
         assert one["step_s"] == pytest.approx(float(seconds), rel=0.005), command
@@ -150,7 +150,7 @@ def test_every_named_cluster_can_be_used_or_says_what_it_lacks(name):
         parallelism={"dp": devices, "global_batch": 64, "precision": precision},
     )
     if isinstance(CLUSTERS[name].get("inter_node_Gbps_per_node"), int | float):
-        assert load_plan(tables).cluster.name == name
+        assert load_scenario(tables).cluster.name == name
     else:
         assert "cluster.node_bytes_per_s: missing" in wrong(tables)
 
@@ -158,7 +158,7 @@ def test_every_named_cluster_can_be_used_or_says_what_it_lacks(name):
 def test_a_device_that_does_not_exist_yet():
     twice = {"name": "A200", "base": "A100-SXM4-80GB", "peaks": {"bf16": 624e12}}
     plain, double = (
-        carry_out(load_plan(with_(cluster=SMALL["cluster"] | {"device": device}))).projections[0]
+        evaluate_scenario(load_scenario(with_(cluster=SMALL["cluster"] | {"device": device}))).estimates[0]
         for device in ("A100-SXM4-80GB", twice)
     )
     assert float(double.cluster.ceiling_flops) == pytest.approx(2 * float(plain.cluster.ceiling_flops))
@@ -181,11 +181,11 @@ def test_a_device_that_does_not_exist_yet():
     ],
 )
 def test_workloads_without_tokens_are_priced(tables):
-    done = carry_out(load_plan(with_(**{"model": None} | tables), measure=measured_workload))
+    done = evaluate_scenario(load_scenario(with_(**{"model": None} | tables), measure=measured_workload))
     assert "samples/s" in text(done)
     assert "not validated" in text(done)
     if tables == {"problem": {"kind": "mlp"}}:
-        assert float(done.plan.model.parameters) == 64 * 32 + 32 + 32 * 10 + 10
+        assert float(done.scenario.model.parameters) == 64 * 32 + 32 + 32 * 10 + 10
 
 
 # -- what cannot be ------------------------------------------------------------------------------------------------------
@@ -257,7 +257,7 @@ def test_everything_wrong_is_said_at_once(tmp_path, capsys):
         '[parallelism]\ndp = 7\npp = 4\ntp = 2\nep = 4\nglobal_batch = 0\nprecision = "fp8"\n'
         '[prices]\nusd = 3\n[[algorithm]]\nkind = "dilocoo"\n'
     )
-    assert main(["project", str(file)]) == 2
+    assert main(["cost", str(file)]) == 2
     said = capsys.readouterr().err
     assert "Traceback" not in said
     for words in (
@@ -273,19 +273,19 @@ def test_one_node_needs_no_network(capsys, tmp_path):
         "[model]\nlayers = 8\nhidden = 512\nheads = 8\nffn = 2048\nvocab = 32000\nsequence = 1024\n"
         '[cluster]\ndevice = "A100-SXM4-80GB"\ndevices = 8\nnode_size = 8\n[parallelism]\ndp = 8\nglobal_batch = 8\n'
     )
-    assert main(["project", str(file), "--json"]) == 0
+    assert main(["cost", str(file), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["cluster"]["node_bytes_per_s"] is None
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["nothing.toml"], "one of the packaged projections"),
+        (["nothing.toml"], "one of the packaged cost_scenarios"),
         (["experiments/quickstart.toml"], "decentral run takes it"),
         (["slow_network", "--plot", "no/such/folder/x.png"], "--plot"),
         (["slow_network", "--plot", "x.xyz"], "--plot"),
     ],
 )
 def test_commands_that_are_refused(capsys, words, said):
-    assert main(["project", *words]) == 2
+    assert main(["cost", *words]) == 2
     assert said in capsys.readouterr().err

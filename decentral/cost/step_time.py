@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from decentral.cost import kernels, network
-from decentral.cost.cluster import MEMORY_FRACTION, Cluster
+from decentral.cost.cluster import MEMORY_FRACTION, Machine
 from decentral.cost.kernels import Constants, Work
 from decentral.cost.layout import Layout
 from decentral.cost.moe import all_to_all_bytes, imbalance, routing_shares, uniform_imbalance
@@ -75,7 +75,7 @@ def reduced_behind(window_s: Any, busy_s: Any, size: Any, interference: float) -
     return np.minimum(exposed, busy_s)
 
 
-def step(model: Workload, layout: Layout, cluster: Cluster, constants: Constants = CONSTANTS) -> Step:
+def step(model: Workload, layout: Layout, cluster: Machine, constants: Constants = CONSTANTS) -> Step:
     """Time of one step of one worker, from closed forms.
 
     The pipeline's stages wait for the slowest; FSDP gathers a layer while another is computed; gradients are reduced during the
@@ -203,13 +203,13 @@ def _waterfall(work: Work) -> dict[str, Any]:
         "shape": work.products_s - work.ceiling_s,
         "attention": work.attention_s,
         "memory-bound": work.moved_s,
-        "quantization": work.quantise_s,
+        "quantization": work.quantize_s,
         "launches": work.launch_s,
     }
 
 
 def _layer(
-    model: Transformer, layout: Layout, cluster: Cluster, constants: Constants, rows: Any
+    model: Transformer, layout: Layout, cluster: Machine, constants: Constants, rows: Any
 ) -> tuple[Work, Work, Any, Any]:
     """Of a mean layer and a micro-batch: work forward and backward, seconds that unequal experts add, seconds of attention."""
     forward, backward, waiting_s = Work(), Work(), np.zeros(())
@@ -226,7 +226,7 @@ def _layer(
                 each = kernels.linear(one, rows, layout.tp, cluster, constants, payload)
             if not layout.fused:  # casts are kernels of their own, too
                 more = constants.eager - 1
-                each = tuple(work + Work(quantise_s=more * work.quantise_s) for work in each)
+                each = tuple(work + Work(quantize_s=more * work.quantize_s) for work in each)
             forward, backward = forward + each[0] * share, backward + each[1] * share
             if sparse:
                 over = _load(model, layout, rows / layout.tp) - 1
@@ -258,7 +258,7 @@ def _skewed(experts: float, top_k: float, skew: float, ranks: float) -> float:
 
 
 def _context(
-    model: Transformer, layout: Layout, cluster: Cluster, constants: Constants, rows: Any, core_s: Any
+    model: Transformer, layout: Layout, cluster: Machine, constants: Constants, rows: Any, core_s: Any
 ) -> tuple[Any, Any, Any]:
     """Ring attention of a layer: seconds felt, bytes sent, share that leaves the node.
 
@@ -296,7 +296,7 @@ def _launches_s(model: Transformer, layout: Layout, constants: Constants) -> Any
 
 
 def _experts(
-    model: Transformer, layout: Layout, cluster: Cluster, constants: Constants, rows: Any
+    model: Transformer, layout: Layout, cluster: Machine, constants: Constants, rows: Any
 ) -> tuple[Any, Any, Any]:
     """Seconds, bytes and share that leaves the node of a mean layer's four exchanges: dispatch and combine, both ways.
 
@@ -332,7 +332,7 @@ def _experts(
 def _sharding(
     own: Held,
     layout: Layout,
-    cluster: Cluster,
+    cluster: Machine,
     constants: Constants,
     of_stage: Any,
     forward_s: Any,
@@ -357,7 +357,7 @@ def _sharding(
     return felt_s, 6 * moved, ends_s
 
 
-def _sends(layout: Layout, cluster: Cluster, size: Any) -> tuple[Any, Any, Any]:
+def _sends(layout: Layout, cluster: Machine, size: Any) -> tuple[Any, Any, Any]:
     """Activations between stages: seconds of all sends of a step, bytes, and share that leaves the node."""
     pp = np.asarray(layout.pp, float)
     stage = layout.devices / pp  # devices of a stage stand together
@@ -369,7 +369,7 @@ def _sends(layout: Layout, cluster: Cluster, size: Any) -> tuple[Any, Any, Any]:
 
 
 def _data_parallel(
-    own: Held, layout: Layout, cluster: Cluster, constants: Constants, per_node: Any, window_s: Any
+    own: Held, layout: Layout, cluster: Machine, constants: Constants, per_node: Any, window_s: Any
 ) -> tuple[Any, Any, Any]:
     """Gradients of a worker's replicas: seconds felt, seconds that links are busy, bytes sent."""
     if layout.sharding == "zero_3":
@@ -386,7 +386,7 @@ def _data_parallel(
     return felt_s, busy_s, sent
 
 
-def _samples(model: ResNet | Measured, layout: Layout, cluster: Cluster, constants: Constants) -> Step:
+def _samples(model: ResNet | Measured, layout: Layout, cluster: Machine, constants: Constants) -> Step:
     """A workload that only data parallelism cuts."""
     micro, m = np.asarray(layout.micro_batch, float), layout.micro_batches
     if isinstance(model, ResNet):

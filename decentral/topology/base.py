@@ -33,10 +33,16 @@ from decentral.topology.nodes import (
     links_of,
     read_graph,
     require_connected,
-    require_neighbours,
+    require_neighbors,
+)
+from decentral.topology.optical_units import (
+    LINK,
+    OpticalUnitNode,
+    optical_units_from,
+    units_of_graph,
+    with_units,
 )
 from decentral.topology.rates import RATES, edge_shares
-from decentral.topology.units import LINK, UnitNode, units_from, units_of_graph, with_units
 
 MAX_ARRAY_EDGES = 100_000_000
 
@@ -51,7 +57,7 @@ class Topology(Workers):
         edges: (E, 2) integers with i < j, in lexicographic order, none twice.
         edge_rates: (E,) float64, lambda_e: expected exchanges on each edge per unit time. An edge of rate 0
             stays in the list, is never used, and counts in no constant or matrix below.
-        units: optical units that serve workers; they are no workers, and count in no constant either.
+        optical_units: optical units that serve workers; they are no workers, and count in no constant either.
         labels: what the user calls worker 0, 1, ...; empty where that is 0, 1, ... Tables, charts and messages show them,
             and :meth:`in_order` takes values by label.
         links: latency and bandwidth between workers, a table as :class:`decentral.topology.RealNetwork` has it; None where
@@ -68,7 +74,7 @@ class Topology(Workers):
     n: int
     edges: np.ndarray
     edge_rates: np.ndarray
-    units: tuple[UnitNode, ...] = ()
+    optical_units: tuple[OpticalUnitNode, ...] = ()
     labels: tuple[Hashable, ...] = ()
     links: Mapping[str, Any] | None = None
     rates_are_optimal: bool = False
@@ -91,10 +97,8 @@ class Topology(Workers):
         require_connected("edge_rates", self.n, self.edges_in_use, advice, self.labels)
 
     def __repr__(self) -> str:
-        units = f", {len(self.units)} optical units" if self.units else ""
-        return (
-            f"<Topology {self.name}: {self.n} workers, {len(self.edges)} edges, rate {self.rate:.4g}{units}>"
-        )
+        optical_units = f", {len(self.optical_units)} optical units" if self.optical_units else ""
+        return f"<Topology {self.name}: {self.n} workers, {len(self.edges)} edges, rate {self.rate:.4g}{optical_units}>"
 
     @classmethod
     def from_graph(
@@ -104,7 +108,7 @@ class Topology(Workers):
         rate: float | None = None,
         *,
         rates: str | None = None,
-        units: object = None,
+        optical_units: object = None,
     ) -> Topology:
         """Any undirected networkx graph.
 
@@ -127,12 +131,13 @@ class Topology(Workers):
                 - "optimal": the least sqrt(chi_1 chi_2), to 2 % by a bound that comes with it (mostly 0.5 %) or with a
                   warning: :mod:`decentral.topology.rates`. A repeated edge counts once. Up to 512 workers and 20,000
                   edges, once per process: seconds at n = 64, minutes at 256.
-            units: optical units beside those in the graph, as :func:`decentral.topology.units.units_from` takes them.
+            optical_units: optical units beside those in the graph, as
+                :func:`decentral.topology.optical_units.optical_units_from` takes them.
 
         Raises:
             InvalidInput: not an undirected graph; no nodes; self loops; disconnected (components
                 are named); a multiplicity or rate that is not a positive finite number; unknown ``rates``; "optimal" for too
-                large a graph; units as in :func:`decentral.topology.units.units_from`.
+                large a graph; units as in :func:`decentral.topology.optical_units.optical_units_from`.
         """
         if not isinstance(graph, nx.Graph) or graph.is_directed():
             advice = "Exchanges go both ways; graph.to_undirected() forgets directions."
@@ -156,7 +161,7 @@ class Topology(Workers):
         shares = edge_shares(rates or "uniform", n, edges, shares)
         if n > 1:
             shares = shares * (total_rate / shares.sum())
-        served_by = (*serving, *units_from(units, n))
+        served_by = (*serving, *optical_units_from(optical_units, n))
         links = links_of(workers, ends)
         return cls(
             name or graph.name or "graph", n, edges, shares, served_by, labels, links, rates == "optimal"
@@ -225,7 +230,7 @@ class Topology(Workers):
         Raises:
             InvalidInput: a single worker, which has none of these constants.
         """
-        require_neighbours(self.n, "chi_1")
+        require_neighbors(self.n, "chi_1")
         if self._origin is not self:
             return self._origin.chi_1 * (self._origin.total_rate / self.total_rate)
         if self._complete and self._uniform:  # 5e7 edges at n = 10,000: no matrix
@@ -234,7 +239,7 @@ class Topology(Workers):
 
     @cached_property
     def _resistances(self) -> spectra.Resistances:
-        require_neighbours(self.n, "chi_2")
+        require_neighbors(self.n, "chi_2")
         if self._origin is not self:
             found, factor = self._origin._resistances, self._origin.total_rate / self.total_rate
             return found._replace(values=found.values * factor, largest=found.largest * factor)
@@ -302,7 +307,7 @@ class Topology(Workers):
     @cached_property
     def spectral_gap(self) -> float:
         """1 - max_{k >= 2} |lambda_k(W)| of the Metropolis matrix W (:meth:`metropolis`)."""
-        require_neighbours(self.n, "spectral gap")
+        require_neighbors(self.n, "spectral gap")
         if self._complete:
             return 1.0
         mixing = self.metropolis()
@@ -331,10 +336,12 @@ class Topology(Workers):
                     columns[key] = values.tolist()
         for (i, j), *values in zip(self.edges.tolist(), *columns.values(), strict=True):
             graph.add_edge(nodes[i], nodes[j], **dict(zip(columns, values, strict=True)))
-        return with_units(graph, self.units) if self.units else graph
+        return with_units(graph, self.optical_units) if self.optical_units else graph
 
     def summary(self) -> dict[str, Any]:
-        """All constants as a plain dict that JSON can hold; ``edges`` is their number; ``units``, ``labels`` where there are any.
+        """All constants as a plain dict that JSON can hold; ``edges`` is their number.
+
+        ``optical_units``, ``labels`` where there are any.
 
         ``chi_2_relative_error`` is ``chi_2_error``. What a single worker has not is None.
         """
@@ -364,7 +371,7 @@ def named(
     n: int,
     rate: float | None = None,
     rates: str = "uniform",
-    units: object = None,
+    optical_units: object = None,
     **arguments: object,
 ) -> Topology:
     """A topology by name: ``named("barbell", n=16, rates="optimal")``; see :meth:`Topology.from_graph` for rates and units.
@@ -375,16 +382,21 @@ def named(
         InvalidInput: an unknown name or argument (with the nearest allowed one), or what the graph's function
             and :meth:`Topology.from_graph` refuse.
     """
-    build = function_of("topology", TOPOLOGIES, kind, {"n": n} | arguments, also=("rates", "units"))
+    build = function_of("topology", TOPOLOGIES, kind, {"n": n} | arguments, also=("rates", "optical_units"))
     n = check_integer("topology.n", n, 1)
     if kind != "complete" or n == 1:
         graph = nx.empty_graph(1) if n == 1 else build(n, **arguments)
-        return Topology.from_graph(graph, kind, rate, rates=rates, units=units)
+        return Topology.from_graph(graph, kind, rate, rates=rates, optical_units=optical_units)
     # 5e7 edges at n = 10,000: 1.2 GB as arrays, 10 GB as a networkx graph
     check_choice("topology.rates", rates, RATES)  # all edges are alike whatever it is
     check_edge_count("complete", n, n * (n - 1) / 2, MAX_ARRAY_EDGES, bytes_per_edge=24)
     edges = np.stack(np.triu_indices(n, k=1), axis=1)
     each = 2 * _total_rate(n, rate) / n / (n - 1)
     return Topology(
-        kind, n, edges, np.full(len(edges), each), units_from(units, n), rates_are_optimal=rates == "optimal"
+        kind,
+        n,
+        edges,
+        np.full(len(edges), each),
+        optical_units_from(optical_units, n),
+        rates_are_optimal=rates == "optimal",
     )

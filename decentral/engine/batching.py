@@ -35,7 +35,7 @@ SAMPLED_EVENTS = 2**17
 
 
 @dataclass(frozen=True, eq=False)
-class Plan:
+class BatchPlan:
     """Rows of events.
 
     Attributes:
@@ -191,7 +191,7 @@ class Plan:
 
 
 class _Places(NamedTuple):
-    """Where a plan puts events; as in :class:`Plan`."""
+    """Where a plan puts events; as in :class:`BatchPlan`."""
 
     op: np.ndarray
     event: np.ndarray
@@ -200,7 +200,7 @@ class _Places(NamedTuple):
 
 
 class _Columns(NamedTuple):
-    """What is known of operands, ``(events, arity)`` or ``(rows, width, arity)``; as in :class:`Plan`."""
+    """What is known of operands, ``(events, arity)`` or ``(rows, width, arity)``; as in :class:`BatchPlan`."""
 
     operands: np.ndarray
     elapsed: np.ndarray
@@ -258,7 +258,7 @@ def make_plan(
     unit_s: float = 1.0,
     carry: Carry | None = None,
     devices: int = 1,
-) -> Plan:
+) -> BatchPlan:
     """Pack a trace into rows.
 
     Args:
@@ -309,7 +309,7 @@ def make_plan(
     group_event = np.full((sections.first[-1], len(trace.replicas)), -1, np.int64)
     group_event[sections.of_event[group], trace.replica_of_event[group]] = group
     event, row_start = _by_row(rows)
-    return Plan(
+    return BatchPlan(
         trace,
         chosen,
         event,
@@ -777,8 +777,8 @@ def _by_row(rows: _Rows) -> tuple[np.ndarray, np.ndarray]:
     return matrix.indices.astype(np.int64), matrix.indptr.astype(np.int64)
 
 
-class _Clocks(NamedTuple):
-    """How long ago and how often before; as of :class:`Plan`, in seconds."""
+class _EventClocks(NamedTuple):
+    """How long ago and how often before; as of :class:`BatchPlan`, in seconds."""
 
     elapsed_s: np.ndarray
     count: np.ndarray
@@ -786,7 +786,7 @@ class _Clocks(NamedTuple):
     last_write_s: np.ndarray
 
 
-def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carry) -> _Clocks:
+def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carry) -> _EventClocks:
     """What a plan says of times and counts; brings ``carry`` up to date."""
     shape, replicas, lasting = accesses.element.shape, len(trace.replicas), sum(lasting_banks(trace).values())
     group = np.flatnonzero(_is_group(trace))
@@ -796,7 +796,7 @@ def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carr
     server, replica = at_server[trace.op[group]], trace.replica_of_event[group]
     first = np.where(server, trace.n_workers * replicas + replica, trace.n_workers * replica)
     groups = np.stack([group, first, np.where(server, 1, trace.n_workers)], axis=1)
-    clocks = _Clocks(
+    clocks = _EventClocks(
         np.zeros(shape),
         np.zeros(shape, np.uint32),
         # In a window without group events there is one that is never looked at.
