@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.problem.stages import Stage, StagedProblem, Stages
+from decentral.problem.neural.stages import Stage, StagedProblem, Stages
 
 ENGINE = Path(__file__).parent / "data" / "petra_engine.npz"
 NAMES = ("stem", "r1", "r2", "d", "r3", "head")

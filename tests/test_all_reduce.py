@@ -16,7 +16,7 @@ from decentral.analysis.activity import utilization
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
 from decentral.protocol import Requirements, StopAtGradients, StopAtTime
-from decentral.protocol.all_reduce import AllReduce, shares
+from decentral.protocol.synchronous.all_reduce import AllReduce, shares
 from decentral.timing import Cluster, Faults, Links, TableLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, Normal
 from decentral.topology import named

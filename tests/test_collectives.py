@@ -9,7 +9,7 @@ import pytest
 import decentral
 from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, StopAtTime
 from decentral.protocol import Requirements
-from decentral.protocol.collectives import all_reduce_ns, step_ns
+from decentral.protocol.synchronous.collectives import all_reduce_ns, step_ns
 from decentral.timing import NodeLinks, Purpose, TableLinks
 from decentral.timing.random_streams import four_uniforms
 from decentral.timing.sharing import finish_times_ns

@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 from scipy.special import ndtri
 
-from decentral.cost import energy, failures, moe, scaling
-from decentral.cost.checks import check_numbers
+from decentral.cost import energy, failures, scaling
+from decentral.cost.step_time import moe
+from decentral.cost.step_time.checks import check_numbers
 from decentral.cost.stragglers import (
     KINDS,
     Spread,

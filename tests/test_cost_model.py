@@ -15,13 +15,14 @@ from published import convention_of, measurements, read
 
 import decentral
 from decentral import InvalidInput, cost, hardware, problem, topology
-from decentral.cost import kernels, network, trust
+from decentral.cost import trust
 from decentral.cost.algorithms import METHODS, Between, between
 from decentral.cost.config import MODELS, load_scenario
-from decentral.cost.layout import problems
-from decentral.cost.pipeline import bubble_s
-from decentral.cost.shards import Held
-from decentral.cost.step_time import Step, step
+from decentral.cost.step_time import kernels, network
+from decentral.cost.step_time.layout import problems
+from decentral.cost.step_time.model import Step, step
+from decentral.cost.step_time.pipeline import bubble_s
+from decentral.cost.step_time.shards import Held
 
 pytestmark = pytest.mark.slow
 

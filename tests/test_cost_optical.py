@@ -7,10 +7,10 @@ import pytest
 
 from decentral import InvalidInput
 from decentral.cost import optical as cost
-from decentral.cost.cluster import of_device
 from decentral.cost.config import _storage
-from decentral.cost.kernels import Constants, product
 from decentral.cost.optical import OpticalHost, RandomProjection, Rivals
+from decentral.cost.step_time.cluster import of_device
+from decentral.cost.step_time.kernels import Constants, product
 from decentral.hardware import (
     CPUS,
     HARDWARE,

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from decentral import InvalidInput
 from decentral.analysis import pipeline as says
 from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
-from decentral.cost.pipeline import bubble_s, dfa_times
+from decentral.cost.step_time.pipeline import bubble_s, dfa_times
 from decentral.engine.batching import make_plan
 from decentral.engine.ops import StageShape, feedback_ops, pipeline_ops
 from decentral.engine.trace import Trace, merge

@@ -17,9 +17,10 @@ from decentral import Optimizer, coordinate_check
 from decentral.errors import InvalidInput
 from decentral.plotting import plot_coordinate_check
 from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure
-from decentral.problem import Role, from_loss, from_stages, layers, mlp, transformer
-from decentral.problem.networks import fully_connected, linear
-from decentral.problem.parametrization import multipliers_of
+from decentral.problem import Role, from_loss, from_stages, mlp, transformer
+from decentral.problem.neural import layers
+from decentral.problem.neural.networks import fully_connected, linear
+from decentral.problem.neural.parametrization import multipliers_of
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,8 @@ from decentral import A2CiD2, Gossip, Record
 from decentral.engine.trace import merge
 from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback
-from decentral.problem import PROBLEMS, from_loss, gradient_noise, heterogeneity, layers, stack_shards
+from decentral.problem import PROBLEMS, from_loss, gradient_noise, heterogeneity, stack_shards
+from decentral.problem.neural import layers
 from decentral.problem.sampling import batch_rows, shuffled
 from decentral.runner.run import run
 

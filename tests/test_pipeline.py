@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from decentral import InvalidInput
 from decentral.analysis import pipeline as says
 from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
-from decentral.cost.pipeline import bubble_s
+from decentral.cost.step_time.pipeline import bubble_s
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure

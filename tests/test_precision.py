@@ -13,7 +13,7 @@ from jax.flatten_util import ravel_pytree
 
 from decentral.errors import InvalidInput
 from decentral.problem import PROBLEMS
-from decentral.problem.precision import PRECISIONS, fp8_tensor, mxfp8, product
+from decentral.problem.neural.precision import PRECISIONS, fp8_tensor, mxfp8, product
 from decentral.runner.run import run
 from decentral.spec.spec import load_spec
 

@@ -41,7 +41,7 @@ from decentral.protocol import (
     StopAtGradients,
     StopAtTime,
 )
-from decentral.protocol.rounds import Rounds
+from decentral.protocol.synchronous.rounds import Rounds
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.topology import SCHEDULES, Schedule, Topology, named, named_directed

@@ -12,10 +12,10 @@ from decentral.analysis.activity import bytes_per_link, utilization
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
 from decentral.protocol import Requirements, StopAtGradients, StopAtTime
-from decentral.protocol.all_reduce import AllReduce
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.rendezvous import Rendezvous
 from decentral.protocol.server import Server
+from decentral.protocol.synchronous.all_reduce import AllReduce
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.topology import named

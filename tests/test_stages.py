@@ -29,8 +29,8 @@ from decentral.problem import (
     transformer,
 )
 from decentral.problem.finite_sum import AT_ONCE
-from decentral.problem.layers import cross_entropy
-from decentral.problem.networks import residual_block
+from decentral.problem.neural.layers import cross_entropy
+from decentral.problem.neural.networks import residual_block
 from decentral.problem.sampling import batch_rows
 
 pytestmark = pytest.mark.slow

@@ -33,9 +33,9 @@ from decentral.protocol import (
     StopAtGradients,
     StopAtTime,
     cluster_protocol,
-    synchronous,
 )
 from decentral.protocol.service import Service
+from decentral.protocol.synchronous import base as synchronous
 from decentral.runner.resume import resume
 from decentral.runner.run import run
 from decentral.simulation.memory import check_memory

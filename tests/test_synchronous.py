@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from decentral.engine.trace import joined
-from decentral.protocol import AllReduce, Overlapped, Requirements, Rounds, StopAtTime, synchronous
+from decentral.protocol import AllReduce, Overlapped, Requirements, Rounds, StopAtTime
+from decentral.protocol.synchronous import base as synchronous
 from decentral.timing import Cluster, Faults
 from decentral.timing.compute import Constant, Exponential, Markov
 from decentral.topology import named

@@ -27,16 +27,16 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from decentral.cost import network
 from decentral.cost.algorithms import Between, Strategy, between
-from decentral.cost.cluster import CEILING_FRACTION, Machine, of_device
-from decentral.cost.conventions import flops_per_token
-from decentral.cost.kernels import Constants
-from decentral.cost.layout import Layout
-from decentral.cost.moe import all_to_all_bytes
-from decentral.cost.shards import Held
-from decentral.cost.step_time import CONSTANTS, Step, step
-from decentral.cost.workload import LatentAttention, MoE, ResNet, Transformer
+from decentral.cost.step_time import network
+from decentral.cost.step_time.cluster import CEILING_FRACTION, Machine, of_device
+from decentral.cost.step_time.conventions import flops_per_token
+from decentral.cost.step_time.kernels import Constants
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.model import CONSTANTS, Step, step
+from decentral.cost.step_time.moe import all_to_all_bytes
+from decentral.cost.step_time.shards import Held
+from decentral.cost.step_time.workload import LatentAttention, MoE, ResNet, Transformer
 from decentral.errors import InvalidInput, suggest
 from decentral.hardware import DEVICES, Device
 

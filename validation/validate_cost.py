@@ -19,8 +19,8 @@ import scipy  # loads its parts when they are first used
 from published import REGIMES, Measurement, measurements, read
 
 from decentral.cost.algorithms import METHODS
-from decentral.cost.kernels import PRIORS, Constants
-from decentral.cost.step_time import CONSTANTS, step
+from decentral.cost.step_time.kernels import PRIORS, Constants
+from decentral.cost.step_time.model import CONSTANTS, step
 from decentral.cost.trust import MEASURED_BY, gossip, known_errors, trust
 
 SCALE = 0.08
@@ -305,7 +305,7 @@ def _constants_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
         "",
         "Two are fitted to dense training in 16 bits on A100, H100 and their kin, and one, the host's time to launch a kernel",
         "where it waits for the counts of tokens, to mixtures of experts. They pay for leaving what was expected of them. The",
-        "others are physical, with their sources in `decentral/cost/kernels.py`, `cluster.py` and `network.py`.",
+        "others are physical, with their sources in `decentral/cost/step_time/kernels.py`, `cluster.py` and `network.py`.",
         "In gossip only communication is predicted: compute is taken from the one-peer bars on A100 of Wang et al.",
         "(`SMALL`; these bars are no predictions, the all-reduce and ring bars are) and from",
         "BAGUA's Async rows.",

@@ -23,7 +23,7 @@ from decentral.engine.arrays import unwrap_keys
 from decentral.errors import InvalidInput, check_choice, suggest
 from decentral.learned.meta_parameters import SHIPPED, MetaParameters, load_meta_parameters
 from decentral.learned.optimizer import learned
-from decentral.problem.parametrization import PARAMETRIZATIONS, check_mup, multipliers_of
+from decentral.problem.neural.parametrization import PARAMETRIZATIONS, check_mup, multipliers_of
 
 DECAYS = ("all", "matrices")
 """What weight decay acts on: every array, or those of two and more axes, which leaves out biases and norms."""
@@ -206,7 +206,7 @@ class Optimizer(_Recipe):
               remains: only these words are ours.
             - ``schedule``: a :class:`LearningRateSchedule`, or its table: multiplies the learning rate.
             - ``parametrization``: "mup": every update is multiplied with its tensor's factor, on a problem whose model is in
-              µP (see ``decentral.problem.parametrization``), so that the learning rate transfers between widths; without
+              µP (see ``decentral.problem.neural.parametrization``), so that the learning rate transfers between widths; without
               weight decay, for "sgd" and for optimizers whose updates do not grow with the gradient; by default "standard".
 
     Raises:

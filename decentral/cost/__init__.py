@@ -11,16 +11,16 @@ Example::
 """
 
 from decentral.cost.algorithms import METHODS, Strategy
-from decentral.cost.cluster import Machine, of_device
-from decentral.cost.conventions import CONVENTIONS, flops_per_token
 from decentral.cost.estimation import Conditions, Estimate, estimate, sensitivity
-from decentral.cost.kernels import Constants
-from decentral.cost.layout import Layout
 from decentral.cost.layout_search import LayoutCandidate, pareto, search
 from decentral.cost.memory_usage import Memory, memory
-from decentral.cost.step_time import Step, step
+from decentral.cost.step_time.cluster import Machine, of_device
+from decentral.cost.step_time.conventions import CONVENTIONS, flops_per_token
+from decentral.cost.step_time.kernels import Constants
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.model import Step, step
+from decentral.cost.step_time.workload import LatentAttention, Measured, MoE, ResNet, Transformer
 from decentral.cost.stragglers import Spread
-from decentral.cost.workload import LatentAttention, Measured, MoE, ResNet, Transformer
 
 __all__ = [
     "CONVENTIONS",

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.cost import network
-from decentral.cost.cluster import MEMORY_FRACTION, Machine
-from decentral.cost.kernels import Constants
-from decentral.cost.layout import Layout
-from decentral.cost.step_time import CONSTANTS, Step, overlapped, reduced_behind
+from decentral.cost.step_time import network
+from decentral.cost.step_time.cluster import MEMORY_FRACTION, Machine
+from decentral.cost.step_time.kernels import Constants
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.model import CONSTANTS, Step, overlapped, reduced_behind
 from decentral.errors import suggest
 from decentral.hardware import OPTICAL_UNITS
 

@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 
 from decentral.cost.algorithms import METHODS, Strategy
-from decentral.cost.cluster import of_device
 from decentral.cost.config import layout_from, model_from
 from decentral.cost.estimation import Estimate, estimate
-from decentral.cost.layout import Layout, problems
 from decentral.cost.layout_search import search
 from decentral.cost.simulated_cluster import CostModelCluster
-from decentral.cost.workload import Workload
+from decentral.cost.step_time.cluster import of_device
+from decentral.cost.step_time.layout import Layout, problems
+from decentral.cost.step_time.workload import Workload
 from decentral.errors import InvalidInput, InvalidInputs, check_choice, check_integer, check_number
 from decentral.hardware import device
 from decentral.timing.cluster import links_of_network

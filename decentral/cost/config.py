@@ -21,13 +21,13 @@ from decentral.config import schema as grammar
 from decentral.config.overrides import read_tables
 from decentral.config.schema import AtLeastOne, Count, NotNegative, Positive, Share
 from decentral.cost.algorithms import METHODS, Strategy
-from decentral.cost.cluster import Machine, of_device
-from decentral.cost.conventions import CONVENTIONS, applicable
 from decentral.cost.estimation import Conditions, Estimate, estimate
-from decentral.cost.layout import Layout, problems
+from decentral.cost.step_time.cluster import Machine, of_device
+from decentral.cost.step_time.conventions import CONVENTIONS, applicable
+from decentral.cost.step_time.layout import Layout, problems
+from decentral.cost.step_time.workload import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
 from decentral.cost.stragglers import Spread
 from decentral.cost.trust import Trust, trust_of
-from decentral.cost.workload import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
 from decentral.errors import InvalidInput, InvalidInputs, attempt, check_choice, check_number, suggest
 from decentral.hardware import HARDWARE, Device, device, storage
 

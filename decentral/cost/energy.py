@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.checks import check_numbers
+from decentral.cost.step_time.checks import check_numbers
 from decentral.errors import InvalidInput
 from decentral.hardware import Device
 

@@ -10,17 +10,17 @@ from typing import Any
 import numpy as np
 
 from decentral.cost.algorithms import METHODS, Exchange, Strategy, between
-from decentral.cost.cluster import Machine
-from decentral.cost.conventions import applicable, flops_per_token, utilization
 from decentral.cost.energy import JOULES_PER_KWH, co2_kg, energy_j, load_power_w, money, power_w
 from decentral.cost.failures import checkpoint_s, data_stall, decentralized_goodput, synchronous_goodput
-from decentral.cost.kernels import Constants
-from decentral.cost.layout import Layout
 from decentral.cost.memory_usage import OPTIMIZER_BYTES, Memory, memory
 from decentral.cost.optical import RandomProjection, Rivals, feedback
-from decentral.cost.step_time import CONSTANTS, Step, step
+from decentral.cost.step_time.cluster import Machine
+from decentral.cost.step_time.conventions import applicable, flops_per_token, utilization
+from decentral.cost.step_time.kernels import Constants
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.model import CONSTANTS, Step, step
+from decentral.cost.step_time.workload import Transformer, Workload
 from decentral.cost.stragglers import Spread, cycle_time, expected_max, partners
-from decentral.cost.workload import Transformer, Workload
 from decentral.hardware import optical_unit
 
 WAITING_WORKERS = 64

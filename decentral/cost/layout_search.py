@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.cost.algorithms import Strategy
-from decentral.cost.cluster import Machine
 from decentral.cost.estimation import NOTHING_ELSE, Conditions, Estimate, estimate
-from decentral.cost.kernels import Constants
-from decentral.cost.layout import Layout, legal
-from decentral.cost.step_time import CONSTANTS
-from decentral.cost.workload import Transformer, Workload
+from decentral.cost.step_time.cluster import Machine
+from decentral.cost.step_time.kernels import Constants
+from decentral.cost.step_time.layout import Layout, legal
+from decentral.cost.step_time.model import CONSTANTS
+from decentral.cost.step_time.workload import Transformer, Workload
 
 LONG = 16384
 """Tokens of a sequence from which context parallelism is tried."""

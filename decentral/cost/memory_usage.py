@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from decentral.cost.algorithms import METHODS, Strategy
-from decentral.cost.cluster import Machine
-from decentral.cost.layout import Layout
-from decentral.cost.shards import held
-from decentral.cost.workload import Transformer, Workload
+from decentral.cost.step_time.cluster import Machine
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.shards import held
+from decentral.cost.step_time.workload import Transformer, Workload
 
 RESERVED_BYTES = 2e9
 """CUDA context, NCCL's buffers and what the allocator cannot use (recalled, order of magnitude)."""

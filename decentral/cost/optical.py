@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.checks import check_numbers
-from decentral.cost.cluster import MEMORY_FRACTION, Machine
 from decentral.cost.energy import power_w
-from decentral.cost.kernels import Constants, product
+from decentral.cost.step_time.checks import check_numbers
+from decentral.cost.step_time.cluster import MEMORY_FRACTION, Machine
+from decentral.cost.step_time.kernels import Constants, product
 from decentral.errors import InvalidInput, suggest
 from decentral.hardware import OpticalDevice
 
@@ -292,7 +292,8 @@ def optical(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
 def dense(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
     """On GPUs, as a product with a matrix of 16-bit numbers, in the quicker of two kernels, and one launch.
 
-    A large batch is a matrix product (``decentral.cost.kernels.product``), bound by arithmetic. That model cuts the result into
+    A large batch is a matrix product (``decentral.cost.step_time.kernels.product``), bound by arithmetic. That model cuts
+    the result into
     tiles, of which few vectors fill none; they are multiplied by a kernel that streams the matrix, bound by memory, or by fp32
     arithmetic (derived). It reaches 0.8 of the memory's bandwidth here; 0.47 was measured for single vectors on V100 (read,
     opu-kernel-experiments), which moves crossovers of single vectors down by a factor of 1.3.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from decentral.cost.checks import check_numbers
+from decentral.cost.step_time.checks import check_numbers
 from decentral.errors import check_flag, check_integer
 
 NUMBER_BYTES = 4

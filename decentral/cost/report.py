@@ -10,12 +10,12 @@ import numpy as np
 
 from decentral.cost.algorithms import METHODS, Strategy
 from decentral.cost.config import Scenario
-from decentral.cost.conventions import flops_per_token
 from decentral.cost.estimation import Estimate, feedback_task, sensitivity
 from decentral.cost.layout_search import LayoutCandidate, pareto, search
 from decentral.cost.optical import verdict
 from decentral.cost.scaling import LAWS
-from decentral.cost.workload import Transformer
+from decentral.cost.step_time.conventions import flops_per_token
+from decentral.cost.step_time.workload import Transformer
 from decentral.errors import InvalidInput
 
 WORDS = {

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.checks import check_numbers
+from decentral.cost.step_time.checks import check_numbers
 
 PF_DAY = 8.64e19
 """FLOP of a day at 1e15 FLOP/s."""

@@ -13,7 +13,7 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
-from decentral.cost.checks import check_numbers
+from decentral.cost.step_time.checks import check_numbers
 from decentral.errors import InvalidInput, check_choice, check_integer, check_number
 
 KINDS: dict[str, dict[str, tuple[float, float, bool]]] = {

@@ -16,8 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from decentral.cost.cluster import of_device
 from decentral.cost.optical import RandomProjection, Rivals, verdict
+from decentral.cost.step_time.cluster import of_device
 from decentral.errors import InvalidInput, check_integer, check_number
 from decentral.hardware import device, optical_unit
 from decentral.optical.camera import Camera

@@ -10,13 +10,13 @@ from decentral.problem.drifting import Drifting, drifting
 from decentral.problem.finite_sum import FiniteSum, from_loss
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity
-from decentral.problem.networks import cnn, mlp, moe, revnet, transformer
-from decentral.problem.other_networks import coordinates, gcn, recommender
-from decentral.problem.parametrization import Role
+from decentral.problem.neural.networks import cnn, mlp, moe, revnet, transformer
+from decentral.problem.neural.other_networks import coordinates, gcn, recommender
+from decentral.problem.neural.parametrization import Role
+from decentral.problem.neural.stages import Stage, StagedProblem, Stages, from_stages, residual
 from decentral.problem.partitions import partition
 from decentral.problem.proxies import proxy
 from decentral.problem.quadratics import Quadratic, quadratic
-from decentral.problem.stages import Stage, StagedProblem, Stages, from_stages, residual
 from decentral.problem.synthetic import least_squares, logistic
 
 PROBLEMS: dict[str, Callable[..., Problem]] = {

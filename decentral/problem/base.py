@@ -39,8 +39,9 @@ class Problem(abc.ABC):
         held_out: test samples, a pytree whose leading axis counts samples, or None.
         initial_per_worker: True when each worker draws its own starting point, False when all start from the same.
         workers_per_model: workers that hold one model between them: 1, or as many as it has stages, in a pipeline.
-        roles: a pytree of ``decentral.problem.parametrization.Role``, one for each tensor, where the model is in µP; or None.
-        stages: the model as a chain of stages (``decentral.problem.stages.Stages``), or None.
+        roles: a pytree of ``decentral.problem.neural.parametrization.Role``, one for each tensor, where the model is in µP;
+            or None.
+        stages: the model as a chain of stages (``decentral.problem.neural.stages.Stages``), or None.
     """
 
     name: str

@@ -14,8 +14,8 @@ import numpy as np
 from decentral.errors import InvalidInput, check_choice, check_integer, check_number
 from decentral.problem.base import WEIGHTS, Problem, PyTree, pad, take
 from decentral.problem.checks import check_dtype
+from decentral.problem.neural.parametrization import Role
 from decentral.problem.optimum import LARGEST, minimum
-from decentral.problem.parametrization import Role
 from decentral.problem.sampling import SAMPLINGS, batch_rows
 
 AT_ONCE = 256
@@ -281,7 +281,8 @@ def from_loss(
         scores: (params, sample) -> {name: score}, to measure several things, or others; ``accuracy`` is added to them.
         is_deep: a sample's activations take more room than the sample: many are then looked at some at a time, the models of
             single workers recorded one after the other, and on the held-out samples only where there are some.
-        roles: where your model is in µP: a pytree like ``params`` with a ``decentral.problem.parametrization.Role`` for each
+        roles: where your model is in µP: a pytree like ``params`` with a ``decentral.problem.neural.parametrization.Role``
+            for each
             array, so that optimizers with parametrization "mup" know what to multiply updates with.
         activations: (params, sample) -> {layer: its outputs before any nonlinearity}, for coordinate checks.
         mu: strong convexity of all f_i, if known (0: convex). It declares the loss convex: the optimum is then found.

@@ -15,8 +15,8 @@ from decentral.errors import InvalidInput, check_number
 from decentral.problem.base import PyTree, starting_point
 from decentral.problem.checks import check_dtype
 from decentral.problem.finite_sum import FiniteSum, data_fields, named_scores, present
-from decentral.problem.layers import accuracy as share_right
-from decentral.problem.layers import cross_entropy
+from decentral.problem.neural.layers import accuracy as share_right
+from decentral.problem.neural.layers import cross_entropy
 
 Arrays = np.ndarray | list[np.ndarray]
 

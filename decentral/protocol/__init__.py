@@ -1,6 +1,5 @@
 """Processes that turn a topology and its timing into a trace. No JAX here."""
 
-from decentral.protocol.all_reduce import AllReduce
 from decentral.protocol.base import (
     COMMUNICATION_PATTERNS,
     STOPS,
@@ -15,14 +14,15 @@ from decentral.protocol.context import Context, Message, Timer
 from decentral.protocol.federated import Federated
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.node import Node, NodeProtocol
-from decentral.protocol.overlapped import Overlapped, rounds_of_counts
 from decentral.protocol.pipeline import Pipeline
 from decentral.protocol.poisson import Poisson
 from decentral.protocol.recorded import Recorded
 from decentral.protocol.rendezvous import Rendezvous
-from decentral.protocol.rounds import Rounds
 from decentral.protocol.server import Server
 from decentral.protocol.spanning_tree import SpanningTree
+from decentral.protocol.synchronous.all_reduce import AllReduce
+from decentral.protocol.synchronous.overlapped import Overlapped, rounds_of_counts
+from decentral.protocol.synchronous.rounds import Rounds
 
 PROTOCOLS = {
     "poisson": Poisson,

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from decentral.cost.pipeline import dfa_times
+from decentral.cost.step_time.pipeline import dfa_times
 from decentral.engine.ops import Op, StageShape, feedback_ops, pipeline_ops
 from decentral.errors import InvalidInput, check_choice, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
@@ -197,7 +197,7 @@ class Pipeline(NodeProtocol):
 
         Where two streams do not wait for each other it is the least of one by the longest pass and a window by a batch's
         way up and down; a flush takes a batch's way and the longest pass for each further batch. Of ``dfa``
-        :func:`decentral.cost.pipeline.dfa_times` says it.
+        :func:`decentral.cost.step_time.pipeline.dfa_times` says it.
         """
         forward, backward, turn = self._charged(requirements)
         if self._dfa:

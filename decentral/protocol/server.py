@@ -12,10 +12,10 @@ import numpy as np
 from decentral.engine.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, Op
 from decentral.errors import InvalidInput, Needs, RunFailed, check_integer
 from decentral.protocol.base import Environment
-from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.simulator import Simulator
+from decentral.protocol.synchronous.collectives import ONE_COPY
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.links import TableLinks
 from decentral.timing.transport import LinkTable

@@ -16,9 +16,9 @@ import scipy  # loads its parts when they are first used
 from decentral.engine.ops import HOP, STEP, WORK, Op
 from decentral.errors import InvalidInput, Needs, check_flag, check_integer
 from decentral.protocol.base import Environment, Requirements
-from decentral.protocol.collectives import ONE_COPY
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
+from decentral.protocol.synchronous.collectives import ONE_COPY
 from decentral.timing import Cluster
 from decentral.timing.bounds import batch_times, link_seconds
 from decentral.timing.transport import Link, LinkTable

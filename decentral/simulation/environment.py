@@ -9,9 +9,9 @@ import dataclasses
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.optimizer import as_optimizer
-from decentral.cost.cluster import MEMORY_FRACTION
 from decentral.cost.optimizers import OptimizerCost
 from decentral.cost.simulated_cluster import CostModelCluster
+from decentral.cost.step_time.cluster import MEMORY_FRACTION
 from decentral.errors import InvalidInput
 from decentral.hardware import device
 from decentral.optical.feedback import as_feedback

@@ -14,7 +14,7 @@ import numpy as np
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.optimizer import as_optimizer
-from decentral.cost.workload import Measured, Workload
+from decentral.cost.step_time.workload import Measured, Workload
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, InvalidInputs, attempt
 from decentral.problem import Problem

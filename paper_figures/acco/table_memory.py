@@ -3,10 +3,10 @@
 import numpy as np
 
 from decentral.cost.algorithms import Strategy
-from decentral.cost.cluster import of_device
-from decentral.cost.layout import Layout
 from decentral.cost.memory_usage import memory
-from decentral.cost.workload import Measured
+from decentral.cost.step_time.cluster import of_device
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.workload import Measured
 from decentral.hardware import device
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, BROWN, GREY, INK, ORANGE, PURPLE, SKY

@@ -9,8 +9,8 @@ from itertools import product
 
 import numpy as np
 
-from decentral.cost.cluster import of_device
 from decentral.cost.optical import RandomProjection, Rivals, crossover, dense, feedback, hadamard, optical
+from decentral.cost.step_time.cluster import of_device
 from decentral.hardware import device, optical_unit
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE

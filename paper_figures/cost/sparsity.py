@@ -13,15 +13,15 @@ import numpy as np
 from scipy.special import betainc
 
 from decentral.analysis.statistics import mean_interval
-from decentral.cost import kernels
 from decentral.cost.algorithms import Strategy
-from decentral.cost.cluster import of_device
 from decentral.cost.estimation import estimate
-from decentral.cost.layout import Layout
-from decentral.cost.moe import routing_shares
-from decentral.cost.step_time import CONSTANTS
+from decentral.cost.step_time import kernels
+from decentral.cost.step_time.cluster import of_device
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.model import CONSTANTS
+from decentral.cost.step_time.moe import routing_shares
+from decentral.cost.step_time.workload import MoE, Transformer
 from decentral.cost.trust import trust
-from decentral.cost.workload import MoE, Transformer
 from decentral.hardware import DEVICES
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREEN, GREY, INK, KHAKI, ORANGE, PURPLE, SKY

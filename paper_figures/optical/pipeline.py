@@ -9,7 +9,7 @@ import numpy as np
 
 from decentral.analysis.activity import activity, throughput
 from decentral.analysis.pipeline import batch_ends_s
-from decentral.cost.pipeline import bubble_s, dfa_times
+from decentral.cost.step_time.pipeline import bubble_s, dfa_times
 from decentral.hardware import optical_unit
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, GREY, INK, PURPLE, RED
@@ -168,7 +168,7 @@ def draw(runs):
 def claims(runs):
     targets = "targets (event-simulated with an independent implementation)"
     hand = "targets: k F / 2 f, skipping one pass against the frames of a token"
-    own = "closed form of decentral.cost.pipeline"
+    own = "closed form of decentral.cost.step_time.pipeline"
     checked = Claims("Optical", source=targets, tag="derived", tier="exact")
     every = [(p, m) for p in STAGES for m in MICRO_BATCHES]
     for words, schedule, right in (

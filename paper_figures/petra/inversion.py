@@ -9,7 +9,7 @@ import numpy as np
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED
 from decentral.problem import residual
-from decentral.problem.layers import dense, layers
+from decentral.problem.neural.layers import dense, layers
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, series, ticks
 

@@ -35,11 +35,11 @@ from decentral.engine.ops import (
 )
 from decentral.errors import RunFailed
 from decentral.protocol import Environment, Node, NodeProtocol
-from decentral.protocol.collectives import Collective
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
-from decentral.protocol.mixing import Mixing, random_pairs
 from decentral.protocol.node import GRADIENT_OPS
+from decentral.protocol.synchronous.collectives import Collective
+from decentral.protocol.synchronous.mixing import Mixing, random_pairs
 from decentral.timing.transport import LinkTable
 
 

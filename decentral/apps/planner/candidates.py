@@ -16,7 +16,7 @@ from decentral.algorithm import ALGORITHMS
 from decentral.apps.planner.question import Question
 from decentral.cost.cluster_config import TooLarge
 from decentral.errors import InvalidInput, check_choice, check_integer
-from decentral.protocol.collectives import all_reduce_ns
+from decentral.protocol.synchronous.collectives import all_reduce_ns
 from decentral.simulation.shapes import bytes_per_parameter
 from decentral.timing.sharing import NO_RESOURCE
 from decentral.timing.transport import LinkTable

@@ -15,7 +15,7 @@ from decentral.config.overrides import overridden
 from decentral.cost.cluster_config import TooLarge, devices_of, worker_counts
 from decentral.cost.config import COUNTS, amount, model_from
 from decentral.cost.simulated_cluster import CostModelCluster
-from decentral.cost.workload import Transformer
+from decentral.cost.step_time.workload import Transformer
 from decentral.errors import InvalidInput, check_integer
 from decentral.spec.registry import REGISTRIES
 from decentral.timing.cluster import cluster_from

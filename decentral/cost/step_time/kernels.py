@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.cluster import MEMORY_FRACTION, Machine
-from decentral.cost.layout import Layout
-from decentral.cost.moe import TILE
-from decentral.cost.workload import MatrixProduct, ResNet, Transformer
+from decentral.cost.step_time.cluster import MEMORY_FRACTION, Machine
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.moe import TILE
+from decentral.cost.step_time.workload import MatrixProduct, ResNet, Transformer
 
 KERNELS, SPARSE_KERNELS = 16, 24
 """Of a layer, forward, where they are fused, and what routing adds; backward twice as many (assumed)."""

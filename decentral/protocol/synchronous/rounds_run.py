@@ -1,4 +1,4 @@
-"""The simulation of :class:`~decentral.protocol.rounds.Rounds`: local steps, then a synchronization, round after round."""
+"""The simulation of :class:`~decentral.Rounds`: local steps, then a synchronization, round after round."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from decentral.engine.ops import (
     Op,
 )
 from decentral.protocol.base import Environment
-from decentral.protocol.collectives import Collective, exposed_ns
-from decentral.protocol.mixing import RandomPairMixing, ScheduledMixing, mask_of, shuffled
-from decentral.protocol.round_log import COMPUTE, CRASH, RECOVERY
-from decentral.protocol.synchronous import NEVER, SynchronousRun, barrier
+from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier
+from decentral.protocol.synchronous.collectives import Collective, exposed_ns
+from decentral.protocol.synchronous.mixing import RandomPairMixing, ScheduledMixing, mask_of, shuffled
+from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.timing import Purpose
 from decentral.topology import Schedule, neighbors
 
 if TYPE_CHECKING:
-    from decentral.protocol.rounds import Rounds
+    from decentral.protocol.synchronous.rounds import Rounds
 
 
 def _ops(protocol: Rounds, environment: Environment, pattern: str) -> tuple[Op, ...]:
@@ -50,7 +50,7 @@ def _ops(protocol: Rounds, environment: Environment, pattern: str) -> tuple[Op, 
 
 
 class RoundsRun(SynchronousRun):
-    """One run of :class:`~decentral.protocol.rounds.Rounds`.
+    """One run of :class:`~decentral.protocol.synchronous.rounds.Rounds`.
 
     Args:
         protocol: The settings.

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 from decentral.errors import InvalidInput, check_choice, check_flag, check_integer, check_number
 from decentral.problem.base import PyTree
 from decentral.problem.data import DataSet, labelled, markov
-from decentral.problem.layers import (
+from decentral.problem.neural.layers import (
     Layer,
     attended,
     attention_scores,
@@ -35,9 +35,9 @@ from decentral.problem.layers import (
     neutral,
     one_hot,
 )
-from decentral.problem.parametrization import PARAMETRIZATIONS, Role
-from decentral.problem.precision import product
-from decentral.problem.stages import Stage, StagedProblem, from_stages, models_of, residual
+from decentral.problem.neural.parametrization import PARAMETRIZATIONS, Role
+from decentral.problem.neural.precision import product
+from decentral.problem.neural.stages import Stage, StagedProblem, from_stages, models_of, residual
 
 
 @dataclasses.dataclass(frozen=True)
@@ -415,9 +415,9 @@ def mlp(
         batch_size: samples per gradient; None: full gradients. Pipelines and direct feedback alignment need one.
         sampling: "replacement": the samples of a batch are drawn with replacement; "shuffle": each worker goes through
             its samples epoch by epoch, each time in a new random order; see ``decentral.problem.sampling``.
-        initialization: one of ``decentral.problem.layers.INITIALIZATIONS``; "pytorch" is PyTorch's default.
+        initialization: one of ``decentral.problem.neural.layers.INITIALIZATIONS``; "pytorch" is PyTorch's default.
         precision: "float32": nothing is rounded; "bfloat16", "mxfp8" or "fp8_tensor": the operands of the hidden layers'
-            products are, see ``decentral.problem.precision``.
+            products are, see ``decentral.problem.neural.precision``.
         parametrization: "standard", or "mup": so that hyper-parameters transfer between widths; give the optimizer the same.
         initial: "common": all workers start at the same draw; "per_worker": each at its own.
         seed: drives the split and the partition (the starting point is drawn from the run's seed).

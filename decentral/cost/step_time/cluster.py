@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.layout import PAYLOAD_BYTES
+from decentral.cost.step_time.layout import PAYLOAD_BYTES
 from decentral.errors import InvalidInput
 from decentral.hardware import Device
 

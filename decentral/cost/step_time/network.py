@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.cluster import Machine
+from decentral.cost.step_time.cluster import Machine
 from decentral.hardware import HARDWARE
 
 _TUNING = HARDWARE["links"]["nccl_tuning_constants"]

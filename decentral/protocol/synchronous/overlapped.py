@@ -15,7 +15,8 @@ from decentral.engine.trace import Replica, Trace
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer
 from decentral.protocol.base import Environment, Stop, StopAtGradients
 from decentral.protocol.cluster_protocol import ClusterProtocol, Pieces
-from decentral.protocol.collectives import (
+from decentral.protocol.synchronous.base import NEVER, StartedGradients, SynchronousRun, barrier
+from decentral.protocol.synchronous.collectives import (
     COLLECTIVES,
     LINKS_TIME,
     MEAN_LINKS,
@@ -23,7 +24,6 @@ from decentral.protocol.collectives import (
     Collective,
     check_times,
 )
-from decentral.protocol.synchronous import NEVER, StartedGradients, SynchronousRun, barrier
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,8 @@ class Overlapped(ClusterProtocol):
     *Faults.* A worker that crashes before a collective starts is left out, and the others stop waiting for it. Its gradients
     that no collective has carried yet are lost, but they have consumed draws of its random stream. After it recovers, it
     joins at the next ``load``. If all workers crash, the first ones to recover compute one group at the parameters that were
-    loaded last. Lost messages are retransmitted (see :class:`~decentral.protocol.collectives.Collective`), and a collective
+    loaded last. Lost messages are retransmitted (see :class:`~decentral.protocol.synchronous.collectives.Collective`), and
+    a collective
     across a partition waits until the partition ends.
 
     Args:

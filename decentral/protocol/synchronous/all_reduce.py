@@ -23,7 +23,8 @@ from decentral.errors import (
 )
 from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.cluster_protocol import ClusterProtocol
-from decentral.protocol.collectives import (
+from decentral.protocol.synchronous.base import SynchronousRun, barrier, count_started
+from decentral.protocol.synchronous.collectives import (
     COLLECTIVES,
     LINKS_TIME,
     MEAN_LINKS,
@@ -32,7 +33,6 @@ from decentral.protocol.collectives import (
     check_times,
     exposed_ns,
 )
-from decentral.protocol.synchronous import SynchronousRun, barrier, count_started
 from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
 
@@ -71,7 +71,8 @@ class AllReduce(ClusterProtocol):
     compute times. A sharded optimizer (ZeRO-1) has the same timing, because a reduce-scatter and an all-gather are the two
     halves of an all-reduce; ``optimizer_s`` is then the time for one shard. The topology only supplies the number of workers.
 
-    The options cover the usual baselines for :class:`~decentral.protocol.overlapped.Overlapped`. ``overlap`` models DDP as
+    The options cover the usual baselines for :class:`~decentral.protocol.synchronous.overlapped.Overlapped`. ``overlap``
+    models DDP as
     it is used in practice, ``accumulate`` matches the larger batch of the overlapped protocol, and ``batches="speed"`` lets
     fast workers contribute more gradients, as they do there.
 
@@ -79,7 +80,8 @@ class AllReduce(ClusterProtocol):
     starts is left out, and the others stop waiting for it. Its gradients are lost, but they have consumed draws of its random
     stream. The step takes the mean of the remaining gradients. If all workers are down, the next round begins when the first
     one recovers. A recovered worker has no state to restore. Lost messages are retransmitted (see
-    :class:`~decentral.protocol.collectives.Collective`), and an all-reduce across a partition waits until the partition ends.
+    :class:`~decentral.protocol.synchronous.collectives.Collective`), and an all-reduce across a partition waits until the
+    partition ends.
 
     Args:
         first: Number of workers that a step waits for, or None for all (m-synchronous SGD, backup workers). The slower
@@ -303,7 +305,7 @@ def _wait_for_quorum(
     """Wait until ``quorum`` workers have finished and are still up. Ties go to the lower rank.
 
     Returns:
-        The time and a mask of these workers, as from :func:`~decentral.protocol.synchronous.barrier`, or None if crashes
+        The time and a mask of these workers, as from :func:`~decentral.protocol.synchronous.base.barrier`, or None if crashes
         prevent the quorum.
     """
     order = finish_ns.argsort(kind="stable")

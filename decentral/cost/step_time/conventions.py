@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.cost.workload import Transformer, Workload
+from decentral.cost.step_time.workload import Transformer, Workload
 from decentral.errors import InvalidInput, check_choice
 
 

@@ -18,7 +18,7 @@ from decentral.engine.trace import Trace
 from decentral.errors import RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.round_log import CRASH, RECOVERY, RoundLog
+from decentral.protocol.synchronous.round_log import CRASH, RECOVERY, RoundLog
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS, check_surprise, duration_ns
 from decentral.timing.faults import Faults, Partitions

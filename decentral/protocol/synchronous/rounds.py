@@ -26,8 +26,8 @@ from decentral.errors import (
 )
 from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.cluster_protocol import ClusterProtocol
-from decentral.protocol.collectives import COLLECTIVES, MEAN_LINKS
-from decentral.protocol.rounds_run import RoundsRun
+from decentral.protocol.synchronous.collectives import COLLECTIVES, MEAN_LINKS
+from decentral.protocol.synchronous.rounds_run import RoundsRun
 from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
@@ -60,7 +60,8 @@ class Rounds(ClusterProtocol):
     *Timing.* A round ends when its last gradient has finished and then its last message has arrived. In a ``mix`` or an
     ``exchange``, all messages start at once and share links and NICs max-min fairly (see
     :class:`~decentral.timing.LinkModel`). The duration of an ``average`` is given by
-    :class:`~decentral.protocol.collectives.Collective`. It overlaps with the round's gradients if the algorithm sends the
+    :class:`~decentral.protocol.synchronous.collectives.Collective`. It overlaps with the round's gradients if the algorithm
+    sends the
     messages of the previous round (``Requirements.sent_before``).
 
     An algorithm may request several mixing steps per round (``Requirements.mixings``), as MSDA and ADOM+ do. They run one after

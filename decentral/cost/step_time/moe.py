@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.checks import check_numbers
+from decentral.cost.step_time.checks import check_numbers
 from decentral.errors import InvalidInput, check_integer, check_number
 
 TILE = 128

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.cost.layout import Layout
-from decentral.cost.workload import Transformer, Workload
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.workload import Transformer, Workload
 
 
 class Held(NamedTuple):

@@ -12,14 +12,14 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost import kernels, network
-from decentral.cost.cluster import MEMORY_FRACTION, Machine
-from decentral.cost.kernels import Constants, Work
-from decentral.cost.layout import Layout
-from decentral.cost.moe import all_to_all_bytes, imbalance, routing_shares, uniform_imbalance
-from decentral.cost.pipeline import bubble_s
-from decentral.cost.shards import Held, held
-from decentral.cost.workload import Measured, ResNet, Transformer, Workload
+from decentral.cost.step_time import kernels, network
+from decentral.cost.step_time.cluster import MEMORY_FRACTION, Machine
+from decentral.cost.step_time.kernels import Constants, Work
+from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.moe import all_to_all_bytes, imbalance, routing_shares, uniform_imbalance
+from decentral.cost.step_time.pipeline import bubble_s
+from decentral.cost.step_time.shards import Held, held
+from decentral.cost.step_time.workload import Measured, ResNet, Transformer, Workload
 
 UPDATE_BYTES = 30
 """Of one parameter through main memory in a step of Adam: three float32 numbers read and written, a gradient of 2 bytes, and 2

@@ -9,9 +9,9 @@ import numpy as np
 
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.errors import InvalidInput
-from decentral.protocol.collectives import step_ns
-from decentral.protocol.round_log import RoundLog
-from decentral.protocol.synchronous import NEVER, SynchronousRun
+from decentral.protocol.synchronous.base import NEVER, SynchronousRun
+from decentral.protocol.synchronous.collectives import step_ns
+from decentral.protocol.synchronous.round_log import RoundLog
 from decentral.timing import Cluster, Purpose
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.random_streams import uniform_runs

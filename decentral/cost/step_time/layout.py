@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.pipeline import SCHEDULES
-from decentral.cost.workload import Transformer, Workload
+from decentral.cost.step_time.pipeline import SCHEDULES
+from decentral.cost.step_time.workload import Transformer, Workload
 
 SHARDINGS = ("none", "zero_1", "zero_2", "zero_3")
 RECOMPUTES = ("none", "selective", "full")
@@ -37,7 +37,7 @@ class Layout:
         global_batch: sequences (or samples) of a step of all replicas.
         micro_batch: of one pass on one replica.
         virtual: stages of a device, where the schedule is interleaved.
-        schedule: a key of ``decentral.cost.pipeline.SCHEDULES``.
+        schedule: a key of ``decentral.cost.step_time.pipeline.SCHEDULES``.
         sharding: what the replicas of a worker share: "zero_1" the optimizer, "zero_2" gradients too, "zero_3" (FSDP)
             parameters too. With several workers "zero_3" is HSDP.
         recompute: activations that the backward pass computes again: none, attention's scores ("selective"), all.

@@ -17,9 +17,9 @@ from decentral.errors import check_choice, check_integer
 from decentral.problem.base import PyTree
 from decentral.problem.checks import random_generator
 from decentral.problem.data import DataSet, Pair
-from decentral.problem.layers import dense, one_hot
-from decentral.problem.networks import Chain, fully_connected, linear, network
-from decentral.problem.stages import Stage
+from decentral.problem.neural.layers import dense, one_hot
+from decentral.problem.neural.networks import Chain, fully_connected, linear, network
+from decentral.problem.neural.stages import Stage
 
 GRAPHS = ("karate", "blocks")
 

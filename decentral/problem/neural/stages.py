@@ -18,7 +18,7 @@ from decentral.errors import InvalidInput, check_choice, check_flag, check_integ
 from decentral.problem.base import PyTree
 from decentral.problem.checks import check_dtype
 from decentral.problem.finite_sum import FiniteSum, check_scalar, data_fields, in_chunks, shapes_of, signature
-from decentral.problem.layers import accuracy, cross_entropy, with_loss
+from decentral.problem.neural.layers import accuracy, cross_entropy, with_loss
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,0 +1,1 @@
+"""Neural networks as problems: layers, architectures, parametrizations, low precision and pipeline stages."""
