@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import shutil
 from typing import NamedTuple
@@ -259,6 +260,7 @@ def test_a_folder_can_be_loaded_while_it_runs(tmp_path, monkeypatch):
 METHODS = {
     "poisson": (decentral.A2CiD2(SGD), None, None),
     "edge clocks": (decentral.A2CiD2(SGD), None, CLUSTER),
+    "unequal speeds": (decentral.A2CiD2(SGD), None, dataclasses.replace(CLUSTER, speeds=(1.0, 2.0))),
     "rendezvous": (decentral.Gossip(SGD), decentral.Rendezvous(), CLUSTER),
     "mailbox": (decentral.Gossip(SGD), decentral.Mailbox(), CLUSTER),
     "server": (decentral.SGD(SGD), decentral.Server(), CLUSTER),

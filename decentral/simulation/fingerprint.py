@@ -30,7 +30,7 @@ class Fingerprint(NamedTuple):
         batching: The batch widths, the ops that occur, and the number of devices.
         problems: The problem of each replica.
         algorithms: The algorithms with their step sizes, and the initial parameters and states.
-        weights: The keys, weights and optima that gradients and metrics use. Some depend on the rates of the whole run.
+        weights: The random keys and the weights of gradients and exchanges. Some depend on the rates of the whole run.
     """
 
     past: ColumnHash

@@ -516,7 +516,7 @@ class Simulation:
         widths = None if self.plan is None else self.plan.widths
         settings = (
             self.context._replace(algorithm=None, shards=None, start=None),
-            self.targets._replace(held_out=None),
+            self.targets.recorded,
         )
         return Fingerprint(
             self._past_windows.copy(), done, (widths, self.program.occurs, self.program.devices), self.problems,
