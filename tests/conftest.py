@@ -17,6 +17,10 @@ keep_compiled()
 import jax
 import pytest
 
+pytest.register_assert_rewrite("tests.helpers")
+
+from tests.helpers.paths import DATA
+
 jax.config.update("jax_enable_x64", True)
 
 
@@ -24,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--recorded-dir",
         type=Path,
-        default=Path(__file__).parent / "data" / "recorded",
+        default=DATA / "recorded",
         help="folder of recorded runs to replay",
     )
 

@@ -1,0 +1,46 @@
+"""The battery for algorithms of one's own, on some of ours. All of them are in the matrix."""
+
+import pytest
+
+import decentral
+from decentral.algorithm import DPSGD
+from decentral.testing import AlgorithmCheckFailed, check_algorithm
+from tests.helpers import golden
+
+pytestmark = pytest.mark.slow
+
+MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
+
+
+@pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco"])
+def test_battery(kind):
+    check_algorithm(golden.ALGORITHMS[kind])
+
+
+def test_a_meeting_the_algorithm_does_not_name_is_refused():
+    with pytest.raises(AlgorithmCheckFailed, match=r"cannot meet by 'push'.*'mix'"):
+        check_algorithm(DPSGD(optimizer=MOMENTUM), pattern="push")
+
+
+@decentral.pytree
+class Leaks(DPSGD):
+    def receive(self, state, message, mine, weight):
+        state = super().receive(state, message, mine, weight)
+        return state._replace(x={name: 0.99 * leaf for name, leaf in state.x.items()})
+
+
+def test_what_a_mixing_matrix_does_not_conserve_is_found():
+    with pytest.raises(AlgorithmCheckFailed, match="a mixing matrix changes the sum"):
+        check_algorithm(Leaks(optimizer=MOMENTUM))
+
+
+@decentral.pytree
+class Answers(decentral.AsyncLocalSGD):
+    def serve(self, server, message, key):
+        server, reply = super().serve(server, message, key)
+        return server._replace(version=server.version * 1.0), reply
+
+
+def test_a_server_that_becomes_another_is_found():
+    with pytest.raises(AlgorithmCheckFailed, match=r"serve \(the server after it\): .version is float"):
+        check_algorithm(Answers(optimizer=MOMENTUM))

@@ -1,0 +1,322 @@
+"""Statistics over seeds, time to a target, tables and plots."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+
+import matplotlib as mpl
+import numpy as np
+import pytest
+from matplotlib.figure import Figure
+from scipy import stats
+
+from decentral.analysis import (
+    comparison_table,
+    final_metrics,
+    format_interval,
+    mean_interval,
+    paired,
+    time_to_target,
+    time_to_target_summary,
+)
+from decentral.errors import InvalidInput
+from decentral.plotting import colors, paper_style, plot_metric, save_figure, styles
+from tests.helpers.paths import ROOT
+
+NAN, INF = math.nan, math.inf
+
+
+# -- intervals ---------------------------------------------------------------------------------------------------------
+
+
+def test_mean_and_interval_by_hand():
+    mean, half_width = mean_interval([1.0, 2.0, 3.0, 4.0])
+    assert mean == 2.5
+    assert half_width == pytest.approx(stats.t.ppf(0.975, 3) * np.sqrt(5 / 3) / 2)
+    # One seed has no interval, and none is left out.
+    mean, half_width = mean_interval([[1.0, 2.0]])
+    np.testing.assert_array_equal([mean, half_width], [[1, 2], [NAN, NAN]])
+    mean, half_width = mean_interval([[1.0, NAN, INF], [2.0, 1.0, 1.0]])
+    np.testing.assert_array_equal(mean, [1.5, NAN, INF])
+    assert np.isnan(half_width[1:]).all()
+    with pytest.raises(InvalidInput, match="at least one seed"):
+        mean_interval([])
+    final = final_metrics({"loss": [[9.0, 1.0], [9.0, 3.0]]})
+    assert final["loss"] == {"mean": 2, "half_width": pytest.approx(stats.t.ppf(0.975, 1))}
+    assert final_metrics({"loss": [[9.0, 2.0]]})["loss"] == {"mean": 2.0, "half_width": None}
+
+
+@pytest.mark.parametrize("seeds", [2, 5])
+def test_intervals_cover_the_truth_as_often_as_they_say(seeds):
+    """Of 20,000, within 5 standard deviations. Right intervals fail that for 1 in 1.7 million choices of the seed."""
+    values = np.random.default_rng(1).normal(3, 2, (seeds, 20_000))
+    mean, half_width = mean_interval(values)
+    covered = np.mean(np.abs(mean - 3) <= half_width)
+    assert abs(covered - 0.95) <= 5 * np.sqrt(0.95 * 0.05 / 20_000)
+
+
+def test_paired_by_hand():
+    """Differences 1, 2, 3: mean 2, deviation 1, t of two degrees of freedom 4.302653. Ratios 2 and 8: geometric mean 4."""
+    found = paired([2.0, 4.0, 6.0], [1.0, 2.0, 3.0])
+    assert found.difference == pytest.approx(2.0)
+    assert found.difference_half_width == pytest.approx(4.302653 / math.sqrt(3), rel=1e-6)
+    assert found.ratio_interval == pytest.approx((2.0, 2.0))
+    assert found.sign == 0
+    assert paired([2.0, 4.0, 6.0], [1.0, 3.0, 5.0]).sign == 1
+    assert paired([1.0, 3.0, 5.0], [2.0, 4.0, 6.0]).sign == -1
+    found, width = paired([2.0, 8.0], [1.0, 1.0]), 12.7062047 * math.log(2)
+    assert found.ratio == pytest.approx(4.0)
+    assert found.ratio_interval == pytest.approx((4 * math.exp(-width), 4 * math.exp(width)), rel=1e-6)
+    # What is not known is None.
+    one = paired([1.0], [2.0])
+    assert (one.difference, one.difference_half_width, one.sign) == (-1.0, None, 0)
+    assert (one.ratio, one.ratio_interval) == (0.5, None)
+    diverged = paired([1.0, INF], [2.0, 3.0])
+    assert (diverged.difference, diverged.ratio, diverged.sign) == (None, None, 0)
+    assert paired([1.0, -1.0], [2.0, 3.0]).ratio is None
+    with pytest.raises(InvalidInput, match="of the same seeds"):
+        paired([1.0, 2.0], [1.0])
+
+
+def test_two_equal_algorithms_differ_in_one_of_twenty_comparisons():
+    """What seeds share is taken out. Of 2,000, 62 ... 138 (four deviations: 1 in 15,000 choices of the seed)."""
+    generator = np.random.default_rng(4)
+    alarms = 0
+    for _ in range(2000):
+        shared = generator.normal(0, 10, 5)
+        alarms += paired(shared + generator.normal(size=5), shared + generator.normal(size=5)).sign != 0
+    assert abs(alarms - 100) < 4 * math.sqrt(2000 * 0.05 * 0.95)
+
+
+# -- time to a target --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("x", "y", "target", "reached"),
+    [
+        ([0, 2], [1.0, 1e-4], 1e-3, 1.5),  # the logarithm is interpolated
+        ([0, 2], [3.0, -1.0], 1.0, 1.0),  # or the value, where one is not positive
+        ([0, 2], [1.0, 0.0], 0.25, 1.5),
+        ([0, 1], [1.0, 0.5], 0.1, INF),
+        ([3, 4], [0.1, 2.0], 1.0, 3.0),  # there from the beginning
+        ([0, 1, 2], [3.0, 2.0, 1.0], 2.0, 1.0),
+        ([0, 1, 2, 3], [3.0, 1.0, 3.0, 0.5], 1.0, 1.0),  # it leaves the target again
+        ([0, 1, 2], [3.0, NAN, NAN], 2.0, INF),
+        ([0, 1, 2], [NAN, INF, 1.0], 2.0, 2.0),
+        ([0, 1], [3.0, -INF], 2.0, INF),
+    ],
+)
+def test_time_to_target(x, y, target, reached):
+    assert time_to_target(x, y, target) == pytest.approx(reached)
+    np.testing.assert_allclose(time_to_target(x, [y, y], target), [reached, reached])
+
+
+def test_time_to_target_from_below_refused_and_summed_up():
+    assert time_to_target([0, 1, 2], [-1.0, 0.0, 1.0], 0.5, "above") == 1.5
+    for bad in {"direction": "belo"}, {"target": NAN}, {"target": INF}:
+        with pytest.raises(InvalidInput):
+            time_to_target([0, 1], [1, 0], **{"target": 0.5, **bad})
+    whole = time_to_target_summary([1.0, 2.0, 6.0])
+    assert [whole[key] for key in ("seeds", "reached", "mean", "median")] == [3, 3, 3, 2]
+    assert whole["half_width"] == mean_interval([1.0, 2.0, 6.0])[1]
+    # A seed that did not get there has no time, and so there is no mean.
+    some = time_to_target_summary([1.0, INF, 3.0])
+    assert [some[key] for key in ("reached", "mean", "half_width", "mean_of_reached", "median")] == [
+        2,
+        None,
+        None,
+        2,
+        3,
+    ]
+    none = time_to_target_summary([INF, INF])
+    assert {none[key] for key in none if key not in ("seeds", "reached")} == {None}
+    assert time_to_target_summary([2.0])["half_width"] is None
+
+
+# -- tables ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("mean", "half_width", "words"),
+    [
+        (0.123456, 0.0056, "0.1235 ± 0.0056"),
+        (128040, 5312, "128000 ± 5300"),
+        (0.5, 0.0996, "0.50 ± 0.10"),
+        (1.23456e-7, 3.41e-9, "(1.235 ± 0.034)e-07"),
+        (-1e-9, 3.4e-7, "(0.0 ± 3.4)e-07"),
+        (123456789.0, 1234.0, "(1.234568 ± 0.000012)e+08"),
+        (0.123456, NAN, "0.1235"),
+        (9.9996, None, "10.00"),
+        (1.5e-5, None, "1.500e-05"),
+        (12800, None, "12800"),
+        (12800, 0.0, "12800 ± 0"),
+        (NAN, None, "nan"),
+        (INF, NAN, "inf"),
+    ],
+)
+def test_format_interval(mean, half_width, words):
+    assert format_interval(mean, half_width) == words
+
+
+def test_tables():
+    """For people rounded, for programs with every digit, and JSON that is strict."""
+    gossip = {"test_accuracy": {"mean": 0.95123, "half_width": 0.0012}, "gradients": 12800, "paired": "trace"}
+    a2cid2 = {"test_accuracy": {"mean": NAN, "half_width": None}, "loss": 1e-5, "paired": "50 % & a_b"}
+    summaries = {"gossip": gossip, "a2cid2": a2cid2}
+    assert comparison_table(summaries) == (
+        "algorithm    test_accuracy  gradients      paired       loss\n"
+        "---------  ---------------  ---------  ----------  ---------\n"
+        "gossip     0.9512 ± 0.0012      12800       trace          -\n"
+        "a2cid2                 nan          -  50 % & a_b  1.000e-05\n"
+    )
+    assert comparison_table(summaries, "latex").splitlines()[2:6] == [
+        r"algorithm & test\_accuracy & gradients & paired & loss \\",
+        r"\midrule",
+        r"gossip & $0.9512 \pm 0.0012$ & $12800$ & trace & -- \\",
+        r"a2cid2 & nan & -- & 50 \% \& a\_b & $1.000 \times 10^{-5}$ \\",
+    ]
+    assert comparison_table(summaries, "csv").splitlines() == [
+        "algorithm,test_accuracy,test_accuracy_half_width,gradients,paired,loss",
+        "gossip,0.95123,0.0012,12800,trace,",
+        "a2cid2,nan,,,50 % & a_b,1e-05",
+    ]
+    first, second = json.loads(comparison_table(summaries, "json"), parse_constant=pytest.fail)
+    assert first["test_accuracy"] == gossip["test_accuracy"]
+    assert second["test_accuracy"] == {"mean": None, "half_width": None}
+    with pytest.raises(InvalidInput, match="Did you mean 'latex'"):
+        comparison_table(summaries, "latx")
+
+
+# -- plots -------------------------------------------------------------------------------------------------------------
+
+
+def results(seeds=3, records=40):
+    generator = np.random.default_rng(0)
+    time = np.linspace(0, 20, records)
+    return {
+        name: {
+            "time_s": np.tile(time, (seeds, 1)),
+            "gradients": np.cumsum(generator.poisson(8, (seeds, records)), axis=1),
+            "suboptimality": np.exp(-rate * time) * generator.uniform(0.9, 1.1, (seeds, 1)),
+            "consensus_distance": (time > 0)
+            * np.exp(-time / 9)
+            * generator.uniform(0.5, 2, (seeds, records)),
+            "test_accuracy": 0.9 - 0.8 * np.exp(-time) + 0.01 * generator.uniform(size=(seeds, 1)),
+            "test_accuracy_worst": 0.8 - 0.7 * np.exp(-time) + 0.01 * generator.uniform(size=(seeds, 1)),
+        }
+        for name, rate in [("gossip", 0.2), ("a2cid2", 0.4)]
+    }
+
+
+def caption(figure):
+    return " ".join(figure.get_supxlabel().split())
+
+
+def test_a_figure_shows_means_in_the_bands_of_their_intervals():
+    data = results()
+    figure = plot_metric(data, "suboptimality")
+    (axes,) = figure.axes
+    assert (axes.get_xlabel(), axes.get_yscale()) == ("simulated time (s)", "log")
+    for line, band, metrics in zip(axes.lines, axes.collections, data.values(), strict=True):
+        mean, half_width = mean_interval(metrics["suboptimality"])
+        np.testing.assert_allclose(line.get_xydata(), np.stack([metrics["time_s"][0], mean], 1), rtol=1e-14)
+        assert band.get_datalim(axes.transData).y1 == pytest.approx((mean + half_width).max())
+    assert [text.get_text() for text in figure.legends[0].get_texts()] == list(data)
+    assert caption(figure).startswith("Mean of 3 seeds; band: 95 % interval")
+    assert "Gradients: mean over the seeds." in caption(plot_metric(data, "suboptimality", x="gradients"))
+
+
+def test_an_overview_has_a_panel_for_what_there_is():
+    data = results()
+    panels = plot_metric(data).axes
+    titles = [axes.get_title(loc="left") for axes in panels]
+    assert titles == ["Suboptimality of the averaged model", "Consensus distance", "Test accuracy"]
+    assert [len(panel.lines) for panel in panels] == [2, 2, 4]
+    mean, _, worst, _ = (line.get_linewidth() for line in panels[2].lines)
+    assert worst < mean / 2
+    # One copy of the parameters has no consensus: it is shown against samples and updates instead.
+    for number, metrics in enumerate(data.values()):
+        metrics |= {"consensus_distance": np.zeros((3, 40)), "samples": 8 * metrics["gradients"]}
+        metrics |= {"updates": metrics["gradients"] // (1 + number)}
+    against = [axes.get_xlabel() for axes in plot_metric(data).axes]
+    assert against == ["simulated time (s)", "samples", "updates", "simulated time (s)"]
+    data["gossip"]["consensus_distance"][0, -1] = 1e-9  # one of them has copies
+    assert "Consensus distance" in [axes.get_title(loc="left") for axes in plot_metric(data).axes]
+
+
+@pytest.mark.parametrize(
+    ("loss", "scale", "says"),
+    [
+        ([[1, 1e-2, 1e-4], [3, 3e-2, 9e-4]], "log", "is cut there"),
+        ([[1, 0.5, 0.2]], "linear", "One seed: no interval."),  # within a decade
+        ([[1, -0.5, -20]], "linear", "One seed"),
+        ([[9, 1, 0.1], [8, 1, NAN]], "linear", "no finite value"),
+        ([[0, 1, 0.01]], "log", "zero or negative"),  # one zero is no reason against it
+    ],
+)
+def test_axes_and_captions_follow_the_values(loss, scale, says):
+    figure = plot_metric({"gossip": {"time_s": [[0, 1, 2]] * len(loss), "loss": loss}}, "loss")
+    assert figure.axes[0].get_yscale() == scale
+    assert says in caption(figure)
+    for band in figure.axes[0].collections if scale == "log" else ():
+        assert band.get_paths()[0].vertices[:, 1].min() > 0
+
+
+def test_drawing_leaves_pyplot_jax_and_settings_alone_and_gives_the_same_bytes(tmp_path):
+    """In another process, and whatever the user has set."""
+    code = (
+        "import sys, matplotlib; from tests.analysis.test_analysis import *; before = dict(matplotlib.rcParams);"
+        f"[save_figure(plot_metric(results()), {str(tmp_path)!r} + '/there.' + kind) for kind in ('png', 'pdf', 'svg')];"
+        "assert 'matplotlib.pyplot' not in sys.modules; assert 'jax' not in sys.modules;"
+        "assert dict(matplotlib.rcParams) == before"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
+    with mpl.rc_context({"font.size": 30, "axes.grid": False, "lines.linewidth": 9}):
+        for kind in ("png", "pdf", "svg"):
+            here = save_figure(plot_metric(results()), tmp_path / f"here.{kind}")
+            assert here.read_bytes() == (tmp_path / f"there.{kind}").read_bytes()
+
+
+def test_every_algorithm_has_a_look_of_its_own():
+    """And keeps it whoever stands beside it, however it is spelled."""
+    from decentral.algorithm import ALGORITHMS  # JAX, which nothing else here needs
+
+    looks = styles(ALGORITHMS)
+    assert len({(look["color"], str(look["linestyle"])) for look in looks.values()}) == len(ALGORITHMS)
+    for kind, look in looks.items():
+        spelled = kind.replace("_", "-").upper()
+        assert styles([kind])[kind] == styles(["a", "gossip", spelled, "z"])[spelled] == look
+    assert len(set(colors(map(str, range(10))).values())) == 10
+    many = styles(map(str, range(40)))
+    assert len({(look["color"], str(look["linestyle"])) for look in many.values()}) == 40
+
+
+def test_a_figure_for_a_paper_is_as_wide_as_its_column_and_has_its_letters(tmp_path):
+    size, settings = paper_style("icml", height=0.5)
+    assert size == (3.25, 1.625)
+    assert {settings[f"{of}.labelsize"] for of in ("axes", "xtick")} == {7, 8}
+    with mpl.rc_context(settings):
+        figure = Figure(figsize=size)
+        figure.text(0.5, 0.5, "x")
+        content = save_figure(figure, tmp_path / "a.pdf").read_bytes()
+    assert b"/Type3" not in content  # conferences refuse them
+    assert b"/MediaBox [ 0 0 234 117 ]" in content
+
+
+def test_plots_refuse_what_cannot_be_drawn(tmp_path):
+    for arguments, says in (
+        ({"metric": "suboptimalty"}, "Did you mean 'suboptimality'"),
+        ({"metric": "suboptimality", "x": "joules"}, "axis: got 'joules'"),
+        ({"metric": "suboptimality", "x": "bytes"}, "x: got 'bytes'"),
+        ({"metric": "suboptimality", "venue": "icmll"}, "Did you mean 'icml'"),
+        ({"venue": "icml"}, "too wide"),
+        ({"results": {}}, "at least one metric"),
+    ):
+        with pytest.raises(InvalidInput, match=says):
+            plot_metric(**{"results": results()} | arguments)
+    with pytest.raises(InvalidInput, match=r"a name ending in \.png"):
+        save_figure(Figure(), tmp_path / "a.gif")
+    assert not list(tmp_path.iterdir())

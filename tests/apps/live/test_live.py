@@ -1,0 +1,460 @@
+"""Real processes: their replay equals them to the bit, and whatever goes wrong they go on or end with one message.
+
+Nothing here depends on how fast the machine is; validation/live.py compares times.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+import jax
+import numpy as np
+import psutil
+import pytest
+
+import decentral as d
+from decentral import problem, topology
+from decentral.analysis.activity import summary_of
+from decentral.analysis.fit_cluster import write_cluster
+from decentral.apps.live.process import Clock
+from decentral.apps.live.wire import Wire, new_key
+from decentral.cli.main import main
+from decentral.timing.cluster import from_file
+from decentral.timing.compute import Constant, Gamma
+from decentral.timing.links import TableLinks
+from tests.helpers.paths import ROOT
+
+N = 3
+RING = topology.named("ring", n=N)
+MOMENTUM = {"kind": "sgd", "learning_rate": 0.02, "momentum": 0.5}
+ADAM = {"kind": "adam", "learning_rate": 0.02}
+CLUSTER = d.Cluster(Gamma(0.01, 4.0), d.Links(latency_s=0.002, nic_bytes_per_s=1e5), speeds=(1.0, 0.6))
+STOP = d.StopAtGradients(90)
+WAYS = {
+    "poisson": (d.A2CiD2, d.Poisson()),
+    "rendezvous": (d.A2CiD2, d.Rendezvous()),
+    "mailbox": (d.ADPSGD, d.Mailbox()),
+    "server": (d.SGD, d.Server()),
+    "federated": (d.AsyncLocalSGD, d.Federated(local_steps=3)),
+    "rounds": (d.DiLoCo, d.Rounds(local_steps=3)),
+    "all_reduce": (d.SGD, d.AllReduce()),
+}
+MORE_WAYS = {
+    "blocking": (d.Gossip, d.Rendezvous(wait=True, count="fixed")),
+    "stale": (d.Gossip, d.Rendezvous(messages="stale")),
+    "push_sum": (d.SGP, d.Mailbox(peer="cyclic")),
+    "rennala": (d.SGD, d.Server(batch=4)),
+    "ringmaster": (d.SGD, d.Server(max_delay=2)),
+    "quorum": (d.DecoupledDiLoCo, d.Federated(local_steps=2, quorum=2, grace_s=0.005, overlap=True)),
+    "mix": (d.DPSGD, d.Rounds()),
+    "pairs": (d.NoLoCo, d.Rounds(local_steps=2)),
+    "quantized": (functools.partial(d.DiLoCo, compressor="int8"), d.Rounds(local_steps=2)),
+    "gather": (d.SparseLoCo, d.Rounds(local_steps=2)),
+    "backup": (d.SGD, d.AllReduce(first=2, accumulate=2)),
+}
+SPEC = {
+    "name": "small",
+    "topology": {"kind": "ring", "n": 2},
+    "problem": {"kind": "quadratic", "d": 4, "noise": 0.5},
+    "protocol": {"kind": "rendezvous"},
+    "stop": {"kind": "gradients", "gradients": 600},
+    "algorithm": [{"kind": "a2cid2"}],
+}
+slow = pytest.mark.slow
+
+
+def noisy(dtype="float64", n=N):
+    return problem.quadratic(n=n, d=4, noise=0.5, heterogeneity=1.0, dtype=dtype)
+
+
+def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RING, stop=STOP, **options):
+    objective, processes = objective or noisy(), d.Processes(pool, **options)
+    result = d.live(
+        objective,
+        graph,
+        algorithm,
+        protocol,
+        cluster,
+        stop=stop,
+        processes=processes,
+        record=d.Record(count=2),
+    )
+    found = d.verify(result, launcher=pool)
+    assert found, found
+    # The simulator's own executor, which shares no compiled program with the processes.
+    assert found.runs[0].rounding < (1e-9 if objective.dtype == np.float64 else 1e-3)
+    assert 0 <= summary_of(result.trace)["idle_mean"] < 1
+    return result
+
+
+# -- equal to the bit ---------------------------------------------------------------------------------------------------
+
+CELLS = list(itertools.product(WAYS, [MOMENTUM, ADAM], ["float32", "float64"], [0.0, 0.01]))
+if "DECENTRAL_ALL_LIVE" not in os.environ:  # each protocol with each value, not with each combination
+    CELLS = [cell for k, cell in enumerate(CELLS) if k % 8 in (k // 8 % 4, 7 - k // 8 % 4)]
+
+
+@slow
+@pytest.mark.parametrize(("way", "optimizer", "dtype", "clock_error"), CELLS)
+def test_the_replay_equals_the_processes(pool, way, optimizer, dtype, clock_error):
+    kind, protocol = WAYS[way]
+    result = checked(pool, kind(optimizer), protocol, objective=noisy(dtype), clock_error=clock_error)
+    assert result.metrics["gradients"][0, -1] == 90
+    assert result.metrics["messages"][0, -1] > 0
+
+
+@slow
+@pytest.mark.filterwarnings("ignore:.*on_return")
+@pytest.mark.parametrize("way", WAYS | MORE_WAYS)
+def test_losses_outages_a_late_worker_and_a_partition(pool, way):
+    kind, protocol = (WAYS | MORE_WAYS)[way]
+    down, how = (
+        ((2, 0.0, 0.1), (0, 0.2, 0.3), (1, 0.2, 0.3)),
+        "reset" if way in ("mailbox", "pairs") else "copy",
+    )
+    faults = d.Faults(loss=0.1, down=down, partitions=((0.35, 0.45, 1),), on_return=how)
+    trace = checked(
+        pool,
+        kind(MOMENTUM),
+        protocol,
+        dataclasses.replace(CLUSTER, faults=faults),
+        stop=d.StopAtGradients(200),
+    ).trace
+    event, worker = trace.applied
+    assert trace.time_s[event[worker == 2]].min() > 0.1
+    assert trace.time_s[event[worker == 0]].max() > 0.45
+
+
+@slow
+def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
+    cluster = d.Cluster(Constant(0.02), d.Links(latency_s=0.03, latency_sigma=0.5), speeds=(1.0, 0.5))
+    result = checked(pool, d.DADAO(), d.Poisson(), cluster, stop=d.StopAtGradients(200))
+    assert result.algorithm.time_unit > 1.5
+    assert result.environments[0].delayed.weights.max() < 0.7
+
+
+@slow
+@pytest.mark.parametrize("way", WAYS)
+def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
+    kind, protocol = WAYS[way]
+    down = tuple((worker, *span_s) for worker in range(3) for span_s in ((0.4, 0.7), (1.3, float("inf"))))
+    cluster = dataclasses.replace(CLUSTER, faults=d.Faults(down=down))
+    trace = checked(pool, kind(MOMENTUM), protocol, cluster, stop=2.0).trace
+    assert 0.7 < trace.time_s[trace.gradients_of_events > 0].max() < 1.8
+
+
+@slow
+def test_a_reply_that_arrives_in_an_outage_crosses_the_link_again(pool):
+    cluster = d.Cluster(Constant(0.01), d.Links(latency_s=1.0), d.Faults(down=((1, 1.9, 4.5),)))
+    trace = checked(pool, d.AsyncLocalSGD(MOMENTUM), d.Federated(local_steps=1), cluster, stop=7.0).trace
+    names, of_worker = np.array([op.name for op in trace.ops])[trace.op], trace.operands[:, 0] == 1
+    assert np.count_nonzero(of_worker & (names == "answer_again")) == 1
+    assert trace.time_s[of_worker & (names == "accept")].min() >= 4.5 + 1.0
+
+
+@slow
+def test_the_server_takes_the_time_of_its_optimizer(pool):
+    @dataclasses.dataclass(frozen=True)
+    class SlowServer(d.Server):
+        def environment(self, topology, requirements, cluster=None):
+            return super().environment(topology, dataclasses.replace(requirements, optimizer_s=0.05), cluster)
+
+    trace = checked(pool, d.SGD(MOMENTUM), SlowServer(), stop=d.StopAtGradients(30)).trace
+    assert trace.time_s[trace.applied[0]].max() >= 30 * 0.05
+
+
+@slow
+def test_the_algorithms_of_the_docs_run_unchanged(pool):
+    """They are in no module that a process could import."""
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/extend.md").read_text(), re.S)
+    page = {"__name__": __name__}
+    for block in (block for block in blocks if re.search(r"class (CarefulGossip|Elastic)\b", block)):
+        exec(block.partition("\ncheck_algorithm(")[0], page)
+    checked(pool, page["CarefulGossip"](), d.Rendezvous(), None)
+    checked(pool, page["Elastic"](), d.Federated(overlap=True), None)
+
+
+@slow
+def test_a_network_on_unequal_shards_and_the_parameters_that_it_ends_with(pool):
+    digits = problem.mlp(n=N, hidden=(8,), partition="dirichlet", weights="samples", dtype="float32")
+    result = checked(pool, d.LocalSGD(MOMENTUM, local_steps=2), d.Rounds(), objective=digits, stop=2.0)
+    assert sorted(result.session.kept[0].final) == [0, 1, 2]
+
+
+@slow
+@pytest.mark.parametrize("way", ["rendezvous", "mailbox", "all_reduce"])
+def test_one_worker(pool, way):
+    algorithm = (d.Gossip if way == "rendezvous" else WAYS[way][0])(MOMENTUM)
+    checked(pool, algorithm, WAYS[way][1], None, noisy(n=1), topology.named("ring", n=1))
+
+
+@slow
+def test_a_run_folder_is_verified_and_swapped_events_are_found(pool, tmp_path, capsys):
+    result = d.run(SPEC, seeds=2, out=tmp_path, live=d.Processes(pool))["a2cid2"]
+    assert main(["verify", str(tmp_path)]) == 0
+    assert capsys.readouterr().out.count("equal to the bit") == 2
+    assert main(["report", str(tmp_path)]) == 0
+    assert not (tmp_path / "checkpoint").exists()
+
+    trace = d.Trace.load(tmp_path / "trace_a2cid2.npz")
+    assert trace.replicas[0].unit_s < 0.5  # measured: there is no cluster to say it
+    again = d.replay(trace, result.problems, result.algorithms)
+    np.testing.assert_allclose(again.metrics["loss"], result.metrics["loss"], rtol=1e-12)
+
+    names = np.array([op.name for op in trace.ops])[trace.op]
+    mine = np.flatnonzero(trace.operands[:, 0] == 1)
+    a, b = next(
+        (a, b)
+        for a, b in itertools.pairwise(mine)
+        if (names[a], names[b]) == ("exchange_commit", "gradient_commit")
+    )
+    for column in (trace.op, trace.operands):
+        column[[a, b]] = column[[b, a]]
+    trace.save(tmp_path / "trace_a2cid2.npz")
+    assert main(["verify", str(tmp_path)]) == 1
+    event = np.count_nonzero(trace.replica_of_event[:a] == 0)
+    assert re.search(
+        rf"seed 0: DIFFERS after event {event} .*worker 1, tensor state\.x\n.*seed 1: equal",
+        capsys.readouterr().out,
+    )
+
+
+# -- what goes wrong ----------------------------------------------------------------------------------------------------
+
+
+def process_of(node, folder):
+    """That which has the node's log open, once the run is under way."""
+    for _ in range(2400):
+        if sum(log.stat().st_size for log in folder.rglob("*.jsonl")) > 5000:
+            for child in psutil.Process().children(recursive=True):
+                with contextlib.suppress(psutil.Error):
+                    if any(
+                        re.fullmatch(rf"{folder}/.*/{node}_\w+\.jsonl", file.path)
+                        for file in child.open_files()
+                    ):
+                        return child
+        time.sleep(0.05)
+    raise AssertionError("the run did not start")
+
+
+@contextlib.contextmanager
+def meanwhile(node, folder, deed):
+    thread = threading.Thread(target=lambda: deed(process_of(node, folder)), daemon=True)
+    thread.start()
+    yield
+    thread.join()
+
+
+@slow
+@pytest.mark.parametrize("way", WAYS)
+def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_path):
+    class Patient:
+        """The others are stopped while the new process starts, however long that takes."""
+
+        tasks = 0
+
+        def submit(self, *task):
+            self.tasks += 1
+            future = pool.submit(*task)
+            if self.tasks == N + 1 + (way in ("server", "federated")):
+                threading.Thread(target=hold, args=([process_of(node, tmp_path) for node in (0, 2)],)).start()
+            return future
+
+    def hold(others):
+        while sum(log.stat().st_size > 0 for log in tmp_path.rglob("1_*.jsonl")) == 1:
+            for other in others:
+                other.suspend()
+            time.sleep(0.4)
+            for other in others:
+                other.resume()
+            time.sleep(0.02)
+
+    kind, protocol = WAYS[way]
+    with (
+        meanwhile(1, tmp_path, psutil.Process.kill),
+        pytest.warns(UserWarning, match="worker 1 died") as told,
+    ):
+        trace = checked(
+            Patient(), kind(MOMENTUM), protocol, stop=d.StopAtGradients(1000), folder=tmp_path
+        ).trace
+    died_s = float(re.search(r"at (\S+) s", str(told[0].message))[1])
+    event, worker = trace.applied
+    assert np.count_nonzero(trace.time_s[event[worker == 1]] > died_s) > 5
+
+
+def no_room(process):
+    process.rlimit(psutil.RLIMIT_FSIZE, (1, 1))
+
+
+@slow
+@pytest.mark.parametrize(
+    ("node", "deed", "words"),
+    [
+        (1, psutil.Process.kill, "the server died"),
+        (0, psutil.Process.suspend, "no word from worker 0"),
+        (0, no_room, "worker 0 failed.*File too large"),
+    ],
+)
+def test_a_clear_end_and_no_process_left(node, deed, words, tmp_path):
+    def workers():
+        return {
+            one
+            for one in psutil.Process().children()
+            if one.status() != "zombie" and "popen_loky" in str(one.cmdline())
+        }
+
+    before, alone = workers(), topology.named("ring", n=1)
+    with meanwhile(node, tmp_path, deed), pytest.raises(d.RunFailed, match=words):
+        d.live(
+            noisy(n=1),
+            alone,
+            d.SGD(MOMENTUM),
+            d.Server(),
+            CLUSTER,
+            stop=300.0,
+            processes=d.Processes(folder=tmp_path),
+        )
+    assert workers() <= before
+
+
+@slow
+def test_no_process_outlives_a_killed_coordinator(tmp_path, capsys):
+    words = f"-m decentral.cli live live --set topology.n=2 stop.time_s=300 --out {tmp_path}"
+    with subprocess.Popen([sys.executable, *words.split()], stderr=subprocess.DEVNULL) as command:
+        try:
+            children = [process_of(node, tmp_path) for node in range(2)]
+        finally:
+            command.send_signal(signal.SIGKILL)
+    assert all(child.status() == "zombie" for child in psutil.wait_procs(children, timeout=30)[1])
+    assert json.loads((tmp_path / "manifest.json").read_text())["status"] == "running"
+    assert main(["resume", str(tmp_path)]) == main(["verify", str(tmp_path)]) == 2
+    assert "has to start again" in capsys.readouterr().err
+
+
+@slow
+@pytest.mark.filterwarnings("default")
+def test_dask_and_submitit_start_the_processes(tmp_path):
+    import distributed
+
+    def run(n, **where):
+        return d.live(
+            noisy(n=n),
+            topology.named("ring", n=n),
+            d.Gossip(MOMENTUM),
+            stop=STOP,
+            processes=d.Processes(**where),
+        )
+
+    with distributed.LocalCluster(
+        n_workers=2, threads_per_worker=1, dashboard_address="127.0.0.1:0"
+    ) as cluster:
+        launcher = f"dask:{cluster.scheduler_address}"
+        assert d.verify(run(2, launcher=launcher), launcher=launcher)
+        with pytest.raises(d.RunFailed, match="of 3 processes"):
+            run(3, launcher=launcher, wait_s=3.0)
+    assert d.verify(run(2, launcher="submitit?cluster=local&timeout_min=5", folder=tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"protocol.kind": "poisson"}, "cluster.compute"),
+        ({"protocol.kind": "spanning_tree", "algorithm.kind": "sgd", "algorithm.lr": 0.1}, "in a live run"),
+        ({"protocol.messages": "atomic"}, "'paired' or 'stale'"),
+        ({"protocol": {"kind": "rounds", "round_s": 1.0}}, "protocol.round_s"),
+        ({"algorithm.constants": "realized"}, "when a live run is over"),
+        ({"record.trace": False}, "record.trace"),
+        (
+            {"topology.n": 10_000, "algorithm.kind": "gossip", "algorithm.lr": 0.1},
+            "processes that this machine's memory holds",
+        ),
+    ],
+)
+def test_what_cannot_run_live_is_refused_before_anything_is_written(changes, words, tmp_path):
+    with pytest.raises(d.InvalidInput, match=words):
+        d.run(SPEC, out=tmp_path / "run", live=d.Processes(), **changes)
+    assert not (tmp_path / "run").exists()
+
+
+def test_an_occupied_port_is_refused(tmp_path):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as taken,
+        pytest.raises(d.InvalidInput, match="already in use"),
+    ):
+        d.run(SPEC, out=tmp_path, live=d.Processes(listen=f"127.0.0.1:{taken.getsockname()[1]}"))
+
+
+def test_only_who_has_the_key_is_heard():
+    import zmq
+
+    key, sent = new_key(), [np.arange(3, dtype=jax.numpy.bfloat16), np.array(2.5)]
+    with contextlib.closing(Wire(key, "127.0.0.1")) as wire, zmq.Context() as context:
+        for knows_public_key in (False, True):
+            with context.socket(zmq.PUSH) as stranger:
+                if knows_public_key:
+                    stranger.curve_publickey, stranger.curve_secretkey = zmq.curve_keypair()
+                    stranger.curve_serverkey = zmq.curve_public(key)
+                stranger.linger = 0
+                stranger.connect(f"tcp://{wire.address}")
+                with contextlib.suppress(zmq.Again):
+                    stranger.send_multipart([b'[{"from": "stranger"}, []]', b""], zmq.NOBLOCK)
+                time.sleep(0.2)
+        wire.send(wire.address, {"from": "friend"}, sent)
+        header, arrays = next(filter(None, (wire.receive(1.0) for _ in range(30))))
+    assert header == {"from": "friend"}
+    assert [(x.dtype, x.tolist()) for x in arrays] == [(x.dtype, x.tolist()) for x in sent]
+
+
+def test_a_clock_is_later_than_all_it_has_heard_of_and_goes_on_from_there():
+    clock = Clock()
+    clock.start()
+    clock.hear(10**12)
+    assert 10**12 < clock.now_ns() < clock.now_ns()
+    time.sleep(0.01)
+    assert clock.now_ns() > 10**12 + 10**7
+
+
+# -- from a run back to the simulator -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
+    def events(cluster):
+        requirements = kind(MOMENTUM).requirements(d.Environment(RING))
+        return protocol.timeline(protocol.environment(RING, requirements, cluster), d.StopAtTime(20.0), 0)
+
+    kind, protocol = WAYS[way]
+    links = TableLinks(((0, 0.01, 0.05), (0.02, 0, 0.01), (0.03, 0.01, 0)), same_latency_s=0.004)
+    trace = events(d.Cluster(Gamma(0.1, 4.0), links, speeds=(1.0, 0.5)))
+    write_cluster(trace, tmp_path / "mine.toml")
+    again = events(from_file(str(tmp_path / "mine.toml")))
+    np.testing.assert_allclose(again.gradients_of_workers, trace.gradients_of_workers, atol=1)
+    assert summary_of(again)["message_s_mean"] == pytest.approx(summary_of(trace)["message_s_mean"], rel=0.01)
+    with pytest.raises(d.InvalidInput, match="a new file"):
+        write_cluster(trace, tmp_path / "mine.toml")
+
+
+def test_a_trace_knows_the_unit_of_its_time_or_a_replay_says_that_it_does_not(tmp_path):
+    result = d.simulate(
+        noisy(), RING, d.A2CiD2(), d.Rendezvous(), cluster=d.Cluster(Constant(0.01)), stop=0.2
+    )
+    result.trace.save(tmp_path / "trace.npz")
+    trace = d.Trace.load(tmp_path / "trace.npz")
+    for environment in (None, RING):
+        again = d.replay(trace, result.problems, result.algorithm, environment=environment)
+        np.testing.assert_array_equal(again.metrics["loss"], result.metrics["loss"])
+    unknown = dataclasses.replace(trace, replicas=(dataclasses.replace(trace.replicas[0], unit_s=None),))
+    with pytest.warns(UserWarning, match="no unit of time"):
+        d.replay(unknown, result.problems, result.algorithm)
+    with pytest.raises(d.InvalidInput, match="simulated"):
+        d.verify(result)

@@ -1,0 +1,291 @@
+"""`decentral cost`: what is typed, what is printed, and what is said of input that cannot be."""
+
+import json
+import re
+
+import pytest
+
+from decentral import InvalidInput
+from decentral.cli.main import main
+from decentral.config.overrides import packaged
+from decentral.cost.config import CLUSTERS, load_scenario
+from decentral.cost.report import WORDS, data, evaluate_scenario, text, why
+from decentral.hardware import device
+from decentral.plotting.cost import COLORS
+from decentral.spec.build import measured_workload
+from tests.helpers.paths import ROOT
+
+SMALL = {
+    "model": {"layers": 8, "hidden": 512, "heads": 8, "ffn": 2048, "vocab": 32000, "sequence": 1024},
+    "cluster": {"device": "A100-SXM4-80GB", "devices": 16, "node_size": 8, "node_bytes_per_s": 200e9},
+    "parallelism": {"dp": 16, "global_batch": 64, "micro_batch": 2},
+}
+
+
+def with_(**tables):
+    return {key: table for key, table in (SMALL | tables).items() if table is not None}
+
+
+def wrong(tables):
+    with pytest.raises(InvalidInput) as caught:
+        evaluate_scenario(load_scenario(tables, measure=measured_workload))
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("name", packaged("cost_scenarios"))
+def test_packaged_projections_are_legal_and_say_where_the_time_goes(name):
+    done = evaluate_scenario(load_scenario(name))
+    said, numbers = text(done), data(done)
+    json.dumps(numbers, allow_nan=False)
+    for one in done.estimates:
+        found = numbers["algorithms"][one.algorithm.label]
+        assert sum(found["parts_s"].values()) == pytest.approx(found["step_s"])
+        assert 0 < found["mfu"] < 0.8
+        assert found["trust"]
+        assert set(found["parts_s"]) <= set(WORDS) == set(COLORS)
+    best = numbers["best_attainable"]["mfu"]
+    assert best >= float(done.estimates[0].mfu) * (1 - 1e-9), "no less than that of a synchronous row"
+    for words in (name, "workers", "16 bits", "How sure:", "Best attainable MFU"):
+        assert words in said, words
+    assert len(said.splitlines()) < 60
+    assert "at peak" in why(done)
+
+
+def test_the_report_says_what_is_not_known_and_the_waterfall_ends_at_the_mfu(capsys):
+    assert main(["list", "cost_scenarios"]) == 0
+    assert "llama3_70b" in capsys.readouterr().out
+    assert main(["cost", "llama3_70b", "--set", "parallelism.pp=2", "parallelism.dp=16"]) == 0
+    said = capsys.readouterr().out
+    for words in (
+        "tp 8, pp 2, cp 1, dp 16", "MFU (6N+causal)", "80 % of measurements", "energy of the run", "6N+full",
+        "acco as a method: not validated against any measurement", "low communication: 28 rows from one source",
+    ):  # fmt: skip
+        assert words in said, words
+    assert re.search(r"80 % of measurements .* s +not known +not known +not known", said)
+    done = evaluate_scenario(load_scenario(with_(stragglers={"kind": "lognormal", "cv": 0.1})))
+    last = next(line for line in why(done).splitlines() if line.startswith("stragglers"))
+    assert last.endswith(f"{100 * float(done.estimates[0].mfu):.1f} %")
+
+
+def test_search_sensitivity_and_picture(tmp_path, capsys):
+    plot = tmp_path / "bars.png"
+    command = ["cost", "slow_network", "--search", "--sensitivity", "--set", "search.devices=[32,64]"]
+    assert main([*command, "--json", "--plot", str(plot)]) == 0
+    numbers = json.loads(capsys.readouterr().out)
+    assert numbers["search"]["legal"] > len(numbers["search"]["pareto"]) > 0
+    assert numbers["sensitivity"]["ddp"]["node_bytes_per_s"] < -0.5
+    assert plot.stat().st_size > 10_000
+    assert main(command) == 0
+    said = capsys.readouterr().out
+    assert re.search(r"^32 ", said, re.MULTILINE)
+    assert re.search(r"^64 ", said, re.MULTILINE)
+    assert re.search(r"^node_bytes_per_s +-0\.[5-9]", said, re.MULTILINE)
+
+
+def test_questions_have_an_answer_each(capsys):
+    """What eight bits buy, what a window changes, how much fits: each on one screen."""
+
+    def answer(*words):
+        assert main(["cost", *words]) == 0
+        said = capsys.readouterr().out
+        assert len(said.splitlines()) < 40
+        return said
+
+    eight = answer("llama3_70b", "--against", "parallelism.precision=fp8")
+    assert 1.1 < float(re.search(r"ddp .* ([\d.]+) times as fast", eight)[1]) < 2
+    window = answer(
+        "llama3_70b", "--against", "model.window=1024", "--set", "model.sequence=65536", "parallelism.cp=1"
+    )
+    assert float(re.search(r"ddp .* ([\d.]+) times as fast", window)[1]) > 1.5
+    experts = answer("deepseek_v3", "--most", "model.moe.experts")
+    assert re.search(r"The most, in steps of two: model\.moe\.experts = \d+. What limits it: memory", experts)
+    assert "What limits it: plain: parallelism: " in answer("plain", "--most", "parallelism.dp")
+    assert "model.layers = 8. What" in answer(
+        "plain", "--most", "model.layers", "--set", "parallelism.sharding=none"
+    )
+    assert "ddp, diloco" in answer(
+        "plain", "--set", "parallelism.sharding=none", "--against", "algorithm.kind=diloco", "algorithm.local_steps=9"
+    )  # fmt: skip
+    full = "llama3_70b", "--set", "training.convention=6N+full"
+    mfu = re.search(r"has an MFU of ([\d.]+ %)\. Of its time it loses most to: ", answer(*full, "--why"))[1]
+    assert re.search(rf"MFU \(6N\+full\) +{mfu}", answer(*full))
+    assert main(["cost", "plain", "--against", "model.layers=16", "--json"]) == 2
+    assert "--against: got 'with --json'" in capsys.readouterr().err
+    for key in ("model.name", "nothing", "model.moe.experts"):
+        assert main(["cost", "llama3_70b", "--most", key]) == 2
+        assert "e.g. model.moe.experts" in capsys.readouterr().err
+
+
+def test_the_answers_to_questions_are_those_of_now(capsys):
+    """docs/questions.md: each command, and the time of a step beside it."""
+    page = (ROOT / "docs" / "questions.md").read_text()
+    found = re.findall(r"A step takes ([\d.]+) s\.\n\n```sh\ndecentral cost (.+?)```", page, re.DOTALL)
+    answers = re.findall(r"^\| \[\d+\].*? \| (.*?) \|", page, re.MULTILINE)
+    assert len(found) == len(answers) == 10
+    for (seconds, command), answer in zip(found, answers, strict=True):
+        words = command.replace("\\\n", " ").partition("--against")[0].split()
+        assert main(["cost", *words, "--json"]) == 0
+        now = json.loads(capsys.readouterr().out)
+        one, cluster = now["algorithms"]["ddp"], now["cluster"]
+        assert one["step_s"] == pytest.approx(float(seconds), rel=0.005), command
+        rates = {
+            "TFLOP/s": one["mfu_by_convention"]["6N+full"] * cluster["peak_flops_per_s"] / 1e12,
+            "tokens/s a GPU": one["tokens_per_s"] / cluster["devices"],
+        }
+        number, _, unit = answer.partition(" ")
+        if unit.partition(";")[0] in rates:
+            said = float(number.replace(",", ""))
+            assert rates[unit.partition(";")[0]] == pytest.approx(said, rel=0.005), command
+
+
+# -- devices and models -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", [name for name, entry in CLUSTERS.items() if entry["device"] != "any"])
+def test_every_named_cluster_can_be_used_or_says_what_it_lacks(name):
+    devices = CLUSTERS[name]["gpus_per_node"] * 4
+    precision = "fp16" if "fp16" in device(CLUSTERS[name]["device"]).peaks else "bf16"
+    tables = with_(
+        cluster={"name": name, "devices": devices},
+        parallelism={"dp": devices, "global_batch": 64, "precision": precision},
+    )
+    if isinstance(CLUSTERS[name].get("inter_node_Gbps_per_node"), int | float):
+        assert load_scenario(tables).cluster.name == name
+    else:
+        assert "cluster.node_bytes_per_s: missing" in wrong(tables)
+
+
+def test_a_device_that_does_not_exist_yet():
+    twice = {"name": "A200", "base": "A100-SXM4-80GB", "peaks": {"bf16": 624e12}}
+    plain, double = (
+        evaluate_scenario(load_scenario(with_(cluster=SMALL["cluster"] | {"device": device}))).estimates[0]
+        for device in ("A100-SXM4-80GB", twice)
+    )
+    assert float(double.cluster.ceiling_flops) == pytest.approx(2 * float(plain.cluster.ceiling_flops))
+    assert 0.5 < float(double.step_s / plain.step_s) < 1
+    for change, words in (
+        ({"speed": 1}, "cluster.device.speed: unknown key"),
+        ({"ceilings": {"bf16": 1e18}}, "no more than the peak"),
+        ({"base": "A300"}, "cluster.device"),
+    ):
+        assert words in wrong(with_(cluster=SMALL["cluster"] | {"device": twice | change}))
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"problem": {"kind": "mlp"}},
+        {"problem": {"kind": "logistic"}},  # in float64
+        {"model": {"kind": "resnet", "depth": 50}},
+        {"model": {"kind": "measured", "parameters": 1e8, "forward_flops": 2e9}},
+    ],
+)
+def test_workloads_without_tokens_are_priced(tables):
+    done = evaluate_scenario(load_scenario(with_(**{"model": None} | tables), measure=measured_workload))
+    assert "samples/s" in text(done)
+    assert "not validated" in text(done)
+    if tables == {"problem": {"kind": "mlp"}}:
+        assert float(done.scenario.model.parameters) == 64 * 32 + 32 + 32 * 10 + 10
+
+
+# -- what cannot be ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"parallelism": {"dp": 8, "global_batch": 64}}, "= 8 devices; the cluster has 16"),
+        ({"parallelism": {"dp": 16, "global_batch": 0}}, "parallelism.global_batch: got 0"),
+        ({"parallelism": {"dp": 16, "global_batch": 40, "micro_batch": 2}}, "must be a multiple of dp x micro_batch = 32"),
+        ({"parallelism": {"dp": 4, "pp": 4, "global_batch": 64, "virtual": 3}}, "must be a multiple of pp x virtual = 12"),
+        ({"parallelism": {"tp": 16, "global_batch": 64}}, "tp 16 must divide the 8 heads"),
+        ({"parallelism": {"dp": 16, "ep": 4, "global_batch": 64}}, "the model has no experts to share"),
+        ({"parallelism": {"dp": 16, "global_batch": 64, "precision": "fp8"}},
+         "parallelism.precision: got 'fp8'; allowed: a dtype whose peak is known for A100"),
+        ({"parallelism": {"dp": 16, "global_batch": 64, "precision": "int3"}}, "parallelism.precision: got 'int3'"),
+        ({"parallelism": {"dp": 16.5, "global_batch": 64}}, "parallelism.dp: got 16.5"),
+        ({"parallelism": {"dp": "all", "global_batch": 64}}, "parallelism.dp: got 'all'; allowed: a number"),
+        ({"parallelism": {"dp": 16, "global_batch": 64, "zero": 3}}, "parallelism.zero: unknown key"),
+        ({"cluster": SMALL["cluster"] | {"device": "H900"}}, "cluster.device: got 'H900'; allowed: the name of a known device"),
+        ({"cluster": {"device": "A100-SXM4-80GB", "devices": 16, "node_size": 8}}, "cluster.node_bytes_per_s: missing"),
+        ({"cluster": SMALL["cluster"] | {"devices": 0}}, "cluster.devices: got 0"),
+        ({"cluster": SMALL["cluster"] | {"node_bytes_per_s": -1}}, "cluster.node_bytes_per_s: got -1"),
+        ({"cluster": SMALL["cluster"] | {"latency_s": float("inf")}}, "cluster.latency_s: got inf"),
+        ({"cluster": {"name": "Selena", "devices": 16}}, "Did you mean 'Selene'"),
+        ({"cluster": 3}, "cluster: got 3"),
+        ({"model": SMALL["model"] | {"layers": 0}}, "model.layers: got 0"),
+        ({"model": SMALL["model"] | {"hidden": 10**400}}, "model.hidden: got 1000"),
+        ({"model": {"name": "llama4"}}, "Did you mean 'llama3"),
+        ({"model": {"kind": "transformr"}}, "model.kind: got 'transformr'"),
+        ({"model": None}, "model: got None; allowed: a table [model], or a table [problem]"),
+        ({"model": SMALL["model"] | {"moe": {"experts": 6, "top_k": 2, "ffn": 64}},
+          "parallelism": {"dp": 16, "ep": 4, "global_batch": 64}}, "ep 4 must divide the 6 experts"),
+        ({"model": SMALL["model"] | {"moe": {"experts": 4, "top_k": 8, "ffn": 64}}}, "top_k 8 of 4 experts"),
+        ({"model": SMALL["model"] | {"moe": 8}}, "model.moe: got 8; allowed: a table"),
+        ({"model": {"kind": "resnet"}, "algorithm": {"kind": "dfa"}}, "for transformers only"),
+        ({"model": None, "problem": {"kind": "revnet", "pipeline": True}}, "Set pipeline = false"),
+        ({"algorithm": {"kind": "a3cid3"}}, "Did you mean 'a2cid2'"),
+        ({"algorithm": {"kind": "ddp", "local_steps": 3}}, "ddp has no such number"),
+        ({"algorithm": {"kind": "diloco", "local_steps": -3}}, "got -3"),
+        ({"algorithm": {"kind": "diloco", "workers": 5}}, "5 must divide dp = 16"),
+        ({"algorithm": {"kind": "diloco", "workers": 1}}, "works between workers, and there is 1"),
+        ({"algorithm": {"kind": "petra"}}, "at least 2 stages"),
+        ({"algorithm": {"kind": "fsdp"}}, 'allowed: "zero_3"'),
+        ({"algorithm": [{"kind": "ddp"}, {"kind": "ddp"}]}, "'ddp' twice"),
+        ({"stragglers": {"kind": "normal", "cv": 3}}, "stragglers.cv: got 3"),
+        ({"prices": {"pue": "low"}}, "prices.pue: got 'low'"),
+        ({"failures": {"storage": "floppy"}}, "a known storage"),
+        ({"failures": {"device_mtbf_s": 1.0}}, "steps of finite time. Failures come more often"),
+        ({"training": {"convention": "5N"}}, "training.convention: got '5N'"),
+        ({"training": {"convention": "8N"}}, "training.convention: got '8N'; allowed: for this model and layout: 6N,"),
+        ({"topologies": {"kind": "ring"}}, "topologies: unknown table"),
+        ({"evidence": {"run": "runs/a"}}, "evidence: no longer read"),
+        ({"search": {"devices": 64}}, "search.devices: got 64; allowed: a list"),
+    ],
+)  # fmt: skip
+def test_impossible_input(change, said):
+    assert said in wrong(with_(**change))
+
+
+def test_everything_wrong_is_said_at_once(tmp_path, capsys):
+    """Layers, experts, devices, precision, bandwidth and batch: what can be checked is, whatever else is wrong."""
+    file = tmp_path / "bad.toml"
+    file.write_text(
+        "[model]\nlayers = 31\nhidden = 512\nheads = 8\nffn = 2048\nvocab = 32000\nsequence = 1024\n"
+        "[model.moe]\nexperts = 10\ntop_k = 2\nffn = 64\n"
+        '[cluster]\ndevice = "A100-SXM4-80GB"\ndevices = 64\nnode_size = 8\n'
+        '[parallelism]\ndp = 7\npp = 4\ntp = 2\nep = 4\nglobal_batch = 0\nprecision = "fp8"\n'
+        '[prices]\nusd = 3\n[[algorithm]]\nkind = "dilocoo"\n'
+    )
+    assert main(["cost", str(file)]) == 2
+    said = capsys.readouterr().err
+    assert "Traceback" not in said
+    for words in (
+        "= 56 devices; the cluster has 64", "31 layers", "must divide the 10 experts", "parallelism.precision", "fp16",
+        "cluster.node_bytes_per_s: missing", "parallelism.global_batch: got 0", "prices.usd", "dilocoo",
+    ):  # fmt: skip
+        assert words in said, words
+
+
+def test_one_node_needs_no_network(capsys, tmp_path):
+    file = tmp_path / "node.toml"
+    file.write_text(
+        "[model]\nlayers = 8\nhidden = 512\nheads = 8\nffn = 2048\nvocab = 32000\nsequence = 1024\n"
+        '[cluster]\ndevice = "A100-SXM4-80GB"\ndevices = 8\nnode_size = 8\n[parallelism]\ndp = 8\nglobal_batch = 8\n'
+    )
+    assert main(["cost", str(file), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["cluster"]["node_bytes_per_s"] is None
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["nothing.toml"], "one of the packaged cost_scenarios"),
+        (["experiments/quickstart.toml"], "decentral run takes it"),
+        (["slow_network", "--plot", "no/such/folder/x.png"], "--plot"),
+        (["slow_network", "--plot", "x.xyz"], "--plot"),
+    ],
+)
+def test_commands_that_are_refused(capsys, words, said):
+    assert main(["cost", *words]) == 2
+    assert said in capsys.readouterr().err

@@ -1,0 +1,366 @@
+"""The figures' scripts: which run folders they take, what they write, and the table of claims."""
+
+import json
+import sys
+
+import pytest
+
+import decentral
+from decentral.analysis.activity import throughput
+from decentral.cli import main as cli
+from decentral.errors import InvalidInput, RunFailed
+from decentral.plotting.canvas import canvas
+from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
+from decentral.runner import batch as merging
+from decentral.timing import Cluster
+from paper_figures._lib import runs as run_folders
+from paper_figures._lib.build import (
+    experiments_of,
+    figure_name,
+    find_scripts,
+    import_script,
+    make_figures,
+    publish,
+    write_table,
+)
+from paper_figures._lib.claims import NOT_JUDGED, Claims
+from paper_figures._lib.helpers import all_reduce_trace, curves, pipeline_trace, series
+from paper_figures._lib.runs import Experiment, code_hash
+from tests.helpers.paths import ROOT
+
+SCRIPTS = find_scripts()
+TINY = "tiny_figures/tiny/loss.py"
+SPEC = """
+name = "tiny"
+topology = { kind = "ring", n = 4 }
+problem = { kind = "quadratic", d = 2 }
+stop = { kind = "time", time_s = 3.0 }
+record = { count = 3 }
+algorithm = [{ kind = "gossip" }]
+[smoke]
+stop.time_s = 1.0
+"""
+SCRIPT = """
+from paper_figures._lib.claims import Claims
+from decentral.plotting.canvas import canvas
+from paper_figures._lib.runs import Experiment
+
+TINY = Experiment("SPEC", ("problem.d=3",), folder="tiny")
+EXPERIMENTS = (TINY,)
+
+
+def draw(runs):
+    with canvas("Loss", note="One seed.") as (figure, ((axes,),)):
+        axes.plot(runs[TINY].metric("gossip", "time_s")[0], runs[TINY].metric("gossip", "loss")[0])
+    return figure
+
+
+def claims(runs):
+    end = runs[TINY].metric("gossip", "loss")[0, -1]
+    checked = Claims("Tiny", source="no paper", tag="derived", tier="convex")
+    checked.check("T1", "the loss is a number", (0.0, None), end)
+    return checked
+"""
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    """A checkout with one spec and one script."""
+    (tmp_path / "tiny.toml").write_text(SPEC)
+    (tmp_path / TINY).parent.mkdir(parents=True)
+    (tmp_path / "tiny_figures" / "__init__.py").touch()
+    (tmp_path / "docs").mkdir()
+    (tmp_path / TINY).write_text(SCRIPT.replace("SPEC", str(tmp_path / "tiny.toml")))
+    monkeypatch.syspath_prepend(tmp_path)
+    yield tmp_path
+    for name in [name for name in sys.modules if name.startswith("tiny_figures")]:
+        del sys.modules[name]
+
+
+def tiny(root):
+    return import_script(root / TINY).TINY
+
+
+def assert_refused(experiment, runs, **options):
+    with pytest.raises(InvalidInput) as refused:
+        experiment.open(runs, **options)
+    assert refused.value.name == "run folder"
+
+
+def change_manifest(folder, **changes):
+    manifest = json.loads((folder / "manifest.json").read_text())
+    (folder / "manifest.json").write_text(json.dumps(manifest | changes))
+
+
+def test_only_a_finished_run_of_the_same_spec_is_opened(root):
+    experiment, runs = tiny(root), root / "runs"
+    assert_refused(experiment, runs)
+    experiment.make(runs)
+    run = experiment.open(runs)
+    assert run.algorithms == ["gossip"]
+    assert run.metric("gossip", "loss").shape == (1, 4)
+
+    assert_refused(experiment, runs, smoke=True)
+    (root / "tiny.toml").write_text(SPEC.replace("n = 4", "n = 5"))
+    assert_refused(experiment, runs)
+    (root / "tiny.toml").write_text("# In other words.\n" + SPEC.replace("n = 4 }", "n  = 4}"))
+    experiment.open(runs)
+
+    change_manifest(run.path, status="running")
+    assert_refused(experiment, runs)
+
+
+def test_a_run_of_other_code_is_made_again_and_the_old_folder_is_kept(root, monkeypatch):
+    experiment, runs = tiny(root), root / "runs"
+    experiment.make(runs)
+    assert not experiment.set_aside(runs)
+    old = (experiment.path(runs) / "manifest.json").read_bytes()
+
+    monkeypatch.setattr(run_folders, "PACKAGE", root / "tiny_figures")
+    assert_refused(experiment, runs)
+    experiment.make(runs)
+    experiment.open(runs)
+    (kept,) = (runs / "outdated").iterdir()
+    assert (kept / "manifest.json").read_bytes() == old
+
+    change_manifest(experiment.path(runs), code_hash=None)  # As in a folder that `decentral run` wrote.
+    assert_refused(experiment, runs)
+    message = experiment.set_aside(runs)
+    (second,) = set((runs / "outdated").iterdir()) - {kept}
+    assert str(second) in message
+
+
+def test_an_interrupted_run_is_left_for_resuming_only_to_the_same_code(root, monkeypatch):
+    experiment, runs, run_alone = tiny(root), root / "runs", merging.run_alone
+
+    def interrupted(spec, folder, command_line):
+        run_alone(spec, folder, command_line)
+        change_manifest(folder, status="interrupted")
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(merging, "run_alone", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        experiment.make(runs)
+    assert not experiment.set_aside(runs)
+    monkeypatch.setattr(run_folders, "PACKAGE", root / "tiny_figures")
+    assert experiment.set_aside(runs)
+    assert not experiment.path(runs).exists()
+
+
+@pytest.mark.parametrize(
+    ("changed", "matters"),
+    [
+        ("decentral/engine/step.py", True),
+        ("decentral/learned/data/weights.npz", True),
+        ("decentral/new.py", True),
+        ("topologies/cluster.toml", True),
+        ("decentral/engine/__pycache__/step.pyc", False),
+        ("decentral/page/style.css", False),
+        ("decentral/testing.py", False),
+        ("docs/index.md", False),
+    ],
+)
+def test_the_code_hash_covers_sources_and_data(tmp_path, changed, matters):
+    same = dict.fromkeys(["decentral/engine/step.py", "decentral/learned/data/weights.npz"], "before")
+    for checkout, files in {"first": same, "second": same | {changed: "after"}}.items():
+        for name, text in files.items():
+            (tmp_path / checkout / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / checkout / name).write_text(text)
+    first, second = (code_hash(tmp_path / checkout / "decentral") for checkout in ("first", "second"))
+    assert (first != second) == matters
+
+
+def test_different_overrides_have_different_folders():
+    long = "cluster.speeds=[" + "1.0," * 100
+    overrides = [
+        "topology.n=4",
+        "problem.d=4",
+        "problem.path=a/b",
+        "problem.path=a_b",
+        long + "1]",
+        long + "2]",
+    ]
+    names = {Experiment("dadao/rate", (override,)).name for override in overrides}
+    assert len(names) == len(overrides)
+    assert all("/" not in name and len(name) < 200 for name in names)
+
+
+@pytest.mark.parametrize(
+    ("paper", "expected"),
+    [
+        ("mulo", ["mulo_coordinates", "mulo_local", "mulo_staleness", "mulo_width"]),
+        ("dadao/rate", ["dadao_rate"]),
+        ("a2cid2_table_chi", ["a2cid2_table_chi"]),
+        ("slow_links", ["methods_slow_links"]),
+        ("regime", ["methods_regime_map"]),
+    ],
+)
+def test_selection_of_scripts(paper, expected):
+    assert [figure_name(script) for script in find_scripts(paper)] == expected
+
+
+def test_a_paper_takes_precedence_over_a_script_of_the_same_name():
+    assert {script.parent.name for script in find_scripts("optical")} == {"optical"}
+
+
+def test_a_run_that_diverges_is_a_result_only_where_the_script_says_so(root):
+    overrides = ("algorithm.optimizer.learning_rate=1e30",)
+    strict = Experiment(str(root / "tiny.toml"), overrides, folder="wild")
+    tolerant = Experiment(str(root / "tiny.toml"), overrides, folder="wild", may_diverge=True)
+    with pytest.raises(RunFailed):
+        strict.make(root)
+    with pytest.raises(InvalidInput, match="not finished"):
+        strict.open(root)
+    tolerant.make(root)
+    assert tolerant.open(root).diverged
+    assert tolerant.open(root).metric("gossip", "loss").shape[1] < 4
+
+
+def test_publish_writes_the_same_bytes_twice_and_smoke_judges_nothing(root):
+    script, runs = root / TINY, root / "runs"
+    tiny(root).make(runs)
+    lines, bytes_of = [], {}
+    for out in ("first", "second"):
+        checked = publish(script, runs, root / out, say=lines.append)
+        bytes_of[out] = {path.name: path.read_bytes() for path in (root / out).iterdir()}
+    assert bytes_of["first"] == bytes_of["second"]
+    assert sorted(bytes_of["first"]) == ["tiny_loss.json", "tiny_loss.pdf", "tiny_loss.png"]
+    assert checked[0].verdict == "holds"
+    assert lines[2].endswith("accepted at least 0: holds")
+    written = json.loads(bytes_of["first"]["tiny_loss.json"])
+    assert written["claims"] == [claim.as_dict() for claim in checked]
+
+    tiny(root).make(runs, smoke=True)
+    publish(script, runs, root / "smoke", smoke=True, say=lines.append)
+    assert lines[-1].endswith("smoke test: not judged")
+    written = json.loads((root / "smoke" / "tiny_loss-smoke.json").read_text())
+    assert written["claims"][0]["verdict"] is None
+
+
+def test_the_table_keeps_other_papers_claims_and_drops_those_of_scripts_that_are_gone(root):
+    claims = Claims("Tiny", source="no paper", tag="derived", tier="exact")
+    for measured in (0.5, 2.0):
+        claims.check("T1", "a value", (0.0, 1.0), measured)
+    a, b = "paper_figures/a.py", "paper_figures/b.py"
+    write_table(root, {a: claims[:1], b: claims[:1]}, [a, b])
+    table = write_table(root, {a: claims[1:]}, [a, b]).read_text()
+    assert table.count("**does not hold**") == 1
+    assert "| **all** | 2 | 1 | 1 |" in table
+    assert "a.py" not in write_table(root, {}, [b]).read_text()
+
+
+def test_curves_are_those_of_a_run_and_refuse_other_names(root):
+    tiny(root).make(root)
+    run = tiny(root).open(root)
+    with canvas("Loss") as (_, ((axes,),)):
+        curves(axes, run, "loss", {"gossip": series("ours", "red")}, against="gradients")
+        curves(axes, run, lambda *of: 2 * run.metric(of[1], "loss"))
+        with pytest.raises(InvalidInput, match="gosip"):
+            curves(axes, run, "loss", {"gosip": {}})
+    ours, twice = axes.lines
+    assert (ours.get_label(), twice.get_label(), axes.get_xlabel()) == (
+        "ours",
+        "gossip",
+        "simulated time (s)",
+    )
+    assert ours.get_xdata().tolist() == run.metric("gossip", "gradients")[0].tolist()
+    assert twice.get_ydata().tolist() == (2 * ours.get_ydata()).tolist()
+
+
+def test_throughput_is_that_of_whole_cycles():
+    """Two micro-batches of a second on each of 4 workers, then 0.5 s of all-reduce; a pipeline with a flush every 3 (4 + 2) s."""
+    trace = all_reduce_trace(AllReduce(accumulate=2, collective_s=0.5), 4, StopAtTime(26.0), Cluster())
+    assert throughput(trace) == pytest.approx((8 / 2.5, 1 / 2.5))
+    with pytest.raises(InvalidInput, match="later stop"):
+        throughput(trace, cycle=10)
+    flushed = pipeline_trace(Pipeline("1f1b", micro_batches=4), 3, StopAtGradients(23))
+    assert throughput(flushed, cycle=4).gradients_per_s == pytest.approx(4 / 18)
+
+
+def test_every_open_claim_has_a_cause_and_every_cause_an_open_claim():
+    table = json.loads((ROOT / "docs" / "claims.json").read_text())
+    keys = {path: f"paper_figures/{path.parent.name}/{path.name}" for path in SCRIPTS}
+    assert set(table) == {key for path, key in keys.items() if hasattr(import_script(path), "claims")}
+    for path, key in keys.items():
+        checked = table.get(key, [])
+        given = {claim["cause"] for claim in checked if claim["verdict"] != "holds"}
+        assert given == set(getattr(import_script(path), "CAUSES", {}).values()), path.name
+
+
+def test_command_line_refuses(root, monkeypatch, capsys):
+    assert cli.main(["figures", "--paper", "dadoa"]) == 2
+    assert "'dadao'" in capsys.readouterr().err
+    assert cli.main(["figures", "--jobs", "0"]) == 2
+    assert "--jobs" in capsys.readouterr().err
+    monkeypatch.setattr(decentral, "__file__", str(root / "decentral" / "__init__.py"))
+    assert cli.main(["figures"]) == 2
+    assert str(root) in capsys.readouterr().err
+
+
+def test_scripts_are_loadable_and_their_specs_valid():
+    """Every script says what it shows, and every experiment and its small version is a valid spec with its own folder."""
+    folders = {}
+    for path in SCRIPTS:
+        module = import_script(path)
+        assert module.__doc__
+        assert any(word in module.__doc__.lower() for word in (path.parent.name, path.stem.partition("_")[0]))
+        for experiment in module.EXPERIMENTS:
+            assert folders.setdefault(experiment.name, experiment) == experiment
+    assert folders
+    for path in SCRIPTS:
+        module = import_script(path)
+        for experiment in {e.spec: e for e in module.EXPERIMENTS}.values():
+            experiment.load_spec()
+        for experiment in experiments_of(module, smoke=True):
+            assert experiment.load_spec(smoke=True).as_dict() != experiment.load_spec().as_dict()
+
+
+@pytest.mark.slow
+def test_figures_from_nothing_and_again(root, capsys):
+    """What is missing is run, in other processes; what failed is told at the end, and the other scripts go on."""
+    (root / "tiny_figures" / "tiny" / "bad.py").write_text(
+        'EXPERIMENTS = ()\n\ndef draw(runs):\n    raise ValueError("no")\n'
+    )
+    lines = []
+    assert make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, say=lines.append) == 1
+    assert lines[0] == "1 run folders, 1 of them to be made, for 2 figures."
+    # It needs no run, so it waits for none.
+    assert lines[1].startswith("failed: tiny_figures/tiny/bad.py: ValueError: no (")
+    assert "| **all** | 1 | 1 |" in (root / "docs" / "claims.md").read_text()
+    (root / "tiny_figures" / "tiny" / "bad.py").unlink()
+    assert make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, say=lines.append) == 0
+    assert "1 run folders, 0 of them to be made, for 1 figures." in lines
+
+    change_manifest(root / "runs" / "tiny", code_hash="of other code")
+    lines.clear()
+    assert make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, say=lines.append) == 0
+    (kept,) = (root / "runs" / "outdated").iterdir()
+    assert str(kept) in lines[1]
+    tiny(root).open(root / "runs")
+
+    (root / "tiny.toml").write_text(SPEC.replace("1.0", "-1.0"))  # only the small version is wrong
+    lines.clear()
+    assert (
+        make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, smoke=True, say=lines.append)
+        == 2
+    )
+    assert lines[-1] == "2 failed: tiny, tiny_figures/tiny/loss.py"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "script",
+    ["a2cid2/gossip", "acco/parity", "dadao/rate", "optical/sketch", "petra/accuracy",
+     "methods/slow_links"],
+)  # fmt: skip
+def test_a_figure_of_each_paper_in_its_small_version(script, tmp_path):
+    """It is drawn from small runs, judges nothing, and leaves the table alone. ``decentral figures --smoke`` does all of them."""
+    table = (ROOT / "docs" / "claims.md").read_bytes()
+    lines = []
+    assert make_figures(paper=script, smoke=True, runs=tmp_path, say=lines.append) == 0, "\n".join(lines)
+    drawn = {path.stem for path in tmp_path.glob("*.pdf")}
+    assert drawn == {path.stem for path in tmp_path.glob("*.png")}
+    assert any(name.startswith(script.replace("/", "_")) for name in drawn)
+    (judged,) = tmp_path.glob("*-smoke.json")
+    assert {claim["words"] for claim in json.loads(judged.read_text())["claims"]} == {NOT_JUDGED}
+    assert (ROOT / "docs" / "claims.md").read_bytes() == table

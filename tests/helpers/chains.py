@@ -1,0 +1,21 @@
+"""The reversible network that tests of pipelines train, and how to read its parameters from a state."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+
+from decentral import problem
+
+
+def reversible_mlp(n: int, *, stages: int = 10, hidden: int = 32, pipeline: bool = True, **options: Any):
+    """Blocks x + tanh(x W + b) on two streams, with a first and a last stage around them."""
+    usual = {"data": "clusters", "activation": "tanh", "initialization": "lecun_normal", "batch_size": 32}
+    return problem.mlp(
+        n, hidden=(hidden,), blocks=stages - 2, reversible=True, pipeline=pipeline, **usual | options
+    )
+
+
+def model(state, index=0):
+    return {kind: jax.tree.map(lambda leaf: leaf[index], stages.x) for kind, stages in state.items()}

@@ -1,0 +1,598 @@
+"""Right values that a change of the code must not move: the events of every protocol.
+
+``tests/reference/test_golden_matrix.py`` compares with them.
+Where a change moves numbers on purpose, write them anew and look at what changed:
+
+    python -m tests.helpers.golden --write
+
+To see the events of one cell, to be compared with those of another checkout:
+
+    python -m tests.helpers.golden --show "mailbox | losses"
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import contextlib
+import dataclasses
+import functools
+import hashlib
+import itertools
+import json
+import warnings
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from tests import conftest  # noqa: F401  # float64, and a thread for each numerical library
+
+# isort: split
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral import InvalidInput, Record, Result, Simulation, Trace, replay
+from decentral.algorithm import (
+    ACCO,
+    ADOM,
+    ADPSGD,
+    CHOCO,
+    D2,
+    DADAO,
+    DFA,
+    DPSGD,
+    DPU,
+    EXTRA,
+    MSDA,
+    PETRA,
+    SGD,
+    SGP,
+    WP,
+    A2CiD2,
+    Annealed,
+    AsyncLocalSGD,
+    Continuized,
+    DecoupledDiLoCo,
+    DeMo,
+    DiLoCo,
+    EventTriggered,
+    Faulty,
+    FedBuff,
+    GASLoC,
+    Gossip,
+    GradientTracking,
+    HALoS,
+    LocalSGD,
+    MomentumLookAhead,
+    Monitored,
+    NoLoCo,
+    Ringleader,
+    SparseLoCo,
+    StreamingDiLoCo,
+)
+from decentral.cost.optical import RandomProjection
+from decentral.engine.ops import StageShape
+from decentral.problem import Quadratic
+from decentral.protocol import (
+    AllReduce,
+    Federated,
+    Mailbox,
+    Overlapped,
+    Pipeline,
+    Poisson,
+    Recorded,
+    Rendezvous,
+    Requirements,
+    Rounds,
+    Server,
+    SpanningTree,
+    StopAtTime,
+)
+from decentral.protocol.service import Service
+from decentral.simulation.api import prepare
+from decentral.timing import Cluster, Faults, Links, NodeLinks, TableLinks
+from decentral.timing.compute import Constant, LogNormal, Markov
+from decentral.topology import named, named_directed
+from tests.helpers.chains import reversible_mlp
+from tests.helpers.paths import DATA
+
+TRACES, RESULTS, CONSTANTS = (DATA / f"golden_{name}.json" for name in ("traces", "results", "constants"))
+SEEDS = (0, 1)
+N = 6
+HORIZON_S = 16.0
+LOG = Recorded(str(DATA / "golden_log.csv"))
+
+COMPUTE, LINKS = LogNormal(1.0, 0.5), {"latency_s": 0.05, "bandwidth_bytes_per_s": 1e4}
+CLUSTERS = {
+    "ideal": None,
+    "unequal": Cluster(COMPUTE, Links(latency_sigma=0.5, **LINKS), speeds=(1.0, 0.5, 2.0), slow_workers=1, slow_factor=2.0),
+    "shared half-duplex cards": Cluster(
+        COMPUTE, NodeLinks(node_size=2, inter_latency_s=0.05, nic_bytes_per_s=4e3, duplex="half")
+    ),
+    "jitter": Cluster(COMPUTE, Links(jitter="exponential", **LINKS)),
+    "losses": Cluster(COMPUTE, Links(**LINKS), Faults(0.1, burst_start=0.1, burst_end=0.5, burst_loss=0.8)),
+    "crashes, reset": Cluster(COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="reset")),
+    "crashes, copy": Cluster(COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="copy")),
+    "partition": Cluster(COMPUTE, Links(**LINKS), Faults(partitions=((3.0, 5.0, 2),))),
+    "asymmetric": Cluster(
+        LogNormal(0.7, 0.4),
+        Links(0.03, 2e4, up_bytes_per_s=(3e3, 9e3), down_bytes_per_s=(1.5e4, 5e3, 7e3), jitter="log_normal", jitter_sigma=0.6),
+        speed_sigma=0.4,
+    ),
+    "sites": Cluster(
+        Markov(0.4, 1.7, 0.2, 0.4),
+        TableLinks(((0, 0.11, 0.4), (0.07, 0, 0.2), (0.9, 0.3, 0)), 6e3, same_latency_s=0.002, same_bytes_per_s=5e4),
+    ),
+    # Round numbers make gradients, arrivals, crashes and partitions coincide, so these cells check the tie-breaking rules.
+    "ties": Cluster(Constant(0.5), Links(latency_s=0.25), speeds=(1.0, 2.0, 0.5)),
+    "ties, outages": Cluster(
+        Constant(0.5), Links(latency_s=0.25), Faults(down=((2, 0.0, 1.0), (0, 3.0, 4.5), (4, 4.0, 7.25), (5, 4.0, 4.5)))
+    ),
+    "ties, partitions": Cluster(Constant(0.5), Links(), Faults(0.2, partitions=((2.0, 4.0, 2), (3.0, 6.5, 5)))),
+    "all faults": Cluster(
+        LogNormal(0.6, 0.5), Links(jitter="exponential", **LINKS),
+        Faults(0.15, crash_every_s=9.0, down_s=0.7, partitions=((6.0, 8.0, 4),), on_return="copy"),
+    ),
+}  # fmt: skip
+PROTOCOLS: dict[str, tuple[Any, str]] = {
+    "poisson": (Poisson(), "exchange"),
+    "poisson, faster": (Poisson(2.0), "exchange"),
+    "poisson, dual": (Poisson(), "dual_exchange"),
+    "poisson, changing graph": (Poisson(schedule="random_geometric", rounds=3, radius=0.9), "exchange"),
+    "rendezvous": (Rendezvous(), "exchange"),
+    "rendezvous, atomic": (Rendezvous(1.5, messages="atomic"), "exchange"),
+    "rendezvous, stale": (Rendezvous(messages="stale", count="fixed"), "exchange"),
+    "rendezvous, waiting": (Rendezvous(count="fixed", wait=True), "exchange"),
+    "mailbox": (Mailbox(), "push"),
+    "mailbox, answered": (Mailbox(1.5, "cyclic", reply=True), "push"),
+    "rounds": (Rounds(), "mix"),
+    "rounds, overlap": (Rounds(overlap=True), "mix"),
+    "rounds, changing graph": (Rounds("matchings", local_steps=2), "mix"),
+    "rounds, push-sum": (Rounds(), "push_sum"),
+    "rounds, equal times": (Rounds(round_s=2.0), "average"),
+    "rounds, tree": (Rounds(collective="tree"), "average"),
+    "rounds, matchings": (Rounds("matchings"), "exchange"),
+    "rounds, pairs": (Rounds("random_pairs"), "pairs"),
+    "all-reduce": (AllReduce(overlap=0.5), "gradient"),
+    "all-reduce, first": (AllReduce(first=4), "gradient"),
+    "all-reduce, by speed": (AllReduce(batches="speed", per_round=9, collective="tree"), "gradient"),
+    "all-reduce, no no_sync": (AllReduce(accumulate=2, no_sync=False), "gradient"),
+    "overlapped": (Overlapped(), "batches"),
+    "overlapped, warm-up": (Overlapped(group=2, warm_up=2), "batches"),
+    "server": (Server(), "gradient"),
+    "server, batch": (Server(batch=4), "gradient"),
+    "server, max_delay": (Server(max_delay=3), "gradient"),
+    "federated": (Federated(local_steps=3), "sync"),
+    "federated, overlap": (Federated(local_steps=3, steps="speed", overlap=True), "sync"),
+    "federated, regions": (Federated(local_steps=2, regions=2, region_steps=2), "sync"),
+    "federated, quorum": (Federated(local_steps=2, quorum=3, grace_s=0.5), "sync quorum"),
+    "spanning tree": (SpanningTree(batch=8), "gradient"),
+    "spanning tree, everyone": (SpanningTree(batch=8, everyone=True), "gradient"),
+    "rounds, participants": (Rounds(participants=3), "average"),
+    "pipeline, petra": (Pipeline(gossip_every=2), "stages"),
+    "pipeline, gpipe": (Pipeline("gpipe", micro_batches=4), "stages"),
+    "pipeline, 1f1b": (Pipeline("1f1b", micro_batches=4), "stages"),
+    "pipeline, backprop": (Pipeline("backprop"), "stages"),
+    "pipeline, dfa": (Pipeline("dfa", gossip_every=3, feedback_s=0.1), "feedback"),
+    "recorded": (LOG, "exchange"),
+    "poisson, rates": (Poisson(exchanges_per_time_unit=2.3, schedule="random_geometric", switch_s=1.7,
+        rounds=4, radius=0.8), "exchange"),
+    "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
+    "rendezvous, released pairing": (Rendezvous(pairing="released"), "exchange"),
+    "poisson, optical": (Poisson(max_utilization=0.2), "exchange"),
+    "rendezvous, rarely": (Rendezvous(0.4, count="fixed", messages="atomic"), "exchange"),
+    "rendezvous, optical": (Rendezvous(0.7), "exchange"),
+    "mailbox, push-sum": (Mailbox(0.6), "push"),
+    "mailbox, optical": (Mailbox(2.4), "push"),
+    "rounds, several mixings": (Rounds("matchings"), "mix"),
+    "rounds, common state": (Rounds(), "average"),
+    "rounds, gathered and delayed": (Rounds(local_steps=2), "average"),
+    "all-reduce, given times": (AllReduce(first=5, overlap=0.3, accumulate=3, collective_s=0.37, optimizer_s=0.06), "gradient"),
+    "overlapped, given times": (Overlapped(group=3, warm_up=1, collective_s=2.3, optimizer_s=0.2), "batches"),
+    "overlapped, tree": (Overlapped(collective="tree"), "batches"),
+    "server, slow optimizer": (Server(max_delay=5), "gradient"),
+    "server, batch and slow optimizer": (Server(batch=3), "gradient"),
+    "federated, restarts": (Federated(overlap=True), "sync"),
+    "federated, three regions": (Federated(local_steps=3, steps="speed", overlap=True, regions=3), "sync"),
+    "federated, lockstep": (Federated(local_steps=2, quorum=N), "sync quorum"),
+    "federated, optical": (Federated(local_steps=2, quorum=2, grace_s=0.13, overlap=True), "sync quorum"),
+    "spanning tree, given root": (SpanningTree(batch=3, root=5), "gradient"),
+    "spanning tree, everyone at a given root": (SpanningTree(batch=15, everyone=True, root=2), "gradient"),
+    "pipeline, given costs": (
+        Pipeline(window=3, forward=0.3, backward=0.5, reconstruct=0.2, turn=0.9, streams=1, gossip_every=3), "stages"
+    ),
+    "pipeline, gpipe with two streams": (Pipeline("gpipe", micro_batches=3, forward=0.4, streams=2), "stages"),
+    "pipeline, dfa with flushes": (Pipeline("dfa", micro_batches=3, forward=0.4, backward=0.7, streams=2), "feedback"),
+    "pipeline, dfa with a slow unit": (Pipeline("dfa", window=2, forward=0.3, feedback_s=0.9), "feedback"),
+}  # fmt: skip
+"""Name -> protocol, and how workers meet."""
+SIZES = {"message_bytes": 700, "reply_bytes": 1900, "model_bytes": 1300}
+OPTICAL = {"service": Service(RandomProjection(inputs=100, outputs=400, batch=60), before=0.3, after=0.45)}
+ALL_REQUIREMENTS: dict[str, dict[str, Any]] = {
+    "rendezvous, rate of the algorithm": SIZES | {"exchanges_per_time_unit": 1.7},
+    "rendezvous, optical": OPTICAL,
+    "poisson, optical": OPTICAL,
+    "mailbox, push-sum": SIZES | {"returns_lost": True, "reply": True},
+    "mailbox, optical": OPTICAL,
+    "rounds, several mixings": SIZES | {"mixings": 3, "local_steps": 2},
+    "rounds, common state": SIZES | {"common_state": True, "local_steps": 3, "optimizer_s": 0.17},
+    "rounds, gathered and delayed": SIZES | {"gathered": True, "sent_before": True},
+    "overlapped, tree": SIZES,
+    "server, slow optimizer": SIZES | {"optimizer_s": 0.25},
+    "server, batch and slow optimizer": SIZES | {"optimizer_s": 0.4},
+    "federated, restarts": SIZES | {"restarts": True, "local_steps": 2},
+    "federated, three regions": SIZES | {"restarts": True},
+    "federated, optical": SIZES | OPTICAL,
+    "spanning tree, given root": SIZES | {"optimizer_s": 0.3},
+    "pipeline, given costs": {"activation_bytes": ((300, 900), (1700, 500)), "optimizer_share": 0.1},
+}
+"""Protocol name -> the algorithm's requirements, where they differ from those that :func:`asked` sets."""
+
+
+def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
+    """A protocol and the clocks it has on a cluster. Nothing else here knows how a protocol is asked."""
+    kind, meeting = PROTOCOLS[protocol]
+    graph = named("grid", n=N)
+    requirements = Requirements(
+        patterns=tuple(meeting.split()),
+        message_bytes=1000,
+        reply_bytes=1000,
+        model_bytes=1000,
+        optimizer_s=0.01,
+    )
+    if meeting == "push_sum":
+        graph = named_directed("random_digraph", n=N)
+    if isinstance(kind, Pipeline):
+        graph = named("pipelines", n=N, stages=3, broadcast=True)
+        stages = StageShape("stem", "", "x"), StageShape("block", "x", "x"), StageShape("head", "x", "")
+        requirements = Requirements(
+            patterns=(meeting,), local_steps=kind.micro_batches or 1, stages=stages,
+            activation_bytes=((1000, 1000),) * 2, error_bytes=100,
+        )  # fmt: skip
+    requirements = dataclasses.replace(requirements, **ALL_REQUIREMENTS.get(protocol, {}))
+    if requirements.service is not None:
+        units = {"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.02, "bandwidth_bytes_per_s": 4e5}
+        graph = named("grid", n=N, optical_units=units)
+    return kind, kind.environment(graph, requirements, cluster)
+
+
+def timeline(protocol: str, cluster: str, seed: int) -> Trace:
+    """The events of a cell."""
+    kind, environment = asked(protocol, CLUSTERS[cluster])
+    return kind.timeline(environment, StopAtTime(HORIZON_S), seed)
+
+
+def told(trace: Trace) -> Iterator[tuple[str, set[str]]]:
+    """Every event in a line, and who has a part in it. Nothing else here knows the columns of a trace.
+
+    A line has the time in nanoseconds, the op, and its operands: a worker by its number; a message or gradient under way by
+    who began it and when, as its own number means nothing; a group by who receives from whom, with which weight.
+    """
+    began = {}
+    for time_s, code, operands in zip(trace.time_s, trace.op, trace.operands.tolist(), strict=True):
+        op, now = trace.ops[code], round(time_s * 1e9)
+        words, parts = [str(now), op.name], {f"worker {operands[0]}"}
+        for operand, number in zip(op.operands, operands, strict=False):
+            if operand.opens:
+                began[operand.bank, number] = f"({operands[0]} at {now})"
+            elif operand.bank == "group":
+                groups = trace.groups
+                for k in range(groups.start[number], groups.start[number + 1]):
+                    receiver, sender = int(groups.receiver[k]), int(groups.sender[k])
+                    words.append(f"{receiver}<{sender}*{groups.weight[k]:.9g}")
+                    parts |= {f"worker {worker}" for worker in (receiver, sender) if worker >= 0}
+            elif (operand.bank, number) in began:
+                words.append(began[operand.bank, number])
+            else:
+                words.append(f"{operand.bank} {number}")
+                parts.add(words[-1])
+        yield " ".join(words), parts
+
+
+def digest(trace: Trace) -> str:
+    """A hash of what happened to whom in which order: events of others at the same instant may stand in any order."""
+    lives = collections.defaultdict(list)
+    for line, parts in told(trace):
+        for part in parts:
+            lives[part].append(line)
+    return hashlib.sha256(json.dumps(lives, sort_keys=True).encode()).hexdigest()[:12]
+
+
+def durations_digest(trace: Trace) -> str:
+    """Return a hash of the events' durations, which the timelines and the idle times are computed from."""
+    took_s = np.zeros(len(trace)) if trace.duration_s is None else trace.duration_s
+    lines = [f"{line} {seconds:.9f}" for (line, _), seconds in zip(told(trace), took_s, strict=True)]
+    in_groups = [f"{seconds:.9f}" for seconds in trace.groups.duration_s]
+    return hashlib.sha256(json.dumps([sorted(lines), in_groups]).encode()).hexdigest()[:12]
+
+
+def traces() -> dict[str, Any]:
+    """``"protocol | cluster"`` -> for both seeds the number of events, of each op, and the hash; or ``"refused"``."""
+    found = {}
+    for name in (f"{protocol} | {cluster}" for protocol in PROTOCOLS for cluster in CLUSTERS):
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                cell = [timeline(*name.split(" | "), seed) for seed in SEEDS]
+        except InvalidInput:
+            found[name] = "refused"
+            continue
+        counts = {op.name: [trace.counts[op.name] for trace in cell] for op in cell[0].ops}
+        found[name] = {"events": [len(trace) for trace in cell]} | {
+            op: two for op, two in counts.items() if any(two)
+        }
+        found[name]["hash"] = [digest(trace) for trace in cell]
+        found[name]["durations"] = [durations_digest(trace) for trace in cell]
+    return found
+
+
+# -- results -----------------------------------------------------------------------------------------------------------
+
+# A value of 0, 1/2 or 1 hides faults: it cannot tell `a` from `1 - a`, or a product from a quotient. Every parameter below
+# therefore has another value in at least one cell. tests/reference/test_golden_sensitivity.py checks this.
+MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.8}
+ADAM = {"kind": "adam", "learning_rate": 0.3, "b1": 0.8, "b2": 0.95, "eps": 0.02}
+OUTER = {"outer_learning_rate": 0.6, "outer_momentum": 0.35, "local_steps": 2}
+CURVATURE = {"mu": 1.1, "L": 2.7}
+ALGORITHMS: dict[str, Any] = {
+    "gossip": Gossip(ADAM, alpha=0.4, accumulators="average"),
+    "a2cid2": A2CiD2(MOMENTUM, eta=0.3, alpha=0.45, alpha_tilde=0.7, compressor="int8"),
+    "dadao": DADAO(
+        nu=0.6, eta=0.07, alpha=0.13, alpha_tilde=0.05, theta=0.9, beta=0.4, beta_tilde=2.3, gamma=0.11, gamma_tilde=0.21,
+        delta=0.15, delta_tilde=0.8, time_unit=1.15, step_sizes="paper",
+    ),
+    "adpsgd": ADPSGD(MOMENTUM, rescale="realized_rate"),
+    "sgp": SGP(MOMENTUM, share=0.7),
+    "noloco": NoLoCo(MOMENTUM, coupling=0.9, **OUTER),
+    "async_local_sgd": AsyncLocalSGD(MOMENTUM, buffer=4, activation=0.1, discount=0.7, **OUTER),
+    "momentum_look_ahead": MomentumLookAhead(MOMENTUM, 0.1, 0.7, local_steps=2),
+    "fedbuff": FedBuff(MOMENTUM, buffer=3, discount=0.7, **OUTER),
+    "halos": HALoS(
+        MOMENTUM, buffer=4, activation=0.1, discount=0.7, global_learning_rate=0.85, global_momentum=0.45, global_buffer=3,
+        merge=0.3, **OUTER,
+    ),
+    "decoupled_diloco": DecoupledDiLoCo(MOMENTUM, **OUTER),
+    "continuized": Continuized(eta=0.15, gamma=0.4, gamma_tilde=0.9),
+    "dpsgd": DPSGD(MOMENTUM | {"weight_decay": 0.1}, accumulators="average"),
+    "local_sgd": LocalSGD(ADAM, accumulators="average", local_steps=2),
+    "diloco": DiLoCo(ADAM, outer_optimizer=ADAM | {"learning_rate": 0.4}, accumulators="average", local_steps=2),
+    "sparse_loco": SparseLoCo(
+        MOMENTUM, compressor={"kind": "block_top_k", "fraction": 0.6, "side": 2, "bits": 2}, error_feedback=0.9,
+        **OUTER | {"outer_learning_rate": 0.75},
+    ),
+    "demo": DeMo(
+        {"kind": "sgd", "learning_rate": 0.2}, local_steps=2, error_feedback=0.9,
+        outer_optimizer={"kind": "sign_sgd", "learning_rate": 0.35},
+        compressor={"kind": "block_top_k", "fraction": 0.4, "side": 3, "transform": "dct"},
+    ),
+    "streaming_diloco": StreamingDiLoCo(MOMENTUM, fragments=2, keep=0.3, **OUTER | {"local_steps": 4}),
+    "gasloc": GASLoC(MOMENTUM, outer_learning_rate=0.85, gossip_step=1.2, momentum=0.15, local_steps=2),
+    "ringleader": Ringleader(MOMENTUM),
+    "choco": CHOCO(MOMENTUM, {"kind": "top_k", "fraction": 0.6}, 0.4),
+    "event_triggered": EventTriggered(MOMENTUM, gamma=0.4, threshold=5.0, decay=0.7, neighbours=2.5),
+    "msda": MSDA(mixings=3, c_2=1.7, c_3=1.4, eta=0.8, momentum=0.3),
+    "adom": ADOM(
+        multi_consensus=True, mixings=2, scale=0.9, tau_1=0.55, tau_2=0.7, sigma_1=0.04, sigma_2=0.06, eta=0.65,
+        alpha=0.45, beta=0.25, delta=0.03, nu=0.6, gamma=0.35, theta=4.0, zeta=0.4,
+    ),
+    "extra": EXTRA(learning_rate=0.15),
+    "d2": D2(learning_rate=0.3),
+    "gradient_tracking": GradientTracking(learning_rate=0.05),
+    "sgd": SGD(MOMENTUM | {"learning_rate": 0.01, "schedule": {"kind": "cosine", "steps": 30, "final": 0.2}}),
+    "acco": ACCO(ADAM),
+    "dpu": DPU(MOMENTUM, released=True),
+    "wp": WP(MOMENTUM),
+    "petra": PETRA(MOMENTUM, accumulate=2),
+    "dfa": DFA(MOMENTUM, accumulate=2),
+    "annealed": Annealed(DPSGD(MOMENTUM), until_s=30.0, unit_s=1.3),
+    "monitored": Monitored(
+        DPSGD(MOMENTUM), {"kind": "newma", "window": 3, "quantile": 0.7, "warmup": 2},
+        features={"kind": "fourier", "rows": 8, "scale": 1.7, "seed": 3}, code={"size": 2, "levels": 15, "seed": 4},
+    ),
+    "faulty": Faulty(DPSGD(MOMENTUM), worker=2, after=3, fault="noise", scale=0.3),
+}  # fmt: skip
+"""Every registered algorithm. Each runs in all the ``WAYS`` that support it."""
+VARIANTS: dict[str, Any] = {
+    "gossip, theory | poisson": Gossip(),
+    "a2cid2, theory | poisson": A2CiD2(order="released"),
+    "dadao, theory | poisson": DADAO(chi_1=1.4, mu_factor=0.8, L_factor=1.2, **CURVATURE),
+    "gossip, theory | edge clocks": Gossip(),
+    "a2cid2, theory | edge clocks": A2CiD2(),
+    "a2cid2, theory | rendezvous": A2CiD2(),
+    "dadao, theory | edge clocks": DADAO(**CURVATURE),
+    "continuized, theory | poisson": Continuized(**CURVATURE),
+    "msda, theory | rounds": MSDA(**CURVATURE),
+    "adom, theory | rounds": ADOM(multi_consensus=True, chi=2.4, **CURVATURE),
+    "extra, theory | rounds": EXTRA(L=2.7),
+    "d2, theory | rounds": D2(L=2.7),
+    "sgp, theory | rounds": SGP(MOMENTUM),
+    "diloco, compressed | rounds": DiLoCo(
+        MOMENTUM, compressor={"kind": "random_k", "fraction": 0.7}, error_feedback=0.9, **OUTER
+    ),
+    "demo, nesterov | rounds": DeMo(
+        MOMENTUM,
+        outer_optimizer=None,
+        compressor={"kind": "block_top_k", "fraction": 0.6, "transform": "dct"},
+        **OUTER,
+    ),
+}
+"""Single cells for parameters that have no effect in ``ALGORITHMS``, such as the inputs of the step sizes from theory."""
+UNEQUAL = Cluster(LogNormal(0.9, 0.4), Links(latency_s=0.2, bandwidth_bytes_per_s=1e3), speeds=(1.9, 0.8))
+FAULTS = Faults(loss=0.1, crash_every_s=10.0, down_s=1.3)
+
+
+def failing(**changes: Any) -> Cluster:
+    """Return the cluster ``UNEQUAL`` with ``FAULTS``, modified by ``changes``."""
+    return dataclasses.replace(UNEQUAL, faults=dataclasses.replace(FAULTS, **changes))
+
+
+WAYS: dict[str, tuple[Any, Any]] = {
+    "poisson": (Poisson(), None),
+    "edge clocks": (Poisson(), failing()),
+    "rendezvous": (
+        Rendezvous(1.3),
+        dataclasses.replace(UNEQUAL, faults=Faults(loss=0.1, partitions=((3.0, 5.0, 2),))),
+    ),
+    "mailbox": (Mailbox(1.3), failing(on_return="copy")),
+    "rounds": (Rounds(), UNEQUAL),
+    "pairs": (Rounds("random_pairs"), UNEQUAL),
+    "all-reduce": (AllReduce(), UNEQUAL),
+    "server": (Server(), UNEQUAL),
+    "server, batch": (Server(batch=3), UNEQUAL),
+    "federated": (Federated(overlap=True), failing()),
+    "regions": (Federated(regions=2, region_steps=2), failing(on_return="reset")),
+    "quorum": (Federated(quorum=3, grace_s=0.4), failing()),
+    "spanning tree": (SpanningTree(everyone=True), UNEQUAL),
+    "overlapped": (Overlapped(), UNEQUAL),
+    "pipeline": (Pipeline(gossip_every=3), Cluster(speeds=(3.0, 2.0))),
+    "pipeline, dfa": (Pipeline("dfa", gossip_every=3), Cluster(speeds=(3.0, 2.0))),
+    "recorded": (LOG, None),
+}
+
+
+@functools.cache
+def problem(staged: bool) -> Any:
+    """One object for all cells, so that they share compiled programs."""
+    if staged:
+        return reversible_mlp(N, stages=3, hidden=2, batch_size=4, dtype="float64")
+    rows = np.arange(3.0 * N).reshape(N, 3)
+    return Quadratic.of(1.2 + np.sin(rows) ** 2, 2 * np.cos(3 * rows), noise=0.1)
+
+
+def algorithm_of(cell: str) -> Any:
+    """Return the algorithm of a cell, ``"algorithm | way"``."""
+    return VARIANTS[cell] if cell in VARIANTS else ALGORITHMS[cell.partition(" | ")[0]]
+
+
+def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) -> Simulation:
+    """Return the run of a cell before its first event. ``changes`` replace fields of the algorithm.
+
+    Raises:
+        InvalidInput: The protocol does not support the algorithm.
+    """
+    algorithm = dataclasses.replace(algorithm_of(cell), **changes)
+    protocol, cluster = WAYS[cell.partition(" | ")[2]]
+    staged = isinstance(protocol, Pipeline)
+    # A grid has unequal degrees, so that mixing weights and effective resistances differ between edges.
+    graph = named("pipelines", n=N, stages=3, broadcast=True) if staged else named("grid", n=N)
+    start = 5 + np.cos(np.arange(3.0 * N)).reshape(N, 3)
+    if staged:  # the problem would draw with single precision, which is as exact as the compiler likes
+        shapes = jax.eval_shape(problem(staged).initial, jax.random.key(0))
+        start = jax.tree.map(lambda leaf: np.cos(np.arange(1.0 * leaf.size)).reshape(leaf.shape), shapes)
+    return prepare(
+        problem(staged), graph, algorithm, protocol, cluster=cluster, stop=HORIZON_S, initial=start, seeds=seeds,
+        record=Record(count=9, trace=trace), may_stream=not trace,
+    )  # fmt: skip
+
+
+def numbers(result: Result) -> dict[str, np.ndarray]:
+    """Return, for every seed, ten records of some metrics and the final parameters of the workers."""
+    points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jnp.asarray, result.final))
+    parameters = np.asarray(jax.tree.leaves(points)[0]).reshape(len(result.seeds), -1)[:, :12]
+    names = "loss", "consensus_distance", "messages", "alarms", "statistic"
+    metrics = {name: result.metrics[name] for name in names if name in result.metrics}
+    return metrics | {"parameters": parameters}
+
+
+def plain(cell: str, seeds: Sequence[int] = SEEDS, **changes: Any) -> dict[str, np.ndarray]:
+    """The numbers of a cell in the plainest way there is: each seed alone, one event after another."""
+    alone = []
+    for seed in seeds:
+        run = prepared(cell, [seed], trace=True, **changes)
+        options = {
+            "environment": run.environments,
+            "record": run.record,
+            "initial": run.initial,
+            "executor": "eager",
+        }
+        alone.append(numbers(replay(run.trace, run.problems, run.algorithms, **options)))
+    return {name: np.concatenate([one[name] for one in alone]) for name in alone[0]}
+
+
+def results() -> dict[str, Any]:
+    """``"algorithm | protocol"`` -> :func:`numbers` with 12 digits, wherever the protocol serves the algorithm."""
+    found = {}
+    for cell in (*map(" | ".join, itertools.product(ALGORITHMS, WAYS)), *VARIANTS):
+        with contextlib.suppress(InvalidInput):
+            rows = {name: values.tolist() for name, values in plain(cell).items()}
+            found[cell] = {
+                name: [[float(f"{x:.12g}") for x in row] for row in two] for name, two in rows.items()
+            }
+    return found
+
+
+def constants() -> dict[str, dict[str, float]]:
+    """Algorithm -> the step sizes and the like that theory gives it where nothing is said."""
+    found = {}
+    for name, algorithm in ALGORITHMS.items():
+        opened = {field.name: None for field in dataclasses.fields(algorithm) if field.default is None}
+        for way in WAYS:
+            with contextlib.suppress(InvalidInput):
+                resolved = prepared(f"{name} | {way}", SEEDS[:1], trace=True, **opened).algorithms[0]
+                values = {key: getattr(resolved, key) for key in opened}
+                found[name] = {
+                    key: float(f"{value:.12g}") for key, value in values.items() if isinstance(value, float)
+                }
+                break
+    return {name: values for name, values in found.items() if values}
+
+
+# -- comparing ---------------------------------------------------------------------------------------------------------
+
+
+def same(one: Any, other: Any) -> bool:
+    """Equal; numbers of a run to rounding.
+
+    They are of order 1 to 100. Sums in another order change them by 1e-12 or less over these few events; random matrices, which
+    are drawn in float32, by 1e-8 on another processor.
+    """
+    if not isinstance(one, dict) or "events" in one or other is None:
+        return one == other
+    return one.keys() == other.keys() and all(
+        np.allclose(one[name], other[name], rtol=1e-7, atol=1e-8) for name in one
+    )
+
+
+def changed(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+    """The cells that differ; of a run's numbers the last of each seed."""
+
+    def short(cell):
+        return (
+            {name: [row[-1] for row in two] for name, two in cell.items()} if "loss" in (cell or ()) else cell
+        )
+
+    names = [name for name in old | new if not same(old.get(name), new.get(name))]
+    return [f"{name}\n  - {short(old.get(name))}\n  + {short(new.get(name))}" for name in names]
+
+
+def write(path: Path, new: dict[str, Any]) -> None:
+    """A cell a line. What is the same to rounding stays as it is."""
+    old = json.loads(path.read_text()) if path.exists() else {}
+    cells = {name: old[name] if same(old.get(name), cell) else cell for name, cell in new.items()}
+    path.write_text(
+        "{\n" + ",\n".join(f" {json.dumps(name)}: {json.dumps(cells[name])}" for name in cells) + "\n}\n"
+    )
+    print(*changed(old, new), sep="\n")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--write", action="store_true", help="write all right values anew, and say which changed"
+    )
+    parser.add_argument("--show", metavar="CELL", help='print the events of a cell: "mailbox | losses"')
+    given = parser.parse_args()
+    if given.show:
+        for seed in SEEDS:
+            print(*(line for line, _ in told(timeline(*given.show.split(" | "), seed))), sep="\n")
+    if given.write:
+        warnings.simplefilter("ignore")
+        write(TRACES, traces())
+        write(RESULTS, results())
+        write(CONSTANTS, constants())
+
+
+if __name__ == "__main__":
+    main()

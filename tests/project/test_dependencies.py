@@ -1,0 +1,60 @@
+"""Guards against two faults of JAX on CPUs, and for the bounds that keep them out.
+
+0.10.2: a jitted, vmapped matrix-vector product followed by a sum of squares returns wrong rows (jax-ml/jax#39103).
+0.11.1: a loop that writes per-step outputs rewrites the whole output each step (jax-ml/jax#40101).
+"""
+
+from __future__ import annotations
+
+import time
+import tomllib
+from importlib.metadata import version
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from packaging.requirements import Requirement
+
+from tests.helpers.paths import ROOT
+
+PYPROJECT = ROOT / "pyproject.toml"
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("n", [16_385, 32_769])
+def test_jitted_rows_are_right(n, dtype):
+    rows = np.arange(3 * n, dtype=dtype).reshape(n, 3) / n
+    matrix = np.array([[2, 1, 0], [0, 1, 1], [1, 0, 3]], dtype)
+    squares = jax.jit(jax.vmap(lambda row: jnp.sum((matrix @ row) ** 2)))(rows)
+    assert squares.dtype == dtype
+    np.testing.assert_allclose(squares, np.sum((rows @ matrix.T) ** 2, axis=1), rtol=1e-4)
+
+
+def seconds_of_scan(steps: int) -> float:
+    scan = jax.jit(lambda start: jax.lax.scan(lambda carry, _: (carry + 1, carry), start, length=steps))
+    compiled = scan.lower(0.0).compile()
+    times = []
+    while len(times) < 5 and sum(times) < 1:  # where the fault is, one run takes long enough
+        begin = time.perf_counter()
+        jax.block_until_ready(compiled(0.0))
+        times.append(time.perf_counter() - begin)
+    return min(times)
+
+
+def test_scan_with_outputs_is_linear():
+    """Four times the steps take 4 times as long, or 16 times where the fault is; a busy machine has three tries."""
+    for _ in range(3):
+        ratio = seconds_of_scan(200_000) / seconds_of_scan(50_000)
+        if ratio < 10:
+            return
+    pytest.fail(f"scanning 200,000 steps took {ratio:.1f} times as long as 50,000")
+
+
+@pytest.mark.parametrize("package", ["jax", "jaxlib"])
+def test_faulty_versions_are_refused(package):
+    project = tomllib.loads(PYPROJECT.read_text())["project"]
+    bounds = next(r.specifier for r in map(Requirement, project["dependencies"]) if r.name == package)
+    assert not any(bounds.contains(bad) for bad in ["0.10.0", "0.10.2", "0.11.0", "0.11.1"])
+    assert all(bounds.contains(good) for good in ["0.10.1", "0.11.2", "0.12.0"])
+    assert bounds.contains(version(package))

@@ -1,0 +1,433 @@
+"""Rendezvous: who meets whom when, what a crash does, and what may never happen whatever the cluster."""
+
+import dataclasses
+
+import networkx as nx
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import decentral
+from decentral.errors import InvalidInput, RunFailed
+from decentral.protocol.base import Requirements, StopAtGradients, StopAtTime
+from decentral.protocol.rendezvous import Rendezvous, poisson_counts
+from decentral.timing import Cluster, Faults, Links, NodeLinks
+from decentral.timing.compute import Constant, LogNormal, RecordedTimes
+from decentral.topology import Topology, named, named_directed
+from tests.helpers.timelines import check, clusters, disjoint, graphs, rows, same_as_start, timeline
+
+QUARTER = Links(latency_s=0.25)
+
+
+# -- helpers, for test_mailbox too -------------------------------------------------------------------------------------
+
+
+# -- schedules computed by hand ----------------------------------------------------------------------------------------
+
+
+def test_two_workers_of_unequal_speed():
+    cluster = Cluster(speeds=(1.0, 0.5), links=QUARTER)
+    trace = timeline(Rendezvous(count="fixed"), named("path", n=2), cluster, 3)
+    assert rows(trace) == [
+        (0.0, "exchange_start", 0, 1, 0, 1),
+        (0.0, "gradient_start", 0, 0),
+        (0.0, "gradient_start", 1, 1),
+        (0.25, "exchange_commit", 0, 0),
+        (0.25, "exchange_commit", 1, 1),
+        (1.0, "gradient_commit", 0, 0),  # 0 owes one, 1 none
+        (1.0, "gradient_start", 0, 2),
+        (2.0, "gradient_commit", 0, 2),
+        (2.0, "gradient_commit", 1, 1),
+        (2.0, "exchange_start", 0, 1, 2, 3),  # 0 still owes one after it, 1 none
+        (2.0, "gradient_start", 0, 3),
+        (2.0, "gradient_start", 1, 4),
+        (2.25, "exchange_commit", 0, 2),
+        (2.25, "exchange_commit", 1, 3),
+        (3.0, "gradient_commit", 0, 3),
+        (3.0, "gradient_start", 0, 5),
+    ]
+    took = [0, 0, 0, 0.25, 0.25, 1, 0, 1, 2, 0, 0, 0, 0.25, 0.25, 1, 0]
+    assert trace.duration_s.tolist() == took
+
+
+def test_three_workers_on_a_triangle():
+    trace = timeline(Rendezvous(count="fixed"), named("ring", n=3), Cluster(links=QUARTER), 1.5)
+    who = [row[0:1] + row[2:4] for row in rows(trace, "exchange_start")]
+    # 2 is left over at first; at 1 s it has waited longest; at 1.25 s 1 and 2 both owe one.
+    assert who == [(0.0, 0, 1), (1.0, 0, 2), (1.25, 1, 2)]
+    assert [row[0] for row in rows(trace, "exchange_commit")] == [0.25] * 2 + [1.25] * 2 + [1.5] * 2
+
+
+def test_blocking_gossip_computes_when_nothing_is_owed():
+    trace = timeline(Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(links=QUARTER), 2.5)
+    expected = [
+        (0.0, "exchange_start"), (0.25, "exchange_commit"), (0.25, "exchange_commit"),
+        (0.25, "gradient_start"), (0.25, "gradient_start"),
+        (1.25, "gradient_commit"), (1.25, "gradient_commit"), (1.25, "exchange_start"),
+        (1.5, "exchange_commit"), (1.5, "exchange_commit"), (1.5, "gradient_start"), (1.5, "gradient_start"),
+        (2.5, "gradient_commit"), (2.5, "gradient_commit"), (2.5, "exchange_start"),
+    ]  # fmt: skip
+    assert [row[:2] for row in rows(trace)] == expected
+
+
+@pytest.mark.parametrize("wait", [False, True])
+@pytest.mark.parametrize("kind", ["ring", "hypercube", "complete"])
+def test_without_delays_every_second_is_a_perfect_matching(kind, wait):
+    protocol = Rendezvous(count="fixed", messages="atomic", wait=wait)
+    trace = timeline(protocol, named(kind, n=8), Cluster(), 30)
+    met = set()
+    for second in range(31):
+        now = [row for row in rows(trace) if row[0] == second]
+        names = [row[1] for row in now]
+        expected = ["gradient_commit"] * 8 * (second > 0) + ["exchange"] * 4 + ["gradient_start"] * 8
+        assert names == expected  # a gradient starts after the exchanges of its instant
+        pairs = [row[2:] for row in now if row[1] == "exchange"]
+        assert sorted(sum(pairs, ())) == list(range(8))
+        met |= set(pairs)
+    assert len(met) == len(named(kind, n=8).edges)  # in the course of time all neighbours
+
+
+@pytest.mark.parametrize(
+    ("messages", "expected"),
+    [
+        ("atomic", [(0.5, "exchange", 0, 1)]),
+        (
+            "paired",
+            [
+                (0.0, "exchange_start", 0, 1, 0, 1),
+                (0.25, "exchange_commit", 1, 1),
+                (0.5, "exchange_commit", 0, 0),
+            ],
+        ),
+        (
+            "stale",
+            [(0.0, "send", 1, 0), (0.0, "send", 0, 1), (0.25, "receive", 1, 1), (0.5, "receive", 0, 0)],
+        ),
+    ],
+)
+def test_both_streams_are_taken_until_the_slower_message_is_there(messages, expected):
+    @dataclasses.dataclass(frozen=True)
+    class Uneven(Links):
+        def base(self, sources, targets):
+            return np.where(sources == 0, 0.25, 0.5), np.full(len(sources), np.inf)
+
+    protocol = Rendezvous(exchanges_per_gradient=9.0, count="fixed", messages=messages)
+    trace = timeline(protocol, named("path", n=2), Cluster(links=Uneven()), 2)
+    meetings = [row for row in rows(trace) if "gradient" not in row[1]]
+    assert meetings[: len(expected)] == expected
+    starts = [row[0] for row in rows(trace, "exchange_start")]
+    assert starts == ([0.0, 1.0, 1.5, 2.0] if messages == "paired" else [])
+
+
+def test_fractions_accumulate():
+    protocol = Rendezvous(exchanges_per_gradient=0.3, count="fixed")
+    trace = timeline(protocol, named("path", n=2), Cluster(links=Links(latency_s=0.01)), 20.5)
+    assert [row[0] for row in rows(trace, "exchange_start")] == [0, 4, 7, 10, 14, 17, 20]
+
+
+@pytest.mark.parametrize(("duplex", "ends"), [("full", [1.25, 1.25]), ("half", [2.25, 2.25])])
+def test_both_messages_of_an_exchange_share_half_duplex_nics(duplex, ends):
+    links = Links(latency_s=0.25, nic_bytes_per_s=100.0, duplex=duplex)
+    trace = timeline(
+        Rendezvous(count="fixed"), named("path", n=2), Cluster(links=links), 2.3, message_bytes=100
+    )
+    assert [row[0] for row in rows(trace, "exchange_commit")] == ends
+
+
+def test_workers_of_a_node_share_its_nic():
+    # Nodes {0, 1} and {2, 3}; 0-2 and 1-3 both cross, and each message would take 1 s alone.
+    links = NodeLinks(node_size=2, inter_latency_s=0.25, nic_bytes_per_s=100.0)
+    graph = nx.compose(nx.empty_graph(4), nx.Graph([(0, 2), (1, 3), (0, 3)]))
+    trace = timeline(
+        Rendezvous(count="fixed"),
+        Topology.from_graph(graph),
+        Cluster(compute=Constant(9.0), links=links),
+        8,
+        message_bytes=100,
+    )
+    assert [(row[0], row[2]) for row in rows(trace, "exchange_commit")] == [
+        (2.25, 0),
+        (2.25, 2),
+        (2.25, 1),
+        (2.25, 3),
+    ]
+
+
+# -- rates -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("count", ["poisson", "fixed"])
+@pytest.mark.parametrize("rate", [0.5, 1.0, 3.0])
+def test_every_worker_meets_so_often(count, rate):
+    cluster = Cluster(compute=LogNormal(1.0, 0.2), links=Links(latency_s=0.02))
+    trace = timeline(Rendezvous(rate, count), named("ring", n=32), cluster, 500)
+    realized = trace.realized_rates()
+    assert realized["exchange"] / realized["gradient"] == pytest.approx(rate, rel=0.04)
+    # Poisson(0.5) and so on: the number owed after each gradient is what a tape says, whatever else happens
+    assert trace.gradients_of_workers.min() > 450
+
+
+def test_large_poisson_numbers():
+    trace = timeline(Rendezvous(1200.0, messages="atomic"), named("path", n=2), Cluster(), 40)
+    # 40 Poisson numbers of each of two workers, the smaller sum counts: 48,000 - 0.56 x 219 +- 183
+    assert 47_000 < trace.counts["exchange"] < 48_900
+
+
+def test_the_algorithm_may_ask_for_its_rate():
+    protocol, topology = Rendezvous(None), named("ring", n=8)
+    environment = protocol.environment(
+        topology, Requirements(exchanges_per_time_unit=2.5), Cluster(compute=Constant(0.1))
+    )
+    assert environment.topology.rate == pytest.approx(2.5)
+    assert (environment.gradients_per_s, environment.time_unit_s) == (pytest.approx(10), pytest.approx(0.1))
+    trace = protocol.timeline(environment, StopAtTime(50.0), 1)
+    rates = trace.realized_rates()
+    assert rates["exchange"] == pytest.approx(25, rel=0.04)
+    per_gradient = len(trace) / trace.counts["gradient_commit"]
+    assert per_gradient == pytest.approx(protocol.events_per_gradient(environment), rel=0.04)
+
+
+@pytest.mark.parametrize(("kind", "at_once"), [("star", 1), ("ring", 5), ("complete", 5)])
+def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
+    """An exchange takes T = 0.1 s of two streams: 1/T in a star, n/2/T where all can meet at once."""
+    protocol = Rendezvous(100.0, "fixed", "atomic", pairing="released")
+    cluster = Cluster(links=Links(latency_s=0.06, nic_bytes_per_s=1e4))
+    trace = timeline(protocol, named(kind, n=10), cluster, 20, message_bytes=400)
+    # The one owed at the start; after 1 s there is always more to do than time for it.
+    assert trace.counts["exchange"] == at_once * (1 + 190)
+
+
+@pytest.mark.parametrize("mean", [0.4, 2.0, 30.0, 1200.0])
+def test_the_numbers_owed_are_poisson(mean):
+    """Chi-squared over the sum and the squares of 4,000 draws, 4.5 standard errors each: false alarms below 2e-5."""
+    counts = poisson_counts(mean, iter(np.random.default_rng(7).random, None))
+    drawn = np.array([next(counts) for _ in range(4000)])
+    assert drawn.mean() == pytest.approx(mean, abs=4.5 * np.sqrt(mean / 4000))
+    # The variance of (k - mean)^2 is mean + 2 mean^2.
+    assert ((drawn - mean) ** 2).mean() == pytest.approx(mean, abs=4.5 * np.sqrt((mean + 2 * mean**2) / 4000))
+
+
+# -- what goes wrong ---------------------------------------------------------------------------------------------------
+
+
+def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
+    cluster = Cluster(links=QUARTER, faults=Faults(down=((1, 1.125, 2.5),), on_return="copy"))
+    trace = timeline(Rendezvous(count="fixed"), named("path", n=2), cluster, 3.6)
+    assert rows(trace)[7:] == [
+        (1.0, "exchange_start", 0, 1, 2, 3),
+        (1.0, "gradient_start", 0, 2),
+        (1.0, "gradient_start", 1, 3),
+        (1.125, "abandon", 1, 3),
+        (1.25, "exchange_commit", 0, 2),
+        (1.25, "exchange_commit", 1, 3),
+        (2.0, "gradient_commit", 0, 2),
+        (2.0, "gradient_start", 0, 4),
+        (2.5, "copy", 1, 0),
+        (2.5, "gradient_start", 1, 5),
+        (3.0, "gradient_commit", 0, 4),
+        (3.0, "gradient_start", 0, 6),
+        (3.5, "gradient_commit", 1, 5),
+        (3.5, "exchange_start", 0, 1, 4, 5),
+        (3.5, "gradient_start", 1, 7),
+    ]
+
+
+@pytest.mark.parametrize("messages", ["paired", "atomic"])
+def test_the_mean_is_conserved_under_crashes_and_losses(messages):
+    cluster = Cluster(links=QUARTER, faults=Faults(loss=0.2, crash_every_s=2.0, down_s=0.5))
+    start = np.cos(np.arange(12.0)).reshape(6, 2)
+    gossip = decentral.Gossip({"kind": "sgd", "learning_rate": 0.0})
+    objective, protocol = decentral.problem.quadratic(n=6, d=2), Rendezvous(3.0, messages=messages)
+    result = decentral.simulate(
+        objective, named("ring", n=6), gossip, protocol, cluster=cluster, stop=60.1, initial=start
+    )
+    assert result.trace.counts["abandon"] > 50
+    np.testing.assert_allclose(np.mean(result.final.x, axis=0), start.mean(axis=0), atol=1e-12)
+    assert np.std(result.final.x, axis=0).max() < 0.01
+
+
+def test_no_exchange_crosses_a_partition():
+    faults = Faults(partitions=((2.0, 5.0, 1),))
+    cluster = Cluster(faults=faults, links=Links(latency_s=0.125))
+    trace = timeline(Rendezvous(count="fixed"), named("path", n=2), cluster, 6.5)
+    starts = [row[0] for row in rows(trace, "exchange_start")]
+    # those owed from 2, 3, 4 and 5 s: as soon as they meet again
+    assert starts == [
+        0,
+        1,
+        5,
+        5.125,
+        5.25,
+        5.375,
+        6,
+    ]
+
+
+def test_lost_messages_cancel_both_ends():
+    cluster = Cluster(links=QUARTER, faults=Faults(loss=0.3))
+    counts = timeline(Rendezvous(), named("ring", n=16), cluster, 300.9).counts
+    assert counts["exchange_commit"] + counts["cancel"] == 2 * counts["exchange_start"]
+    # The share of exchanges of which one message is lost: 1 - 0.7^2 = 0.51; 2,400 of them: 4.5 standard errors are 0.046
+    assert counts["cancel"] / 2 / counts["exchange_start"] == pytest.approx(0.51, abs=0.046)
+
+
+def test_waiting_for_those_who_stay_away():
+    faults = Faults(down=((1, 1.5, np.inf),))
+    with pytest.raises(RunFailed, match=r"worker 0 waits for 1 \(down\) since 2 s"):
+        timeline(Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(faults=faults), 100)
+    protocol = Rendezvous(count="fixed", wait=True)
+    with pytest.warns(UserWarning, match=r"1 of 4 workers .* worker 0 waits for 1 \(down\) since 2 s"):
+        timeline(protocol, named("path", n=4), Cluster(faults=faults), 100)
+
+
+def test_bad_arguments():
+    for arguments in (
+        {"exchanges_per_gradient": 0.0}, {"exchanges_per_gradient": -1.0}, {"exchanges_per_gradient": np.nan},
+        {"count": "poison"}, {"messages": "fresh"}, {"wait": 1},
+    ):  # fmt: skip
+        with pytest.raises(InvalidInput, match=next(iter(arguments))):
+            Rendezvous(**arguments)
+    with pytest.raises(InvalidInput, match="undirected"):
+        Rendezvous().environment(named_directed("directed_ring", n=4), Requirements())
+    with pytest.raises(InvalidInput, match="rendezvous"):
+        Rendezvous().environment(named("ring", n=4), Requirements(patterns=("average",)))
+
+
+# -- properties --------------------------------------------------------------------------------------------------------
+
+
+def exchanges(trace, messages, horizon_s):
+    """``{worker: [(begin, end), ...]}`` of the communication streams; checks that both ends have the same fate."""
+    streams, open_, fate = {}, {}, {}
+    for event in range(len(trace)):
+        name, operands = trace.ops[trace.op[event]].name, trace.operands[event].tolist()
+        now = trace.time_s[event]
+        if name == "exchange":
+            for worker in operands[:2]:
+                streams.setdefault(worker, []).append((now - trace.duration_s[event], now))
+        elif name == "exchange_start":
+            i, j, p, q = operands
+            open_[p // 2] = (i, j, now)
+            assert (p % 2, q) == (0, p + 1)
+        elif name == "send":
+            worker, slot = operands[:2]
+            if slot % 2:
+                open_[slot // 2] = (worker, first, now)  # noqa: F821  the send before
+            else:
+                first = worker  # noqa: F841
+        elif name in ("exchange_commit", "cancel", "receive", "drop"):
+            worker, slot = operands[:2]
+            i, j, since = open_[slot // 2]
+            assert worker == (i, j)[slot % 2]
+            if name in ("exchange_commit", "receive", "drop"):
+                assert trace.duration_s[event] == pytest.approx(now - since, abs=1e-9)
+            fates = fate.setdefault(slot // 2, [])
+            fates.append(name)
+            if len(fates) == 2:
+                if messages == "paired":
+                    assert fates[0] == fates[1]  # applied at both ends or at none
+                for end in (i, j):
+                    streams.setdefault(end, []).append((since, now))
+                del open_[slot // 2]
+    for i, j, since in open_.values():
+        for end in (i, j):
+            streams.setdefault(end, []).append((since, horizon_s))
+    return streams
+
+
+@pytest.mark.filterwarnings("ignore:rendezvous")
+@settings(max_examples=150, deadline=None)
+@given(data=st.data())
+def test_whatever_the_cluster(data):
+    topology = graphs(data.draw)
+    cluster = clusters(data.draw, topology.n)
+    messages = data.draw(st.sampled_from(["paired", "atomic", "stale"]))
+    protocol = Rendezvous(
+        data.draw(st.sampled_from([0.5, 1.0, 2.5])),
+        data.draw(st.sampled_from(["poisson", "fixed"])),
+        messages,
+        data.draw(st.booleans()),
+    )
+    seed = data.draw(st.integers(0, 5))
+    longer = timeline(protocol, topology, cluster, 20, seed, message_bytes=100)
+    check(longer, 20.0)
+    trace = timeline(protocol, topology, cluster, 12, seed, message_bytes=100)
+    same_as_start(longer, trace, 12.0)
+    again = timeline(protocol, topology, cluster, 12, seed, message_bytes=100)
+    assert again.hash == trace.hash
+    streams = exchanges(longer, messages, 20.0)
+    assert all(disjoint([(a + 1e-9 * (b > a), b) for a, b in each]) for each in streams.values())
+    neighbours = {tuple(edge) for edge in topology.edges.tolist()}
+    pairs = rows(longer, "exchange", "exchange_start")
+    assert all((row[2], row[3]) in neighbours for row in pairs)
+
+
+def test_a_stop_by_gradients():
+    protocol, topology, cluster = Rendezvous(), named("ring", n=6), Cluster(links=QUARTER)
+    trace = timeline(protocol, topology, cluster, StopAtGradients(100))
+    assert trace.counts["gradient_commit"] == 100
+    assert trace.ops[trace.op[-1]].name == "gradient_commit"
+    longer = timeline(protocol, topology, cluster, 60)
+    assert longer.cut(len(trace)).hash == trace.hash
+
+
+def in_quarters(topology, compute, latency, owes, until):
+    """``(time, i, j)`` of the exchanges by the rules of the class, step by step, in whole units of time."""
+    n = topology.n
+    near = [set() for _ in range(n)]
+    for i, j in topology.edges.tolist():
+        near[i].add(j)
+        near[j].add(i)
+    owed, waiting, met, count = [1] * n, {}, {}, 0
+    ends, running, idle, found = [compute(w, 0) for w in range(n)], [], set(range(n)), []
+    done = [0] * n
+    for now in range(until + 1):
+        arrived = [exchange[1:] for exchange in running if exchange[0] == now]
+        running = [exchange for exchange in running if exchange[0] > now]
+        idle.update(sum(arrived, ()))
+        lookers = []
+
+        def look(workers, now=now, lookers=lookers):
+            for worker in workers:
+                if worker in idle and owed[worker] and worker not in waiting:
+                    waiting[worker] = now
+                    lookers.append(worker)
+
+        look(range(n) if now == 0 else sum(arrived, ()))
+        for worker in range(n):
+            if ends[worker] == now:
+                done[worker] += 1
+                owed[worker] += owes
+                ends[worker] = now + compute(worker, done[worker])
+                look([worker])
+        for worker in lookers:
+            others = near[worker] & waiting.keys()
+            if worker not in waiting or not others:
+                continue
+            best = min(others, key=lambda v: (waiting[v], met.get(frozenset((worker, v)), 0), v))
+            i, j = sorted((worker, best))
+            count += 1
+            met[frozenset((i, j))] = count
+            for end in (i, j):
+                owed[end] -= 1
+                del waiting[end]
+                idle.discard(end)
+            running.append((now + latency, i, j))
+            found.append((now, i, j))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("kind", "n", "owes"), [("complete", 14, 1), ("complete", 40, 2), ("ring", 9, 1), ("star", 20, 3)]
+)
+def test_first_come_first_served(kind, n, owes):
+    """Against the rules written down plainly, with many ties; dense graphs are searched another way than sparse ones."""
+    log = tuple(tuple(float((3 * k * k + 5 * w) % 7 + 1) / 4 for w in range(n)) for k in range(11))
+    cluster = Cluster(compute=RecordedTimes(values=log), links=QUARTER)
+    topology = named(kind, n=n)
+    trace = timeline(Rendezvous(float(owes), "fixed", pairing="released"), topology, cluster, 30)
+    starts = [(4 * row[0], *row[2:4]) for row in rows(trace, "exchange_start")]
+    expected = in_quarters(topology, lambda w, k: round(4 * log[k % 11][w]), 1, owes, 120)
+    assert starts == expected
+    assert len(expected) > 70

@@ -1,0 +1,633 @@
+"""Rounds: what waiting costs, who is in a meeting, what messages and faults do to it, and what is refused."""
+
+import io
+import itertools
+
+import networkx as nx
+import numpy as np
+import pytest
+import scipy.sparse as sp
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from decentral import (
+    DPSGD,
+    EXTRA,
+    SGD,
+    SGP,
+    AllReduce,
+    Gossip,
+    GradientTracking,
+    InvalidInput,
+    LocalSGD,
+    Poisson,
+    Record,
+    Rendezvous,
+    Server,
+    simulate,
+)
+from decentral.algorithm import ALGORITHMS
+from decentral.engine.batching import make_plan
+from decentral.errors import RunFailed
+from decentral.problem import Quadratic
+from decentral.protocol import (
+    Environment,
+    Federated,
+    Mailbox,
+    Overlapped,
+    Pipeline,
+    Requirements,
+    StopAtGradients,
+    StopAtTime,
+)
+from decentral.protocol.synchronous.rounds import Rounds
+from decentral.timing import Cluster, Faults, Links, NodeLinks
+from decentral.timing.compute import Constant, LogNormal, RecordedTimes
+from decentral.topology import SCHEDULES, Schedule, Topology, named, named_directed
+from tests.helpers.cases import durations_ns
+from tests.helpers.rounds import CLUSTERS, check_timeline
+from tests.helpers.timelines import ticks
+
+COMMUNICATION_PATTERNS = ("mix", "average", "exchange", "pairs")
+
+
+def requirements(meeting="mix", **more):
+    return Requirements(patterns=(meeting,), message_bytes=1000, model_bytes=1000, **more)
+
+
+def run(protocol, wish=None, cluster=None, n=8, stop=10.0, seed=1, topology=None):
+    environment = protocol.environment(topology or named("ring", n=n), wish or requirements(), cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    trace.validate()
+    make_plan(trace)
+    return trace
+
+
+def table(trace, g, n):
+    """Table g as a matrix (receiver, sender)."""
+    groups, dense = trace.groups, np.zeros((n, n))
+    entries = slice(groups.start[g], groups.start[g + 1])
+    np.add.at(dense, (groups.receiver[entries], groups.sender[entries]), groups.weight[entries])
+    return dense
+
+
+# -- what waiting costs ------------------------------------------------------------------------------------------------
+
+# sigma, n: seconds of a round (cost_formulas.md, section 6: Monte Carlo of log-normal steps with mean 1, read)
+BLOCKING = {(0.1, 8): 1.149, (0.1, 64): 1.258, (0.3, 8): 1.498, (0.3, 64): 1.953}
+
+
+@pytest.mark.parametrize(("sigma", "n"), BLOCKING)
+def test_blocking_gossip_costs_what_is_published(sigma, n):
+    trace = run(Rounds("metropolis"), requirements(), Cluster(LogNormal(1.0, sigma)), n, 2500.0)
+    assert 2500.0 * n / trace.counts["gradient"] == pytest.approx(BLOCKING[sigma, n], rel=0.02)
+
+
+# -- rounds without faults ---------------------------------------------------------------------------------------------
+
+
+def test_a_round_is_gradients_then_a_meeting():
+    trace = run(Rounds(), stop=3.0)
+    assert [trace.ops[op].name for op in trace.op] == (["gradient"] * 8 + ["mix"]) * 3
+    assert set(trace.time_s) == {1.0, 2.0, 3.0}
+    np.testing.assert_allclose(table(trace, 0, 8), named("ring", n=8).metropolis().toarray())
+    assert len(trace.groups) == 1
+
+
+def test_local_steps_come_from_the_algorithm_or_the_protocol():
+    assert run(Rounds(), requirements(local_steps=3), stop=6.0).counts == {"gradient": 48, "mix": 2}
+    assert run(Rounds(local_steps=2), requirements(local_steps=3), stop=6.0).counts == {
+        "gradient": 48,
+        "mix": 3,
+    }
+
+
+def test_some_clients_take_part_and_all_have_their_mean():
+    """FedAvg: three of eight in every round, others every time; of two steps each."""
+    protocol, problem = Rounds(participants=3), Quadratic.of(np.ones((8, 2)), np.arange(16.0).reshape(8, 2))
+    result = simulate(
+        problem, named("ring", n=8), LocalSGD({"kind": "sgd", "learning_rate": 1.0}, local_steps=2), protocol,
+        stop=400.0, record=Record(count=200, states=True),
+    )  # fmt: skip
+    gradients, rounds = result.trace.gradients_of_workers, result.trace.counts["average"]
+    assert gradients.sum() == 2 * 3 * rounds
+    assert result.metrics["messages"][0, -1] == 2 * (3 - 1) * rounds
+    assert 0.6 * 2 * rounds * 3 / 8 < gradients.min() <= gradients.max() < 1.4 * 2 * rounds * 3 / 8
+    means = np.array([state.x for state in result.states[1:]])
+    np.testing.assert_array_equal(means, means[:, :1].repeat(8, axis=1))
+    # After a step of size 1 each stands at its own minimiser: sums of three numbers of 0 ... 7.
+    chosen = means[:, 0, 0] * 3 / 2
+    np.testing.assert_allclose(chosen, np.round(chosen), atol=1e-9)
+    assert len(np.unique(np.round(chosen))) > 10
+
+
+def test_equal_times_take_as_many_gradients_as_fit():
+    """2 s each: speeds 1, 2 and 0.4 take 2, 4 and no gradients; the last one's is thrown away each time."""
+    cluster = Cluster(speeds=(1.0, 2.0, 0.4))
+    trace = run(
+        Rounds(round_s=2.0), requirements("average"), cluster, n=3, stop=8.0, topology=named("complete", n=3)
+    )
+    assert trace.gradients_of_workers.tolist() == [8, 16, 0]
+    assert ticks(trace, "average")[0].tolist() == [2.0, 4.0, 6.0, 8.0]
+    np.testing.assert_allclose(table(trace, 0, 3), np.diag([1 / 3] * 3))
+
+
+def test_durations_are_the_tape_whoever_waits():
+    """The k-th gradient of a worker takes the k-th duration of the cluster's tape, across pieces of the tape."""
+    cluster = Cluster(LogNormal(1.0, 0.3), speeds=(1.0, 0.5))
+    trace = run(Rounds(), cluster=cluster, stop=500.0)
+    start, ns = durations_ns(cluster, 8, 1, 500.0)
+    for worker in range(8):
+        took = trace.duration_s[(trace.operands[:, 0] == worker) & (trace.op == 0)]
+        assert len(took) > 96
+        np.testing.assert_array_equal(took, ns[start[worker] : start[worker] + len(took)] / 1e9)
+
+
+def test_the_messages_of_a_star_share_the_nic_of_its_hub():
+    """On a star of 9, the hub's NIC carries 8 messages of 0.1 s in each direction. Separate links carry them in parallel."""
+    for links, took in (
+        (Links(latency_s=0.05, nic_bytes_per_s=1e4), 0.85),
+        (Links(latency_s=0.05, nic_bytes_per_s=1e4, duplex="half"), 1.65),
+        (Links(latency_s=0.05, bandwidth_bytes_per_s=1e4), 0.15),
+    ):
+        trace = run(Rounds(), cluster=Cluster(links=links), stop=9.0, topology=named("star", n=9))
+        np.testing.assert_allclose(np.diff(ticks(trace, "mix")[0]), 1 + took, rtol=1e-12)
+        assert trace.duration_s[trace.op == 1][0] == pytest.approx(took)
+
+
+def test_workers_of_a_node_share_its_nic():
+    """Pairs i, i + 2 between two nodes of 2: both messages of 1,000 bytes leave by one card of 10 kB/s: 0.2 s."""
+    links = NodeLinks(node_size=2, inter_latency_s=0.01, nic_bytes_per_s=1e4)
+    across = Rounds(mixing="list", graphs=(((0, 2), (1, 3)), ((0, 1), (2, 3))))
+    trace = run(across, requirements("exchange"), Cluster(links=links), stop=5.0, topology=named("ring", n=4))
+    np.testing.assert_allclose(ticks(trace, "exchange")[0], [1.21, 1.21, 2.21, 2.21, 3.42, 3.42, 4.42, 4.42])
+
+
+def test_overlap_hides_the_shorter_of_computing_and_sending():
+    """Lian et al. 2017: started before the mix, applied after it; a round takes max(1, 2 x 0.3 + 0.1) = 1 or max(1, 2.1)."""
+    for message_s, round_s in ((0.3, 1.0), (1.0, 2.1)):
+        links = Links(latency_s=0.1, nic_bytes_per_s=1000 / message_s)
+        trace = run(Rounds(overlap=True), cluster=Cluster(links=links), stop=4.5)
+        names = [trace.ops[op].name for op in trace.op]
+        assert (
+            names[:25] == ["gradient_start"] * 8 + ["mix"] + ["gradient_commit"] * 8 + ["gradient_start"] * 8
+        )
+        np.testing.assert_allclose(np.unique(ticks(trace, "gradient_start")[0]), np.arange(0, 4.5, round_s))
+        np.testing.assert_allclose(ticks(trace, "mix")[0][0], 2 * message_s + 0.1)
+
+
+def test_random_pairs_are_perfect_matchings_that_change():
+    for protocol, wish, n in (
+        (Rounds("random_pairs"), requirements("exchange"), 8),
+        (Rounds(), requirements("pairs"), 9),
+        (Rounds("random_pairs"), requirements("pairs"), 8),
+    ):
+        trace = run(protocol, wish, n=n, stop=50.0)
+        times, pairs = ticks(trace, "exchange")
+        matchings = {tuple(sorted(map(tuple, pairs[times == t].tolist()))) for t in np.unique(times)}
+        assert len(matchings) > 30
+        for t in np.unique(times):
+            assert np.unique(pairs[times == t]).size == n // 2 * 2
+    counts = np.bincount((pairs[:, 0] * 8 + pairs[:, 1]), minlength=64)
+    assert (counts > 0).sum() == 28
+
+
+@pytest.mark.parametrize(
+    "mixing", ["one_peer_exponential", "base_k", "matcha", "random_geometric", "matchings"]
+)
+def test_schedules_are_mixed_in_turn(mixing):
+    ring = named("ring", n=8)
+    protocol = Rounds(mixing, rounds=5 if mixing in ("matcha", "random_geometric") else None)
+    schedule = protocol.schedule(ring)
+    trace = run(protocol, stop=12.0, topology=ring)
+    tables = ticks(trace, "mix")[1][:, 1]
+    for r, g in enumerate(tables):
+        np.testing.assert_allclose(table(trace, g, 8), schedule[r].toarray(), atol=1e-15)
+    assert len(trace.groups) <= min(schedule.period, 12), "equal ones are kept once"
+
+
+def test_a_schedule_of_your_own_and_a_directed_topology():
+    ring, directed = named("ring", n=8), named_directed("directed_exponential", n=8)
+    own = SCHEDULES["uniform_neighbors"](ring)
+    np.testing.assert_allclose(table(run(Rounds(own), stop=2.0), 0, 8), own[0].toarray())
+    trace = run(Rounds(), stop=2.0, topology=directed)
+    np.testing.assert_allclose(table(trace, 0, 8), directed.column_stochastic().toarray())
+
+
+def test_stops_and_clocks():
+    cluster = Cluster(LogNormal(2.0, 0.3))
+    protocol = Rounds("matchings", local_steps=2)
+    environment = protocol.environment(named("ring", n=8), requirements("exchange"), cluster)
+    assert (environment.gradients_per_s, environment.time_unit_s) == (0.5, 2.0)
+    assert environment.topology.rate == pytest.approx(0.5)  # every worker exchanges once per two gradients
+    trace = protocol.timeline(environment, StopAtGradients(100), 0)
+    assert trace.gradients_of_events.sum() == 100
+    assert len(trace) == pytest.approx(100 * protocol.events_per_gradient(environment), rel=0.15)
+
+
+# -- faults ------------------------------------------------------------------------------------------------------------
+
+
+def test_who_is_down_or_crashes_is_left_out():
+    """Worker 2 is down from 1.5 to 3.5: not in the meetings at 2, 3 and 4 (the round that began at 3), in that at 5."""
+    faults = Faults(down=((2, 1.5, 3.5),))
+    trace = run(Rounds(), cluster=Cluster(faults=faults), stop=5.0, n=4)
+    full, without = np.full((4, 4), 1 / 3) * (named("ring", n=4).metropolis().toarray() > 0), None
+    for r, g in enumerate(ticks(trace, "mix")[1][:, 1]):
+        dense = table(trace, g, 4)
+        if r in (0, 4):
+            np.testing.assert_allclose(dense, full)
+        else:
+            without = dense
+            assert not dense[2].any()
+            assert not dense[:, 2].any()
+            np.testing.assert_allclose(dense.sum(axis=1), [1, 1, 0, 1])
+    np.testing.assert_allclose(without[1], [1 / 3, 2 / 3, 0, 0])
+    assert trace.gradients_of_workers.tolist() == [5, 5, 2, 5]
+    trace = run(Rounds(), requirements("average"), Cluster(faults=faults), stop=2.0, n=4)
+    np.testing.assert_allclose(np.diag(table(trace, 1, 4)), [1 / 3, 1 / 3, 0, 1 / 3])
+
+
+def test_the_others_wait_until_a_crash_is_seen():
+    """Worker 1 takes 4 s and crashes at 2.5 s: the others' round ends then. It is back at 2.6, in time for the third."""
+    cluster = Cluster(RecordedTimes(values=((1.0, 4.0, 1.0),)), faults=Faults(down=((1, 2.5, 2.6),)))
+    trace = run(Rounds(), requirements("average"), cluster, stop=9.0, topology=named("complete", n=3))
+    assert ticks(trace, "average")[0].tolist() == [2.5, 3.5, 7.5]
+    assert table(trace, 0, 3)[1, 1] == 0
+
+
+def test_all_down_begin_again_with_the_first_to_return():
+    down = tuple((i, 1.5, 4.0 + i) for i in range(3))
+    trace = run(Rounds(), requirements("average"), Cluster(faults=Faults(down=down)), stop=9.0, n=3)
+    assert ticks(trace, "average")[0].tolist() == [1.0, 5.0, 6.0, 7.0, 8.0, 9.0]
+
+
+@pytest.mark.parametrize(
+    ("protocol", "meeting"),
+    [
+        (Rounds(), "average"),
+        (Rounds(round_s=1.0), "average"),
+        (AllReduce(), "gradient"),
+        (Overlapped(), "batches"),
+    ],
+)
+def test_who_goes_down_when_its_gradient_is_done_has_done_its_part(protocol, meeting):
+    trace = run(protocol, requirements(meeting), Cluster(faults=Faults(down=((1, 1.0, 2.0),))), n=3, stop=3.0)
+    assert trace.groups.sender[: trace.groups.start[1]].tolist() == [0, 1, 2]
+
+
+def test_waiting_takes_no_gradients():
+    """A stop that would be too late for workers that never wait."""
+    trace = run(
+        AllReduce(collective_s=10.0), requirements("gradient"), Cluster(Constant(1e-3)), n=1000, stop=1000.0
+    )
+    assert trace.counts == {"step": 99}
+
+
+@pytest.mark.parametrize("way", ["keep", "reset", "copy"])
+def test_a_returning_workers_state(way):
+    faults = Faults(down=((0, 1.5, 3.5), (1, 2.5, 3.25)), on_return=way)
+    trace = run(Rounds(), cluster=Cluster(faults=faults), stop=5.0, n=4)
+    if way == "keep":
+        assert {op.name for op in trace.ops} == {"gradient", "mix"}
+    else:
+        times, operands = ticks(trace, way)
+        assert times.tolist() == [3.25, 3.5]
+        # worker 0 is still down when its neighbour 1 returns, which copies from 2; then 0 copies from 1
+        assert operands.tolist() == ([[1, 2], [0, 1]] if way == "copy" else [[1, -1], [0, -1]])
+
+
+def test_a_common_state_is_copied_from_who_has_it_on_the_same_side():
+    """Worker 2, back at 2.5 s, cannot reach the others until 10 s; worker 0, back later, copies from the first that is there."""
+    wish, faults = requirements("average", common_state=True), Faults(
+        down=((2, 1.5, 2.5), (0, 11.5, 12.5)), partitions=((1.2, 10.0, 2),), on_return="reset"
+    )  # fmt: skip
+    trace = run(Rounds(), wish, Cluster(faults=faults), stop=14.0, n=3)
+    times, operands = ticks(trace, "copy")
+    assert times.tolist() == [10.0, 13.0]
+    assert operands.tolist() == [[2, 0], [0, 1]]
+    assert trace.gradients_of_workers.tolist() == [12, 14, 5]
+
+
+def test_lost_messages_leave_means_means():
+    """Rows of mixing sum to 1; columns of push-sum too: the sender keeps what was lost. Losses are as many as they should."""
+    cluster = Cluster(faults=Faults(loss=0.3))
+    trace = run(Rounds(), cluster=cluster, stop=200.0, n=6)
+    dense = [table(trace, g, 6) for g in ticks(trace, "mix")[1][:, 1]]
+    np.testing.assert_allclose([w.sum(axis=1) for w in dense], 1)
+    arrived = np.mean([np.count_nonzero(w - np.diag(np.diag(w))) / 12 for w in dense])
+    assert abs(arrived - 0.7) < 4 * np.sqrt(0.21 / 2400)
+    trace = run(Rounds(), cluster=cluster, stop=50.0, topology=named_directed("directed_ring", n=6))
+    for g in ticks(trace, "mix")[1][:, 1]:
+        np.testing.assert_allclose(table(trace, g, 6).sum(axis=0), 1)
+    trace = run(Rounds("matchings"), requirements("exchange"), cluster, stop=400.0)
+    assert abs(trace.counts["exchange"] / 1600 - 0.49) < 4 * np.sqrt(0.25 / 1600)  # both messages must come
+
+
+def test_a_partition_lets_nothing_across():
+    faults = Faults(partitions=((0.5, 3.5, 4),))
+    trace = run(Rounds(), cluster=Cluster(faults=faults), stop=5.0)
+    first, *_, last = (table(trace, g, 8) for g in ticks(trace, "mix")[1][:, 1])
+    assert not first[:4, 4:].any()
+    assert not first[4:, :4].any()
+    assert last[:4, 4:].any()
+    trace = run(Rounds(), requirements("average"), Cluster(faults=faults), stop=5.0)
+    assert ticks(trace, "average")[0].tolist() == [3.5, 4.5]  # an all-reduce waits
+    forever = Cluster(faults=Faults(partitions=((0.5, float("inf"), 4),)))
+    with pytest.raises(RunFailed, match=r"workers below 4 wait for workers 4 \.\.\. 7 since 1 s"):
+        run(Rounds(), requirements("average"), forever)
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    cluster=CLUSTERS,
+    meeting=st.sampled_from(COMMUNICATION_PATTERNS),
+    mixing=st.sampled_from(["matchings", "one_peer_exponential"]),
+    way=st.sampled_from(["local", "round_s", "overlap"]),
+    seed=st.integers(0, 5),
+)
+def test_every_timeline_of_rounds(cluster, meeting, mixing, way, seed):
+    """Pure, in order, prefixes of longer ones, one gradient at a time; rows of mixing and averaging sum to 1."""
+    if way == "overlap":
+        meeting = "mix"
+    protocol = {
+        "local": Rounds(mixing, local_steps=2, collective="tree"),
+        "round_s": Rounds(mixing, round_s=1.5),
+        "overlap": Rounds(mixing, overlap=True),
+    }[way]
+    environment = protocol.environment(named("ring", n=4), requirements(meeting), cluster)
+    trace = check_timeline(protocol, environment, seed, 9.0)
+    if meeting == "mix":
+        for g in range(len(trace.groups)):
+            sums = table(trace, g, 4).sum(axis=1)
+            assert np.isclose(sums[sums > 0], 1).all()
+    elif meeting == "average":
+        sums = [trace.groups.weight[a:b].sum() for a, b in itertools.pairwise(trace.groups.start)]
+        np.testing.assert_allclose(sums, 1)
+
+
+# -- refusals ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"mixing": "metropolitan"}, "Did you mean 'metropolis'"),
+        ({"mixing": "metropolis", "k": 2}, "protocol.k"),
+        ({"local_steps": 0}, "protocol.local_steps"),
+        ({"round_s": -1.0}, "protocol.round_s"),
+        ({"round_s": 1.0, "local_steps": 2}, "protocol.round_s"),
+        ({"collective": "rings"}, "Did you mean 'ring'"),
+        ({"overlap": 1}, "protocol.overlap"),
+    ],
+)
+def test_bad_arguments_are_refused(arguments, message):
+    with pytest.raises(InvalidInput, match=message):
+        Rounds(**arguments)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "wish", "cluster", "message"),
+    [
+        (Rounds(), requirements("push"), None, "workers meet as the algorithm needs"),
+        (
+            Rounds(),
+            requirements("exchange"),
+            None,
+            "workers meet as the algorithm needs",
+        ),  # no schedule of pairs
+        (Rounds(overlap=True), requirements("average"), None, "protocol.overlap"),
+        (Rounds(overlap=True), requirements(local_steps=4), None, "mix after 4 gradients"),
+        (Rounds("list", graphs=(((0, 1), (2, 3)),)), requirements(), None, "never connects the graph"),
+        (Rounds(Schedule("own", 2, (np.full((2, 2), 0.5),))), requirements(), None, "a schedule of 8"),
+        (
+            Rounds(),
+            requirements("pairs"),
+            Cluster(faults=Faults(burst_start=0.1, burst_loss=1.0)),
+            "remember no bursts",
+        ),
+    ],
+)
+def test_what_cannot_run_is_refused(protocol, wish, cluster, message):
+    with pytest.raises(InvalidInput, match=message):
+        run(protocol, wish, cluster)
+
+
+# -- a graph and a matrix of your own ----------------------------------------------------------------------------------
+
+STEP = {"kind": "sgd", "learning_rate": 0.1}
+RING = np.array([[0.5, 0.25, 0, 0.25], [0.25, 0.5, 0.25, 0], [0, 0.25, 0.5, 0.25], [0.25, 0, 0.25, 0.5]])
+UNEQUAL = np.array([[0.7, 0.3, 0, 0], [0.2, 0.5, 0.3, 0], [0, 0.4, 0.4, 0.2], [0, 0, 0.6, 0.4]])
+"""On a path; its rows sum to one, its columns do not."""
+
+
+def targets(n):
+    """Worker k has the target k."""
+    return Quadratic.of(np.ones(n), np.arange(float(n))[:, None])
+
+
+def by_hand(mixing, rounds, rate=0.1):
+    """x <- W (x - rate grad f(x)) from 0."""
+    x, target = np.zeros(len(mixing)), np.arange(float(len(mixing)))
+    for _ in range(rounds):
+        x = mixing @ (x - rate * (x - target))
+    return x
+
+
+def dpsgd(topology, protocol, rounds=5):
+    return simulate(
+        targets(topology.n),
+        topology,
+        DPSGD(optimizer=STEP),
+        protocol,
+        stop=float(rounds),
+        record=Record(count=1),
+    )
+
+
+def test_machines_of_an_edge_list_keep_their_data():
+    """A line 0 - 1 - ... - 11, whose ids networkx reads as strings: "10" would sort before "2"."""
+    text = "\n".join(f"{i} {i + 1}" for i in range(11)).encode()
+    line = Topology.from_graph(nx.read_edgelist(io.BytesIO(text)))
+    result = dpsgd(line, Rounds(), 400)
+    mixing = np.eye(12) / 3 + np.eye(12, k=1) / 3 + np.eye(12, k=-1) / 3
+    mixing[0, 0] = mixing[-1, -1] = 2 / 3
+    x = by_hand(mixing, 400)
+    np.testing.assert_allclose(np.asarray(result.final.x)[:, 0], x, rtol=1e-10)
+    assert (
+        result.metrics["consensus_distance"][0, -1]
+        == pytest.approx(np.var(x))
+        == pytest.approx(7.753, abs=1e-3)
+    )
+    assert result.trace.names == tuple(map(str, range(12)))
+
+
+def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
+    """A path with 0.5 s between b and c; each link carries its 8 bytes at 80 bytes/s."""
+    graph = nx.path_graph(["a", "b", "c"])
+    nx.set_edge_attributes(graph, {("a", "b"): 0.1, ("b", "c"): 0.5}, "latency_s")
+    nx.set_edge_attributes(graph, 80.0, "bandwidth_bytes_per_s")
+    topology = Topology.from_graph(graph)
+    trace = dpsgd(topology, Rounds(), 5).trace
+    np.testing.assert_allclose(ticks(trace, "mix")[0], [1.6, 3.2, 4.8])
+    with pytest.warns(UserWarning, match=r"cluster\.links is set"):
+        simulate(
+            targets(3), topology, DPSGD(optimizer=STEP), Rounds(), cluster=Cluster(links=Links(1.0)), stop=1.0
+        )
+    environment = simulate(targets(3), topology, Gossip(optimizer=STEP), stop=3.0).environments[0]
+    np.testing.assert_array_less([0.2, 0.6], environment.delayed.delays)
+
+
+def test_errors_say_what_the_user_calls_a_worker():
+    graph = nx.relabel_nodes(nx.path_graph(4), dict(enumerate(["Oslo", "Rome", "Bonn", "Lyon"])))
+    cluster = Cluster(faults=Faults(down=tuple((worker, 2.5, np.inf) for worker in range(1, 4))))
+    with pytest.raises(RunFailed, match=r"worker 0 \(Oslo\) waits for 1 \(down\)"):
+        simulate(
+            targets(4),
+            Topology.from_graph(graph),
+            Gossip(optimizer=STEP),
+            Rendezvous(wait=True),
+            cluster=cluster,
+            stop=50.0,
+        )
+
+
+def test_a_mixing_matrix_of_your_own(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    np.save("w.npy", RING)
+    np.savez("w.npz", RING)
+    sp.save_npz("sparse.npz", sp.csr_array(RING))
+    np.savetxt("w.csv", RING, delimiter=",")
+    expected = by_hand(RING, 5)
+    result = dpsgd(named("ring", n=4), Rounds(mixing=RING))
+    np.testing.assert_allclose(np.asarray(result.final.x)[:, 0], expected, rtol=1e-12)
+    same = (
+        RING.astype(np.float32),
+        sp.csr_array(RING),
+        [RING, RING],
+        "w.npy",
+        "w.npz",
+        "sparse.npz",
+        "w.csv",
+    )
+    for one in same:
+        trace = run(Rounds(mixing=one), n=4, stop=5.0)
+        np.testing.assert_array_equal(table(trace, 0, 4), RING)
+
+
+def test_files_that_hold_no_matrix(tmp_path):
+    np.save(tmp_path / "pickle.npy", np.array([{}], dtype=object), allow_pickle=True)
+    np.savez(tmp_path / "two.npz", RING, RING)
+    (tmp_path / "words.csv").write_text("a,b\n1,2\n")
+    for name in ("pickle.npy", "two.npz", "words.csv", "missing.npy", "http://127.0.0.1:9/w.csv"):
+        with pytest.raises(InvalidInput, match=r"protocol\.mixing: .*(one matrix|a square matrix)"):
+            Rounds(mixing=str(tmp_path / name) if "http" not in name else name)
+
+
+def test_rows_that_sum_to_one_weigh_workers_as_the_matrix_says():
+    with pytest.warns(UserWarning, match="its rows sum to one, its columns do not"):
+        result = dpsgd(named("path", n=4), Rounds(mixing=UNEQUAL))
+    np.testing.assert_allclose(np.asarray(result.final.x)[:, 0], by_hand(UNEQUAL, 5), rtol=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "mixing", "words"),
+    [
+        (DPSGD(optimizer=STEP), UNEQUAL.T, "its columns sum to one, its rows do not.* Give its transpose"),
+        (DPSGD(optimizer=STEP), Schedule("mine", 4, (UNEQUAL.T,)), "Give its transpose"),
+        (SGP(optimizer=STEP), UNEQUAL, "its rows sum to one, its columns do not.* Give its transpose"),
+        (GradientTracking(learning_rate=0.1), UNEQUAL, "rows and columns that sum to one"),
+        (EXTRA(learning_rate=0.1), UNEQUAL, "a symmetric matrix"),
+        (DPSGD(optimizer=STEP), RING, "worker 0 hears from worker 3'; allowed: weights on the links of path"),
+        (DPSGD(optimizer=STEP), RING[:3, :3], "rows that sum to 0.75 ... 1"),
+        (DPSGD(optimizer=STEP), RING[:3], "a square matrix"),
+        (DPSGD(optimizer=STEP), "ring", r"a known schedule, or a \.npy"),
+    ],
+)
+def test_matrices_of_another_convention_are_refused(algorithm, mixing, words):
+    with pytest.raises(InvalidInput, match=words):
+        simulate(targets(4), named("path", n=4), algorithm, Rounds(mixing=mixing), stop=1.0)
+
+
+def test_a_matrix_that_nobody_asks_for_is_told():
+    with pytest.warns(UserWarning, match=r"protocol\.mixing is not used: .* do not meet by its weights"):
+        simulate(targets(4), named("ring", n=4), LocalSGD(optimizer=STEP), Rounds(mixing=RING), stop=2.0)
+
+
+def test_senders_in_rows_are_told_on_a_directed_graph():
+    ring = named_directed("directed_ring", n=4)
+    shares = (np.eye(4) + np.roll(np.eye(4), 1, axis=1)) / 2  # networkx has i -> j in row i
+    with pytest.raises(
+        InvalidInput, match=r"worker 0 hears from worker 1.*Give its transpose: rows are receivers"
+    ):
+        run(Rounds(mixing=shares), requirements("push_sum"), topology=ring)
+    assert run(Rounds(mixing=shares.T), requirements("push_sum"), topology=ring).counts["mix"] == 10
+
+
+# -- one worker, and the protocol that an algorithm needs --------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "protocol"),
+    [
+        (Gossip(optimizer=STEP), Rendezvous()),
+        (Gossip(optimizer=STEP), Mailbox()),
+        (DPSGD(optimizer=STEP), Rounds()),
+        (LocalSGD(optimizer=STEP), Rounds()),
+        (SGD(optimizer=STEP), Server()),
+        (SGD(optimizer=STEP), AllReduce()),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_one_worker_is_plain_gradient_descent(algorithm, protocol):
+    alone = Quadratic.of(np.ones(1), np.full((1, 1), 3.0))
+    result = simulate(alone, named("complete", n=1), algorithm, protocol, stop=8.0, record=Record(count=1))
+    assert result.metrics["gradients"][0, -1] == 8
+    assert result.metrics["loss"][0, -1] == pytest.approx((3 * 0.9**8) ** 2 / 2, rel=1e-12)
+
+
+def test_constants_of_one_worker_are_asked_for():
+    with pytest.raises(
+        InvalidInput, match=r"one alone has no chi_1\. Give what follows from it, e\.g\. optimizer"
+    ):
+        simulate(targets(1), Topology.from_graph(nx.empty_graph(1)), Gossip(), stop=1.0)
+    assert named("ring", n=1).summary()["chi_1"] is None
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_a_protocol_that_does_not_fit_names_those_that_do(name):
+    """What the message says can be typed, and serves the algorithm."""
+    requirements = ALGORITHMS[name]().requirements(Environment(named("ring", n=4)))
+    with pytest.raises(InvalidInput) as caught:
+        requirements.choose("none", ())
+    typed = caught.value.advice.removeprefix("Use ").partition(";")[0].split(" or ")
+    rooms = {
+        kind.__name__: kind
+        for kind in (AllReduce, Federated, Mailbox, Overlapped, Pipeline, Poisson, Rendezvous, Rounds, Server)
+    }
+    for words in typed:
+        protocol = eval(words, rooms)
+        if not isinstance(protocol, Pipeline):  # which asks for the stages of a model first
+            assert protocol.environment(named("ring", n=4), requirements).requirements
+
+
+def test_a_sum_that_has_to_stay_needs_columns_that_sum_to_one():
+    rows = np.array([[0.5, 0.5, 0.0], [0.25, 0.5, 0.25], [0.0, 0.5, 0.5]])
+    rounds = Rounds(mixing=rows)
+    with pytest.warns(UserWarning, match="weighted mean"):
+        rounds.environment(named("path", n=3), Requirements(patterns=("mix",)))
+    with pytest.raises(InvalidInput, match="rows and columns that sum to one"):
+        rounds.environment(named("path", n=3), Requirements(patterns=("mix",), conserved_sum=True))
+
+
+def test_clients_that_sit_out_do_not_hear_a_mean_through_a_partition():
+    protocol, asked = Rounds(participants=1), Requirements(patterns=("average",))
+    apart = Cluster(faults=Faults(partitions=((2.5, 99.0, 2),)))
+    assert (
+        protocol.timeline(protocol.environment(named("ring", n=4), asked, apart), StopAtTime(9.0), 0).counts[
+            "average"
+        ]
+        == 2
+    )
+    with pytest.raises(InvalidInput, match="where workers crash"):
+        protocol.environment(named("ring", n=4), asked, Cluster(faults=Faults(crash_every_s=9.0, down_s=1.0)))

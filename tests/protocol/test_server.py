@@ -1,0 +1,296 @@
+"""The parameter server: delays, thresholds, queues, faults, and what is refused."""
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from decentral import InvalidInput
+from decentral.analysis.activity import bytes_per_link, utilization
+from decentral.engine.batching import make_plan
+from decentral.errors import RunFailed
+from decentral.protocol import Requirements, StopAtGradients, StopAtTime
+from decentral.protocol.mailbox import Mailbox
+from decentral.protocol.rendezvous import Rendezvous
+from decentral.protocol.server import Server
+from decentral.protocol.synchronous.all_reduce import AllReduce
+from decentral.timing import Cluster, Faults, Links, NodeLinks
+from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
+from decentral.topology import named
+from tests.helpers.cases import durations_ns
+from tests.helpers.rounds import CLUSTERS, check_timeline
+
+REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=1000)
+
+
+def run(protocol, cluster=None, n=8, stop=10.0, seed=1):
+    environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster)
+    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    trace.validate()
+    make_plan(trace)
+    return trace
+
+
+def columns(trace):
+    """``(op names, workers, slots)``."""
+    names = np.array([op.name for op in trace.ops])[trace.op]
+    slot = np.where(np.isin(names, ("pull", "push")), trace.operands[:, 2], trace.operands[:, 1])
+    return names, trace.operands[:, 0], slot
+
+
+def steps(trace):
+    """Times of the steps."""
+    return trace.time_s[np.array([op.name for op in trace.ops])[trace.op] == "step"]
+
+
+def delays(trace):
+    """Updates between each gradient's pull and its push."""
+    names, _, slot = columns(trace)
+    updates = np.cumsum(names == "push") - (names == "push")
+    at = dict(zip(slot[names == "pull"].tolist(), updates[names == "pull"].tolist(), strict=True))
+    return np.array([u - at[s] for s, u in zip(slot[names == "push"], updates[names == "push"], strict=True)])
+
+
+def test_the_mean_delay_is_n_minus_1():
+    """Every gradient's delay, and the gradients under way at the end, count every update once for each other worker."""
+    for compute in (Exponential(1.0), LogNormal(1.0, 0.3)):
+        assert delays(run(Server(), Cluster(compute), 16, 400.0)).mean() == pytest.approx(15, rel=0.01)
+
+
+def test_one_worker_is_sequential_sgd():
+    trace = run(Server(), Cluster(faults=Faults(down=((1, 0.0, 99.0),))), 2, 5.0)
+    names, worker, _ = columns(trace)
+    assert names.tolist() == ["pull", *["evaluate", "push", "pull"] * 5]
+    assert not worker.any()
+    assert not delays(trace).any()
+    assert trace.time_s[names == "push"].tolist() == [1, 2, 3, 4, 5]
+
+
+def test_parameters_are_sent_after_all_that_comes_at_the_same_instant():
+    names, _, _ = columns(run(Server(), n=4, stop=1.0))
+    assert names.tolist() == ["pull"] * 4 + ["evaluate", "push"] * 4 + ["pull"] * 4
+
+
+def test_rennala_of_all_with_equal_times_is_all_reduce():
+    for compute in (Constant(1.0), Constant(0.3)):
+        rennala, reduced = (run(p, Cluster(compute)) for p in (Server(batch=8), AllReduce()))
+        np.testing.assert_array_equal(steps(rennala), reduced.time_s)
+        np.testing.assert_array_equal(rennala.groups.sender, reduced.groups.sender)
+        np.testing.assert_array_equal(rennala.groups.weight, reduced.groups.weight)
+        assert rennala.duration_s[0] == reduced.groups.duration_s[0]
+
+
+def test_rennala_takes_gradients_at_the_current_parameters_only():
+    """Speeds 1 and 0.3, batches of 2: worker 0 alone makes a step at 2, 4, ...; worker 1's first gradient (3.33) is too old."""
+    trace = run(Server(batch=2), Cluster(speeds=(1.0, 0.3)), 2, 12.5)
+    assert steps(trace).tolist() == [2, 4, 6, 8, 10, 12]
+    sent = trace.op == 0  # worker 1's, which are too old, as well
+    np.testing.assert_allclose(trace.time_s[sent & (trace.operands[:, 0] == 1)], np.arange(1, 4) / 0.3)
+    assert (sent & (trace.operands[:, 0] == 0)).sum() == 12
+    assert not trace.groups.duration_s.any()
+    np.testing.assert_allclose(utilization(trace).compute_s, [12, 10])
+    assert not trace.groups.sender.any()
+    trace = run(Server(batch=3), Cluster(LogNormal(1.0, 0.3)), 4, 50.0)
+    # a step's gradients were all begun after the step before
+    before, newest = 0.0, {}
+    for at, worker, took, table in zip(
+        trace.time_s, trace.operands[:, 0], trace.duration_s, trace.operands[:, 2], strict=True
+    ):
+        if table < 0:
+            newest.setdefault(int(worker), []).append(at - took)
+            continue
+        began = [newest[w].pop() for w in trace.groups.sender[3 * table : 3 * table + 3].tolist()]
+        assert min(began) >= before - 1e-9
+        before = at
+
+
+def test_ringmaster_refuses_late_gradients():
+    cluster = Cluster(Exponential(1.0), slow_workers=2, slow_factor=20.0)
+    free, limited = run(Server(), cluster, 8, 300.0), run(Server(max_delay=10), cluster, 8, 300.0)
+    assert delays(free).max() > 60
+    assert delays(limited).max() == 9
+    assert limited.counts["abandon"] > 0
+    assert run(Server(max_delay=10**9), cluster, 8, 300.0).hash == free.hash
+    assert (delays(run(Server(max_delay=1), cluster, 8, 50.0)) == 0).all()
+
+
+@pytest.mark.parametrize("duplex", ["full", "half"])
+def test_equal_workers_share_the_servers_nic_in_lockstep(duplex):
+    """Eight messages of 1 s each take 8 s together. The workers download, compute for 0.01 s and upload simultaneously."""
+    trace = run(Server(), Cluster(Constant(0.01), Links(nic_bytes_per_s=1000.0, duplex=duplex)), 8, 200.0)
+    pushes = columns(trace)[0] == "push"
+    np.testing.assert_allclose(trace.time_s[pushes], 16.01 * np.arange(1, 13).repeat(8))
+    np.testing.assert_allclose(trace.duration_s[pushes], 8.0)
+
+
+def test_a_message_takes_latency_and_transmission():
+    """Alone: 0.1 + 0.5 down, 1 to compute, 0.5 + 0.1 up."""
+    cluster = Cluster(
+        links=Links(latency_s=0.1, bandwidth_bytes_per_s=2000.0), faults=Faults(down=((1, 0.0, 99.0),))
+    )
+    names, _, _ = columns(trace := run(Server(), cluster, 2, 10.0))
+    np.testing.assert_allclose(trace.time_s[names == "push"], 2.2 * np.arange(1, 5))
+    np.testing.assert_allclose(trace.duration_s[names == "push"], 0.6)
+    np.testing.assert_allclose(trace.duration_s[names == "evaluate"], 1.0)
+    # the server sits in worker 0's node: within it no NIC is passed
+    near = run(Server(), Cluster(links=NodeLinks(node_size=2, inter_bytes_per_s=1.0)), 2, 3.0)
+    assert near.counts["push"] == 6
+
+
+def test_crashes_abandon_what_is_under_way():
+    faults = Faults(down=((0, 1.5, 3.25), (1, 2.0, 2.5)))
+    names, worker, _ = columns(trace := run(Server(), Cluster(faults=faults), 2, 5.0))
+    mine = (worker == 0) & (names != "pull")
+    assert list(zip(trace.time_s[mine], names[mine], strict=True)) == [
+        *((1.0, "evaluate"), (1.0, "push"), (1.5, "abandon"), (4.25, "evaluate"), (4.25, "push"))
+    ]
+    # worker 1's gradient ends as it crashes and counts; the parameters that come at 2.0 find it down
+    assert [(t, k) for t, k, w in zip(trace.time_s, names, worker, strict=True) if w == 1][5:8] == [
+        *((2.0, "push"), (2.0, "pull"), (2.0, "abandon"))
+    ]
+    forever = Faults(down=((0, 1.5, float("inf")),), partitions=((0.5, float("inf"), 1),))
+    with pytest.raises(RunFailed, match="no worker ever computes again"):
+        run(Server(), Cluster(faults=forever), 2)
+
+
+@pytest.mark.parametrize(("down", "evaluates"), [((0.25, 5.0), [6.25, 7.75]), ((0.1, 0.25), [1.25, 2.75])])
+def test_parameters_that_come_when_a_worker_goes_or_returns(down, evaluates):
+    """It is down at the beginning of an outage and up at its end."""
+    cluster = Cluster(links=Links(latency_s=0.25), faults=Faults(down=((1, *down),)))
+    trace = run(Server(), cluster, 3, 8.0)
+    code = [op.name for op in trace.ops].index("evaluate")
+    mine = (trace.op == code) & (trace.operands[:, 0] == 1)
+    assert trace.time_s[mine][:2].tolist() == evaluates
+
+
+ASYNCHRONOUS = pytest.mark.parametrize(
+    ("protocol", "needs"), [(Mailbox(), "push"), (Rendezvous(), "exchange"), (Server(), "gradient")]
+)
+
+
+@ASYNCHRONOUS
+def test_a_crash_takes_the_draw(protocol, needs):
+    """Worker 0 has 0.25, 4 and 0.5 s in turn: the crash at 1 loses the 4 s, and the return begins with 0.5."""
+    compute = RecordedTimes(values=((0.25, 9.0), (4.0, 9.0), (0.5, 9.0)))
+    cluster = Cluster(compute, faults=Faults(down=((0, 1.0, 2.0),)))
+    environment = protocol.environment(named("path", n=2), Requirements(patterns=(needs,)), cluster)
+    trace = protocol.timeline(environment, StopAtTime(3.0), 0)
+    assert trace.time_s[trace.gradients_of_events > 0].tolist() == [0.25, 2.5, 2.75]
+
+
+@ASYNCHRONOUS
+def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
+    """Up for 1 s and down for 2 s on average, exponential times of 1 s: 1/3 gradients per worker and second.
+
+    While a worker is up its gradients end at rate 1, whatever is lost: as the exponential law forgets. A cycle of C s (3
+    on average) brings G gradients (1 on average) with var(G - C/3) <= 2 + 5/9 - 2/3 < 2, so the rate over 64 workers and
+    2,000 s has a standard error below sqrt(2 / 3 / 128,000) = 0.0023: outside of 0.012, 5 of them, by chance less than
+    once in a million runs. With the lost draw done anew it was far below.
+    """
+    cluster = Cluster(Exponential(1.0), faults=Faults(crash_every_s=1.0, down_s=2.0))
+    environment = protocol.environment(named("ring", n=64), Requirements(patterns=(needs,)), cluster)
+    trace = protocol.timeline(environment, StopAtTime(2000.0), 3)
+    assert trace.gradients_of_events.sum() / (64 * 2000) == pytest.approx(1 / 3, abs=0.012)
+
+
+@ASYNCHRONOUS
+def test_more_draws_than_the_time_has_room_for(protocol, needs):
+    """Crashes every 0.25 s lose long gradients, which fill the horizon by themselves; the run goes on with the next ones."""
+    cluster = Cluster(LogNormal(1.0, 2.0), faults=Faults(crash_every_s=0.25, down_s=0.01))
+    environment = protocol.environment(named("ring", n=4), Requirements(patterns=(needs,)), cluster)
+    long, short = (protocol.timeline(environment, StopAtTime(stop), 3) for stop in (100.0, 60.0))
+    begun = next(long.counts[name] for name in ("pull", "gradient_start") if name in long.counts)
+    assert begun > durations_ns(cluster, 4, 3, 100.0)[0][-1], "more are begun than fill the time"
+    first = len(short)
+    np.testing.assert_array_equal(long.time_s[:first], short.time_s)
+    np.testing.assert_array_equal(long.op[:first], short.op)
+    late = long.gradients_of_events[long.time_s > 50].sum()
+    assert late > 0.3 * long.gradients_of_events.sum()
+
+
+def messages_sent(cluster, n, stop):
+    """Of a server whose messages take no time: a pull at each start, a gradient at each end, worker by worker."""
+    starts, ns = durations_ns(cluster, n, 1, 2 * stop)
+    pulls = sent = 0
+    for worker in range(n):
+        ends = np.cumsum(ns[starts[worker] : starts[worker + 1]]) / 1e9
+        sent += (ends <= stop).sum()
+        pulls += 1 + (ends <= stop).sum()
+    return pulls, sent
+
+
+def test_messages_are_counted_when_they_are_sent():
+    cluster = Cluster(Exponential(1.0), slow_workers=2, slow_factor=20.0)
+    pulls, sent = messages_sent(cluster, 8, 300.0)
+    for protocol in (Server(), Server(max_delay=5)):
+        trace = run(protocol, cluster, 8, 300.0)
+        assert trace.messages_of_events.sum() == pulls + sent
+        assert (trace.counts["pull"], trace.counts["evaluate"]) == (pulls, sent)
+        traffic = bytes_per_link(trace, 1)
+        assert traffic.messages.sum() == pulls + sent
+        assert traffic.lost.sum() == trace.counts["abandon"] == sent - trace.counts["push"]
+    for batch in (1, 4):
+        trace = run(Server(batch=batch), cluster, 8, 300.0)
+        assert trace.messages_of_events.sum() == 2 * sent == 2 * trace.counts["submit"]
+        assert bytes_per_link(trace, 1).messages.sum() == 2 * sent
+    lossy = run(Server(), Cluster(faults=Faults(loss=0.3)), 8, 300.0)
+    assert lossy.messages_of_events.sum() == lossy.counts["pull"] + lossy.counts["evaluate"]
+    assert lossy.counts["push"] < 0.8 * lossy.counts["evaluate"]
+
+
+def test_losses_and_partitions():
+    trace = run(Server(), Cluster(faults=Faults(loss=0.2)), 8, 500.0)
+    counts = trace.counts
+    assert abs(counts["evaluate"] / counts["pull"] - 0.8) < 4 * np.sqrt(0.16 / counts["pull"])
+    assert abs(counts["push"] / counts["evaluate"] - 0.8) < 4 * np.sqrt(0.16 / counts["evaluate"])
+    names, worker, _ = columns(
+        trace := run(Server(), Cluster(faults=Faults(partitions=((0.5, 2.25, 1),))), 2, 4.5)
+    )
+    assert trace.time_s[(names == "push") & (worker == 1)].tolist() == [2.25, 3.25, 4.25]
+
+
+@settings(max_examples=40, deadline=None)
+@given(
+    cluster=CLUSTERS,
+    protocol=st.sampled_from([Server(), Server(max_delay=2), Server(batch=3)]),
+    seed=st.integers(0, 5),
+)
+def test_every_timeline(cluster, protocol, seed):
+    """Pure, in order, prefixes of longer ones, one gradient at a time, one thing under way per worker."""
+    trace = check_timeline(
+        protocol, protocol.environment(named("ring", n=4), REQUIREMENTS, cluster), seed, 9.0
+    )
+    if protocol.batch is None:
+        names, worker, _ = columns(trace)
+        opened = (names == "pull").astype(int) - np.isin(names, ("push", "abandon"))
+        for w in range(4):
+            assert set(np.cumsum(opened[worker == w])) <= {0, 1}
+
+
+def test_stops_and_clocks():
+    protocol = Server()
+    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)))
+    assert (
+        environment.gradients_per_s,
+        environment.time_unit_s,
+        protocol.events_per_gradient(environment),
+    ) == (
+        0.5,
+        2.0,
+        3.0,
+    )
+    assert protocol.timeline(environment, StopAtGradients(100), 0).gradients_of_events.sum() == 100
+    assert run(Server(batch=5), stop=StopAtGradients(98)).gradients_of_events.sum() == 100
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"batch": 0}, {"max_delay": 0}, {"batch": 2, "max_delay": 3}, {"batch": 1.5}]
+)
+def test_bad_arguments_are_refused(arguments):
+    with pytest.raises(InvalidInput, match="protocol"):
+        Server(**arguments)
+
+
+def test_gossip_is_refused():
+    with pytest.raises(InvalidInput, match="workers meet as the algorithm needs"):
+        Server().environment(named("ring", n=8), Requirements())

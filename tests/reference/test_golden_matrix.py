@@ -1,0 +1,70 @@
+"""Every protocol and every algorithm against right values that were written once (``python -m tests.helpers.golden --write``).
+
+The values are of the plainest run: each seed alone, one event after another, every event kept, never interrupted. The run that is
+compared is none of these, so each cell also holds rows, companions, streams and checkpoints to what they promise.
+"""
+
+import json
+
+import numpy as np
+import pytest
+
+from decentral.algorithm import ALGORITHMS
+from decentral.engine import stream
+from decentral.simulation.driver import run_to_end
+from tests.helpers import golden
+from tests.helpers.cases import mostly_slow
+
+RESULTS = json.loads(golden.RESULTS.read_text())
+QUICK = (
+    "gossip | poisson", "gossip | mailbox", "a2cid2 | rendezvous", "dadao | poisson", "sgp | mailbox", "noloco | pairs",
+    "continuized | poisson", "dpsgd | rounds", "local_sgd | rounds", "diloco | rounds", "choco | rounds", "msda | rounds",
+    "extra | rounds", "d2 | rounds", "gradient_tracking | rounds", "sgd | all-reduce", "sgd | server", "acco | overlapped",
+    "halos | regions",
+)  # fmt: skip
+KEEP_THE_MEAN = "gossip", "a2cid2", "adpsgd", "dpsgd", "local_sgd", "choco", "event_triggered"
+
+
+def test_events_are_those_of_before():
+    """Each protocol on ideal, unequal, shared, noisy and failing clusters: who did what when, and what is refused."""
+    assert not golden.changed(json.loads(golden.TRACES.read_text()), golden.traces())
+
+
+def test_every_algorithm_is_here():
+    assert {kind: type(instance) for kind, instance in golden.ALGORITHMS.items()} == ALGORITHMS
+    assert {cell.partition(" | ")[0] for cell in RESULTS.keys() - golden.VARIANTS} == ALGORITHMS.keys()
+    assert golden.VARIANTS.keys() <= RESULTS.keys()
+    assert {cell.partition(" | ")[2] for cell in RESULTS} == golden.WAYS.keys()
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_step_sizes_of_theory_are_those_of_before():
+    assert not golden.changed(json.loads(golden.CONSTANTS.read_text()), golden.constants())
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("cell", mostly_slow(RESULTS, QUICK))
+def test_numbers_are_those_of_before(cell, monkeypatch):
+    """Two seeds in rows, in several windows where events are streamed, taken up halfway from a snapshot."""
+    monkeypatch.setattr(stream, "window_events", lambda total_workers: 20)
+    cut_off, again = (golden.prepared(cell, golden.SEEDS, trace=False) for _ in range(2))
+    assert cut_off.last_window > 0
+    for _ in range(5):
+        cut_off.step()
+    again.restore(cut_off.snapshot())
+    assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.numbers(run_to_end(again))})
+
+    algorithm, protocol = cell.split(" | ")
+    if algorithm in KEEP_THE_MEAN and protocol != "mailbox":
+        still = {"optimizer": golden.MOMENTUM | {"learning_rate": 0.0}}
+        metrics = run_to_end(golden.prepared(cell, golden.SEEDS, trace=False, **still)).metrics
+        loss, distance = metrics["loss"], metrics["consensus_distance"]  # the loss is that of the mean
+        np.testing.assert_allclose(loss, loss[:, :1].repeat(10, axis=1), rtol=1e-12)
+        assert (distance[:, -1] < 0.5 * distance[:, 0]).all()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("cell", RESULTS)
+def test_one_event_after_another(cell):
+    assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.plain(cell)})

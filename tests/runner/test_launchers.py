@@ -1,0 +1,210 @@
+"""Executors: tasks are done wherever they are sent, and a process that dies takes only its task with it."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from decentral import sweep
+from decentral.errors import InvalidInput, RunFailed
+from decentral.runner.launchers import Answer, launcher_from, run_tasks
+from tests.helpers import executor_tasks as tasks
+from tests.helpers.paths import ROOT
+
+
+def answers(opened, task: str, *many: tuple) -> list[Answer]:
+    """What a function of ``executor_tasks`` answers to each of some arguments."""
+    done = dict(run_tasks(*opened, f"tests.helpers.executor_tasks:{task}", dict(enumerate(many))))
+    return [done[number] for number in range(len(many))]
+
+
+def check_answers(opened) -> None:
+    assert [answer.value for answer in answers(opened, "add", (1, 1), (2, 1), (3, 1))] == [2, 3, 4]
+    (failed,) = answers(opened, "fail", ("told so",))
+    assert re.fullmatch(r"ValueError: told so \(.*executor_tasks.py, line \d+\)", failed.error)
+
+
+def test_in_this_process(tmp_path):
+    with launcher_from("inline", tmp_path) as opened:
+        check_answers(opened)
+
+
+def test_in_processes_of_this_machine(tmp_path):
+    """Fresh ones, with one thread each; what one has compiled is there for the others."""
+    with launcher_from("spawn:2", tmp_path) as opened:
+        check_answers(opened)
+        process, *threads, cache = answers(opened, "settings", ())[0].value
+        assert process != os.getpid()
+        assert threads == ["1", 1]
+        assert "decentral" in cache
+        died, lived = answers(opened, "die", (), (str(tmp_path / "marker"),))
+        assert died.died
+        assert "the process died 3 times" in died.error
+        assert lived == Answer("alive")
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("spwan", "allowed: one like inline, spawn:4"),
+        ("spawn:0", "allowed: one like"),
+        ("dask:4", "allowed: one like"),
+        ("submitit?jobs=many", "allowed: one like"),
+        ("submitit?minutes=5", "submitit says: .*minutes"),
+    ],
+)
+def test_bad_names_are_refused(words, message, tmp_path):
+    with pytest.raises(InvalidInput, match=message), launcher_from(words, tmp_path):
+        pass
+
+
+def test_a_pool_that_forks_is_refused():
+    pool = ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork"))
+    with pytest.raises(InvalidInput, match='get_context\\("spawn"\\)'), launcher_from(pool, Path()):
+        pass
+
+
+def test_leaving_by_an_exception_stops_what_is_under_way(tmp_path):
+    def interrupted():
+        with launcher_from("spawn:1", tmp_path) as (launcher, _):
+            launcher.submit(tasks.wait, str(tmp_path / "started"), 60)
+            written(tmp_path / "started")
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        interrupted()
+    assert not alive(written(tmp_path / "started"))
+
+
+SCRIPT = """
+from pathlib import Path
+from decentral.runner.launchers import run_tasks, launcher_from
+
+with open("runs", "a") as file:
+    file.write("once ")
+with launcher_from("spawn:1", Path("jobs")) as opened:
+    list(run_tasks(*opened, "tests.helpers.executor_tasks:wait", {0: ("started", 60)}))
+"""
+
+
+def test_processes_end_with_a_caller_that_dies_and_its_script_is_not_run_again(tmp_path):
+    """A script without a guard: Python's own pools would run it again in each process."""
+    (tmp_path / "script.py").write_text(SCRIPT)
+    caller = subprocess.Popen(
+        [sys.executable, "script.py"], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}
+    )
+    try:
+        pid = written(tmp_path / "started")
+        assert alive(pid)
+    finally:
+        caller.send_signal(signal.SIGKILL)
+        caller.wait()
+    deadline = time.monotonic() + 10
+    while alive(pid) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    assert not alive(pid)
+    assert (tmp_path / "runs").read_text() == "once "
+
+
+def written(path: Path) -> int:
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
+        if path.exists() and (text := path.read_text()):
+            return int(text)
+        time.sleep(0.02)
+    raise AssertionError(f"{path} was not written")
+
+
+def alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except FileNotFoundError:
+        return False
+
+
+# -- on other machines -------------------------------------------------------------------------------------------------
+
+RATE = "algorithm.optimizer.learning_rate"
+TINY = {
+    "name": "tiny",
+    "seeds": 2,
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "d": 3},
+    "stop": {"kind": "time", "time_s": 10.0},
+    "record": {"count": 4},
+    "algorithm": [{"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 0.1}}],
+}
+
+
+def test_an_executor_that_takes_no_more(tmp_path):
+    class Closed:
+        def submit(self, function, /, *arguments):
+            raise RuntimeError("closed for today")
+
+    with pytest.raises(RunFailed, match=r"takes no more tasks \(closed for today\)"):
+        sweep(TINY, {RATE: [0.1, 0.2]}, out=tmp_path / "there", launcher=Closed())
+
+
+@pytest.mark.slow
+def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
+    """Every run is there once, and the bytes are those of a sweep in this process."""
+    import distributed
+    import psutil
+
+    axes = {"topology.n": [3, 4], RATE: [0.01 * (k + 1) for k in range(4)]}
+    runs, killed = tmp_path / "dask" / "runs", []
+
+    def kill_a_worker_midway():
+        deadline = time.monotonic() + 300
+        while not any(runs.glob("*/summary.json")) and time.monotonic() < deadline:
+            time.sleep(0.02)
+        children = psutil.Process().children()
+        workers = [child for child in children if "spawn_main" in " ".join(child.cmdline())]
+        workers[0].kill()
+        killed.append(len(list(runs.glob("*/summary.json"))))
+
+    with distributed.LocalCluster(
+        n_workers=2, threads_per_worker=1, dashboard_address="127.0.0.1:0"
+    ) as cluster:
+        killer = threading.Thread(target=kill_a_worker_midway, daemon=True)
+        killer.start()
+        found = sweep(TINY, axes, out=tmp_path / "dask", launcher=f"dask:{cluster.scheduler_address}")
+        killer.join()
+        with distributed.Client(cluster, set_as_default=False) as client:  # an executor, too
+            more = sweep(TINY, {RATE: [0.1]}, out=tmp_path / "client", launcher=client)
+    assert 1 <= killed[0] < 8
+    assert [run.status for run in (*found.runs, *more.runs)] == ["finished"] * 9
+    assert sorted(path.name for path in runs.iterdir()) == sorted(run.id for run in found.runs)
+    alone = sweep(TINY, axes, out=tmp_path / "inline")
+    for here, there in zip(alone.runs, found.runs, strict=True):
+        for name in ("metrics.npz", "summary.json", "spec.toml"):
+            assert (here.folder / name).read_bytes() == (there.folder / name).read_bytes(), (here.label, name)
+
+
+@pytest.mark.slow
+def test_nobody_at_an_address(monkeypatch, tmp_path):
+    monkeypatch.setattr("decentral.runner.launchers.ANSWER_S", 0.5)
+    with (
+        pytest.raises(InvalidInput, match="a scheduler that can be reached"),
+        launcher_from("dask:tcp://127.0.0.1:9", tmp_path),
+    ):
+        pass
+
+
+@pytest.mark.slow
+def test_jobs_of_submitit(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    with launcher_from("submitit?cluster=local&jobs=2&timeout_min=5", tmp_path / "jobs") as opened:
+        check_answers(opened)
+        assert answers(opened, "settings", ())[0].value[1:3] == ("1", 1)
+        assert answers(opened, "die", ())[0].died

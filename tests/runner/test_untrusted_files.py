@@ -1,0 +1,331 @@
+"""A stranger's files are data: read or refused in one message, and nothing of the user's is lost to them."""
+
+import copy
+import io
+import json
+import os
+import random
+import shutil
+import tomllib
+import zipfile
+
+import numpy as np
+import pytest
+import tomli_w
+
+from decentral import files
+from decentral.analysis.tables import comparison_table
+from decentral.cli.main import main
+from decentral.config.grid import read_points
+from decentral.config.overrides import read_tables
+from decentral.engine.import_trace import import_trace
+from decentral.engine.trace import Trace
+from decentral.errors import InvalidInput, RunFailed
+from decentral.learned.meta_parameters import load_meta_parameters
+from decentral.problem.data import libsvm
+from decentral.protocol import Recorded
+from decentral.results import folder as folders
+from decentral.runner import resume as resuming
+from decentral.runner import run as running
+from decentral.spec.spec import load_spec
+from decentral.timing.compute import RecordedTimes
+from decentral.topology import load_network
+from tests.helpers.run_folders import make_run
+
+ORDERS = "\x1b]0;title\x07"
+TINY = {
+    "name": "tiny",
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "d": 3, "dtype": "float32"},
+    "stop": {"kind": "time", "time_s": 5.0},
+    "record": {"count": 2},
+    "algorithm": [{"kind": "gossip", "optimizer": {"learning_rate": 0.1}}],
+}
+
+# -- reading -----------------------------------------------------------------------------------------------------------
+
+READERS = {
+    "times.csv": lambda path: RecordedTimes(path),
+    "times.npy": lambda path: RecordedTimes(path),
+    "times.npz": lambda path: RecordedTimes(path),
+    "events.csv": import_trace,
+    "events.npz": lambda path: Recorded(path).trace,
+    "trace.npz": Trace.load,
+    "samples.svm": lambda path: libsvm(path=path),
+    "network.toml": load_network,
+    "spec.toml": read_tables,
+    "points.csv": read_points,
+    "meta.npz": load_meta_parameters,
+}
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_only_local_regular_files_are_read(name, tmp_path, monkeypatch):
+    """No address is fetched, no pipe waited for."""
+    monkeypatch.setattr("urllib.request.urlopen", None)
+    os.mkfifo(tmp_path / name)
+    for path in (
+        f"http://127.0.0.1:9/{name}",
+        str(tmp_path / name),
+        str(tmp_path / "x" / name),
+        "a" * 300 + name,
+    ):
+        with pytest.raises(InvalidInput):
+            READERS[name](path)
+
+
+def npz_of(path, header: bytes, data: bytes = b""):
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr(
+            "time_s.npy", b"\x93NUMPY\x01\x00" + len(header).to_bytes(2, "little") + header + data
+        )
+
+
+def test_what_a_file_declares_is_held_against_its_size(tmp_path):
+    """A few bytes can say ten trillion numbers, one line the two billionth worker or feature."""
+    path = tmp_path / "x.npz"
+    npz_of(path, b"{'descr': '<f8', 'fortran_order': False, 'shape': (10000000000000,)}\n")
+    with pytest.raises(InvalidInput, match=r"\(10000000000000,\).* has 0 bytes"):
+        Trace.load(path)
+    (tmp_path / "x.csv").write_text("time_s,op,worker\n0,gradient,2147483646")
+    with pytest.raises(InvalidInput, match="no 0"):
+        import_trace(tmp_path / "x.csv")
+    (tmp_path / "x.svm").write_text("1 2147483646:1\n2 1:1\n")
+    with pytest.raises(InvalidInput, match="too many"):
+        libsvm(path=str(tmp_path / "x.svm"))
+
+
+def test_files_that_expand_beyond_measure(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "EXPANDED_BYTES", 1000)
+    np.savez_compressed(tmp_path / "x.npz", np.zeros(10**6))
+    with pytest.raises(InvalidInput, match="more than 100 times its own"):
+        files.read_arrays(tmp_path / "x.npz", "x", "an npz")
+    for depth in (100, 900):
+        (tmp_path / "deep.toml").write_text(f"a = {'[' * depth}{']' * depth}")
+        with pytest.raises(InvalidInput, match="Reading it failed"):
+            read_tables(tmp_path / "deep.toml")
+
+
+# -- writing -----------------------------------------------------------------------------------------------------------
+
+
+def test_nothing_is_written_through_a_link(tmp_path):
+    mine, run = tmp_path / "mine", make_run(tmp_path / "run", status="interrupted")
+    mine.mkdir()
+    (mine / "lock").write_text("precious")
+    (run / "report.html").symlink_to(mine / "lock")
+    assert main(["report", str(run)]) == 0
+    assert not (run / "report.html").is_symlink()
+    assert "<html" in (run / "report.html").read_text()
+    (run / "checkpoint").symlink_to(mine)
+    with pytest.raises(InvalidInput, match="link"), folders.exclusive(run):
+        pass
+    (run / "checkpoint").unlink()
+    (run / "checkpoint").mkdir()
+    (run / "checkpoint" / "lock").symlink_to(mine / "lock")
+    with pytest.raises(InvalidInput, match="link"), folders.exclusive(run):
+        pass
+    assert [path.name for path in mine.iterdir()] == ["lock"]
+    assert (mine / "lock").read_text() == "precious"
+
+
+def test_overwriting_knows_its_files_by_name(tmp_path):
+    for name in ("new", "empty"):
+        (tmp_path / "empty").mkdir(exist_ok=True)
+        folder = folders.create(tmp_path / name, "next", {"status": "running"}, overwrite=True)
+        assert folders.read_manifest(folder)["status"] == "running"
+    run = make_run(tmp_path / "run")
+    theirs = ["my_own_photo.png", "trace_of_mine.npz", "notes.tmp", "checkpoint/notes.txt"]
+    (run / "checkpoint").mkdir()
+    for name in ("trace_gossip.npz", "model_gossip.safetensors", "overview.png", *theirs):
+        (run / name).write_text("x")
+    folders.create(run, "next", {"status": "running"}, overwrite=True)
+    left = {path.relative_to(run).as_posix() for path in run.rglob("*") if path.is_file()}
+    assert left == {"manifest.json", "checkpoint/lock", *theirs}
+
+
+def test_a_run_that_finished_meanwhile_stays(tmp_path, monkeypatch):
+    """Two begin at the same moment; without --overwrite the second must not empty what the first has left."""
+    alone = folders.exclusive
+
+    def late(folder):
+        monkeypatch.undo()
+        folders.create(folder, "first", {"status": "finished"})
+        shutil.rmtree(folder / "checkpoint")
+        return alone(folder)
+
+    monkeypatch.setattr(folders, "exclusive", late)
+    with pytest.raises(InvalidInput, match="new or empty"):
+        folders.create(tmp_path / "run", "second", {"status": "running"})
+    assert folders.read_manifest(tmp_path / "run") == {"status": "finished"}
+
+
+def test_places_that_cannot_be_written(tmp_path, capsys):
+    run = make_run(tmp_path / "run")
+    long = str(tmp_path / ("a" * 300))
+    for command in (
+        ["trace", str(run), "--perfetto", str(tmp_path)],
+        ["trace", str(run), "--perfetto", long],
+        ["trace", str(run), "--gantt", f"{long}.png"],
+        *([name, long] for name in ("report", "trace", "compare", "resume", "topology", "run")),
+        ["run", "quickstart", "--out", long],
+    ):
+        assert main(command) == 2, command
+        assert "Traceback" not in capsys.readouterr().err
+
+
+# -- what others read --------------------------------------------------------------------------------------------------
+
+
+def test_no_word_is_an_order():
+    rows = {"=1+1": {"kind": "@x", "loss": -1.5, "paired": "-"}, f"a\n\\input{{x}}{ORDERS}": {"kind": "-2+3"}}
+    assert comparison_table(rows, "csv").splitlines()[1] == "'=1+1,'@x,-1.5,-"
+    assert ",'-2+3," in comparison_table(rows, "csv")
+    for form in ("text", "latex", "html"):
+        table = comparison_table(rows, form)
+        assert ORDERS not in table
+        assert "\n\\input" not in table
+    assert r"\input" not in comparison_table(rows, "latex")
+    # After the end of a row a bracket would be its argument.
+    assert "\n{[}3cm]" in comparison_table({"a": {}, "[3cm]": {}}, "latex")
+
+
+def test_a_terminal_takes_no_orders(tmp_path, capsys):
+    run = make_run(tmp_path / "run")
+    manifest = folders.read_manifest(run) | {"device": {"kind": f"cpu\n\\input{{x}}{ORDERS}"}}
+    folders.write_json(run / "manifest.json", manifest)
+    assert main(["compare", str(run), "--hours", "--format", "latex"]) == 0
+    said = capsys.readouterr().out
+    assert said.splitlines()[-1].startswith("% compute: ")
+    assert said.splitlines()[-1].endswith(r"hours on cpu\n\input{x}\x1b]0;title\x07")
+    (tmp_path / "s.toml").write_text(f'{json.dumps(ORDERS)} = 1\nname = "x"\n')
+    assert main(["run", str(tmp_path / "s.toml")]) == 2
+    assert r"- \x1b]0;title\x07: unknown key" in capsys.readouterr().err
+    with pytest.raises(InvalidInput, match=r"\\x1b\]0;title\\x07"):
+        load_spec(tmp_path / "s.toml")
+
+
+# -- damage ------------------------------------------------------------------------------------------------------------
+
+VALUES = [
+    None,
+    1e308,
+    -1,
+    0,
+    10**30,
+    "x",
+    ORDERS,
+    "",
+    [],
+    {},
+    True,
+    [None],
+    [[1, 2], [3]],
+    {"a": None},
+    1e-300,
+]
+
+
+def places(tree, at=()):
+    """The way to everything in it."""
+    items = tree.items() if isinstance(tree, dict) else enumerate(tree) if isinstance(tree, list) else ()
+    for key, value in items:
+        yield (*at, key)
+        yield from places(value, (*at, key))
+
+
+def changed(tree, luck, values=VALUES):
+    """With one value less, or another one."""
+    tree = copy.deepcopy(tree)
+    *way, last = luck.choice(list(places(tree)))
+    inner = tree
+    for key in way:
+        inner = inner[key]
+    if luck.random() < 0.25:
+        del inner[last]
+    else:
+        inner[last] = luck.choice(values)
+    return tree
+
+
+def changed_arrays(arrays, luck):
+    name = luck.choice(list(arrays))
+    array, way = arrays[name], luck.randrange(7)
+    if name == "header":
+        return arrays | {name: np.array(json.dumps(changed(json.loads(str(array)), luck)))}
+    if way == 0:
+        return {key: value for key, value in arrays.items() if key != name}
+    if way > 4 and array.size:
+        array = array.copy()
+        array.flat[luck.randrange(array.size)] = luck.choice([0, 1, 7, 255])
+    others = [array[: len(array) // 2], array[None], np.array(3), array.astype("U5"), array, array]
+    return arrays | {name: others[way - 1]}
+
+
+def damage(path, luck):
+    """Change a file a little: its bits, its length, or a value in it."""
+    data, way = path.read_bytes(), luck.random()
+    if way < 0.1:
+        data = data[: luck.randrange(len(data))]
+    elif way < 0.2:
+        at = luck.randrange(len(data))
+        data = data[:at] + bytes([data[at] ^ 1 << luck.randrange(8)]) + data[at + 1 :]
+    elif path.suffix == ".json":
+        data = json.dumps(changed(json.loads(data), luck)).encode()
+    elif path.suffix == ".toml":
+        data = tomli_w.dumps(
+            changed(tomllib.loads(data.decode()), luck, ["x", ORDERS, -1, [], {}, 1e308])
+        ).encode()
+    else:
+        with np.load(io.BytesIO(data)) as file:
+            arrays = changed_arrays(dict(file), luck)
+        buffer = io.BytesIO()
+        np.savez(buffer, **arrays)
+        data = buffer.getvalue()
+    path.write_bytes(data)
+
+
+@pytest.fixture
+def folder_of(tmp_path, monkeypatch):
+    """A run that is finished, and one that is to go on; none computes anything."""
+
+    def begun(*arguments, **options):
+        raise RunFailed("It would run.")
+
+    for module in (running, resuming):
+        monkeypatch.setattr(module, "execute", begun)
+    (tmp_path / "tiny.toml").write_text(tomli_w.dumps(TINY))
+    assert main(["run", str(tmp_path / "tiny.toml"), "--out", str(tmp_path / "begun")]) == 1
+    return {"finished": make_run(tmp_path / "finished", seeds=2), "begun": tmp_path / "begun"}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")  # NaN and infinity are what was put in
+@pytest.mark.parametrize(("which", "times"), [("finished", 200), ("begun", 60)])
+def test_damaged_folders_are_told_in_one_message(which, times, folder_of, tmp_path, capsys):
+    """Small damages: every command that reads a folder does so, or refuses it."""
+    run, events, statuses = tmp_path / "run", tmp_path / "events.json", set()
+    for seed in range(times):
+        luck = random.Random(seed)
+        shutil.rmtree(run, ignore_errors=True)
+        shutil.copytree(folder_of[which], run)
+        damage(luck.choice([path for path in sorted(run.iterdir()) if path.is_file()]), luck)
+        form = luck.choice(["text", "latex", "csv", "json"])
+        looks = (
+            ["trace"],
+            ["trace", "--perfetto", str(events)],
+            ["report"],
+            ["compare", "--hours", "--format", form],
+        )
+        for name, *options in looks if which == "finished" else [["report"], ["resume"]]:
+            capsys.readouterr()
+            status = main([name, str(run), *options])  # a traceback fails here
+            statuses.add(status)
+            said = capsys.readouterr()
+            assert "\x1b" not in said.out + said.err, (seed, name)
+            assert status in (0, 2) or "It would run." in said.err, (seed, name)
+            assert status != 2 or said.err.count("decentral: ") > said.err.count("decentral: warning: "), (
+                seed,
+                name,
+            )
+    assert {0, 2} <= statuses
