@@ -107,7 +107,7 @@ def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, mon
     (tmp_path / "cluster.toml").write_text(tomli_w.dumps({"cluster": CLUSTERS["uniform"]}))
     spec = tables() if CLUSTERS[cluster] is None else tables(cluster=CLUSTERS[cluster])
     expected = simulated(spec)
-    assert {"to_target", "timeline", "hyper_parameters", "chi_1", "realized_chi_2"} <= set(expected.constants)
+    assert {"to_target", "timeline", "hyper_parameters", "chi_1", "realized_chi_2"} <= set(expected.info)
 
     assert_same_result(decentral.run(spec, out=tmp_path / "run", plot=False)[0], expected)
     assert_same_result(decentral.load(tmp_path / "run")[0], expected)
