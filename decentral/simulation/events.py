@@ -64,7 +64,7 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
             warnings.warn(message, RunWarning, stacklevel=4)
         algorithms = setup.algorithms
         if setup.constants == "realized":
-            realized = _realised_networks(source.events, setup.environments)
+            realized = _realized_environments(source.events, setup.environments)
             algorithms = resolve_all((setup.given,) * len(realized), setup.problems, realized)
         else:
             _warn_of_other_constants(setup, source.events)
@@ -148,7 +148,7 @@ def require_gradients(trace: Trace | Stream, environments: Sequence[Environment 
         return
 
 
-def _realised_networks(trace: Trace | Stream, environments: Sequence[Environment]) -> list[Environment]:
+def _realized_environments(trace: Trace | Stream, environments: Sequence[Environment]) -> list[Environment]:
     """Return the networks with the exchange rates that occur in the trace.
 
     Raises:

@@ -91,13 +91,16 @@ from decentral.protocol import (
 )
 from decentral.protocol.service import Service
 from decentral.simulation.api import prepare
+from decentral.simulation.driver import run_to_end
 from decentral.timing import Cluster, Faults, Links, NodeLinks, TableLinks
 from decentral.timing.compute import Constant, LogNormal, Markov
 from decentral.topology import named, named_directed
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.paths import DATA
 
-TRACES, RESULTS, CONSTANTS = (DATA / f"golden_{name}.json" for name in ("traces", "results", "constants"))
+TRACES, RESULTS, CONSTANTS, NOISELESS = (
+    DATA / f"golden_{name}.json" for name in ("traces", "results", "constants", "noiseless")
+)
 SEEDS = (0, 1)
 N = 6
 HORIZON_S = 16.0
@@ -450,13 +453,22 @@ WAYS: dict[str, tuple[Any, Any]] = {
 }
 
 
+QUICK = (
+    "gossip | poisson", "gossip | mailbox", "a2cid2 | rendezvous", "dadao | poisson", "sgp | mailbox", "noloco | pairs",
+    "continuized | poisson", "dpsgd | rounds", "local_sgd | rounds", "diloco | rounds", "choco | rounds", "msda | rounds",
+    "extra | rounds", "d2 | rounds", "gradient_tracking | rounds", "sgd | all-reduce", "sgd | server", "acco | overlapped",
+    "halos | regions",
+)  # fmt: skip
+"""The cells that the quick suite runs, in 64-bit and in 32-bit mode."""
+
+
 @functools.cache
-def problem(staged: bool) -> Any:
+def problem(staged: bool, dtype: str = "float64", noise: float = 0.1) -> Any:
     """One object for all cells, so that they share compiled programs."""
     if staged:
-        return reversible_mlp(N, stages=3, hidden=2, batch_size=4, dtype="float64")
+        return reversible_mlp(N, stages=3, hidden=2, batch_size=4, dtype=dtype)
     rows = np.arange(3.0 * N).reshape(N, 3)
-    return Quadratic.of(1.2 + np.sin(rows) ** 2, 2 * np.cos(3 * rows), noise=0.1)
+    return Quadratic.of(1.2 + np.sin(rows) ** 2, 2 * np.cos(3 * rows), noise=noise, dtype=dtype)
 
 
 def algorithm_of(cell: str) -> Any:
@@ -464,8 +476,12 @@ def algorithm_of(cell: str) -> Any:
     return VARIANTS[cell] if cell in VARIANTS else ALGORITHMS[cell.partition(" | ")[0]]
 
 
-def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) -> Simulation:
+def prepared(
+    cell: str, seeds: Sequence[int], *, trace: bool, noiseless_dtype: str | None = None, **changes: Any
+) -> Simulation:
     """Return the run of a cell before its first event. ``changes`` replace fields of the algorithm.
+
+    ``noiseless_dtype`` selects a run in which neither gradient noise nor transfer times depend on the precision.
 
     Raises:
         InvalidInput: The protocol does not support the algorithm.
@@ -473,6 +489,11 @@ def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) ->
     algorithm = dataclasses.replace(algorithm_of(cell), **changes)
     protocol, cluster = WAYS[cell.partition(" | ")[2]]
     staged = isinstance(protocol, Pipeline)
+    if noiseless_dtype is None:
+        task = problem(staged)
+    else:
+        task = problem(staged, noiseless_dtype, 0.0)
+        cluster = cluster and dataclasses.replace(cluster, links=Links(latency_s=0.07))
     # A grid has unequal degrees, so that mixing weights and effective resistances differ between edges.
     graph = named("pipelines", n=N, stages=3, broadcast=True) if staged else named("grid", n=N)
     start = 5 + np.cos(np.arange(3.0 * N)).reshape(N, 3)
@@ -480,7 +501,7 @@ def prepared(cell: str, seeds: Sequence[int], *, trace: bool, **changes: Any) ->
         shapes = jax.eval_shape(problem(staged).initial, jax.random.key(0))
         start = jax.tree.map(lambda leaf: np.cos(np.arange(1.0 * leaf.size)).reshape(leaf.shape), shapes)
     return prepare(
-        problem(staged), graph, algorithm, protocol, cluster=cluster, stop=HORIZON_S, initial=start, seeds=seeds,
+        task, graph, algorithm, protocol, cluster=cluster, stop=HORIZON_S, initial=start, seeds=seeds,
         record=Record(count=9, trace=trace), may_stream=not trace,
     )  # fmt: skip
 
@@ -492,6 +513,21 @@ def numbers(result: Result) -> dict[str, np.ndarray]:
     names = "loss", "consensus_distance", "messages", "alarms", "statistic"
     metrics = {name: result.metrics[name] for name in names if name in result.metrics}
     return metrics | {"parameters": parameters}
+
+
+def noiseless(cell: str, dtype: str) -> dict[str, np.ndarray]:
+    """Return the numbers of a cell without gradient noise, whose draws would depend on the precision."""
+    with jax.enable_x64(dtype == "float64"):
+        result = run_to_end(prepared(cell, SEEDS, trace=True, noiseless_dtype=dtype))
+        assert result.model().dtype == dtype
+        return numbers(result)
+
+
+def noiseless_results() -> dict[str, Any]:
+    """Return the float64 values with which the runs in 32-bit mode are compared."""
+    return {
+        cell: {name: values.tolist() for name, values in noiseless(cell, "float64").items()} for cell in QUICK
+    }
 
 
 def plain(cell: str, seeds: Sequence[int] = SEEDS, **changes: Any) -> dict[str, np.ndarray]:
@@ -592,6 +628,7 @@ def main() -> None:
         write(TRACES, traces())
         write(RESULTS, results())
         write(CONSTANTS, constants())
+        write(NOISELESS, noiseless_results())
 
 
 if __name__ == "__main__":

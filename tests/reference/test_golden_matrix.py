@@ -16,12 +16,6 @@ from tests.helpers import golden
 from tests.helpers.cases import mostly_slow
 
 RESULTS = json.loads(golden.RESULTS.read_text())
-QUICK = (
-    "gossip | poisson", "gossip | mailbox", "a2cid2 | rendezvous", "dadao | poisson", "sgp | mailbox", "noloco | pairs",
-    "continuized | poisson", "dpsgd | rounds", "local_sgd | rounds", "diloco | rounds", "choco | rounds", "msda | rounds",
-    "extra | rounds", "d2 | rounds", "gradient_tracking | rounds", "sgd | all-reduce", "sgd | server", "acco | overlapped",
-    "halos | regions",
-)  # fmt: skip
 KEEP_THE_MEAN = "gossip", "a2cid2", "adpsgd", "dpsgd", "local_sgd", "choco", "event_triggered"
 
 
@@ -43,7 +37,7 @@ def test_step_sizes_of_theory_are_those_of_before():
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("cell", mostly_slow(RESULTS, QUICK))
+@pytest.mark.parametrize("cell", mostly_slow(RESULTS, golden.QUICK))
 def test_numbers_are_those_of_before(cell, monkeypatch):
     """Two seeds in rows, in several windows where events are streamed, taken up halfway from a snapshot."""
     monkeypatch.setattr(stream, "window_events", lambda total_workers: 20)
@@ -61,6 +55,15 @@ def test_numbers_are_those_of_before(cell, monkeypatch):
         loss, distance = metrics["loss"], metrics["consensus_distance"]  # the loss is that of the mean
         np.testing.assert_allclose(loss, loss[:, :1].repeat(10, axis=1), rtol=1e-12)
         assert (distance[:, -1] < 0.5 * distance[:, 0]).all()
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning:decentral", "ignore::decentral.RunWarning")
+@pytest.mark.parametrize("cell", golden.QUICK)
+def test_numbers_in_32_bit_mode(cell):
+    """Users run without ``jax_enable_x64``. Their results must agree with those in float64 to single precision."""
+    expected = json.loads(golden.NOISELESS.read_text())[cell]
+    for name, values in golden.noiseless(cell, "float32").items():
+        np.testing.assert_allclose(values, expected[name], rtol=1e-4, atol=1e-4, err_msg=name)
 
 
 @pytest.mark.slow
