@@ -13,6 +13,21 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+__all__ = [
+    "DecentralError",
+    "DivergenceWarning",
+    "GridEdgeWarning",
+    "Interrupted",
+    "InvalidInput",
+    "InvalidInputs",
+    "MissingExtra",
+    "NotHeld",
+    "ProtocolError",
+    "RestartWarning",
+    "RunFailed",
+    "RunWarning",
+]
+
 LARGEST = 1e30
 """Numbers that somebody gives are 0, infinite or from 1 / ``LARGEST`` to this: products of a few of them stay finite."""
 Needs = Mapping[str, tuple[str, Callable[[Any, Any], Any]]]

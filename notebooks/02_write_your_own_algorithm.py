@@ -29,7 +29,7 @@ import jax.numpy as jnp
 import decentral
 from decentral import plotting, problem, topology
 from decentral.testing import AlgorithmCheckFailed, check_algorithm
-from decentral.timing.compute import LogNormal
+from decentral.timing import LogNormal
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # a size for tests
 workers, seconds, seeds = (4, 3.0, 2) if smoke else (16, 30.0, 5)

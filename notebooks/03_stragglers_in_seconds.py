@@ -24,7 +24,7 @@ import matplotlib.pyplot as plt
 
 import decentral
 from decentral import analysis, plotting, problem, topology
-from decentral.timing.compute import LogNormal
+from decentral.timing import LogNormal
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # a size for tests
 workers, seconds, seeds = (8, 3.0, 1) if smoke else (32, 12.0, 3)

@@ -33,7 +33,14 @@ from sklearn.pipeline import make_pipeline
 import decentral
 from decentral import hardware, plotting, problem, topology
 from decentral.cost import of_device
-from decentral.cost.optical import RandomProjection, Rivals, crossover, dense, hadamard, optical
+from decentral.cost.optical import (
+    RandomProjection,
+    Rivals,
+    crossover,
+    dense_cost,
+    hadamard_cost,
+    optical_cost,
+)
 from decentral.optical import Camera, OpticalUnit
 from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
 
@@ -116,9 +123,9 @@ task = RandomProjection(square, square, batch=1, mode="intensity", complex_rows=
 
 figure, axes = plt.subplots(figsize=(6.8, 4.0), layout="constrained")
 for name, cost, colour in (
-    ("optical unit", optical(task, rivals), "#bd1f01"),
-    ("A100, dense product", dense(task, rivals), "#3f90da"),
-    ("A100, Walsh-Hadamard", hadamard(task, rivals), "#832db6"),
+    ("optical unit", optical_cost(task, rivals), "#bd1f01"),
+    ("A100, dense product", dense_cost(task, rivals), "#3f90da"),
+    ("A100, Walsh-Hadamard", hadamard_cost(task, rivals), "#832db6"),
 ):
     seconds = np.where(np.broadcast_to(cost.possible, square.shape), cost.seconds, np.nan)
     axes.plot(square, 1e3 * seconds, label=name, color=colour)

@@ -26,8 +26,8 @@ import matplotlib.pyplot as plt
 import decentral
 from decentral import plotting, problem, topology
 from decentral.analysis.fit_cluster import write_cluster
-from decentral.timing.cluster import from_file
-from decentral.timing.compute import Gamma
+from decentral.apps.live import live, verify
+from decentral.timing import Gamma, from_file
 
 workers, seconds = (2, 2.0) if "DECENTRAL_SMOKE" in os.environ else (8, 15.0)  # the first is a size for tests
 plt.rcParams.update(plotting.STYLE)
@@ -71,7 +71,7 @@ run = digits, ring, SignGossip(), decentral.Rendezvous()
 cluster = decentral.Cluster(Gamma(mean_s=0.1, shape=9.0), decentral.Links(latency_s=0.02))
 
 simulated = decentral.simulate(*run, cluster=cluster, stop=seconds, name="simulated")
-real = decentral.live(*run, cluster=cluster, stop=seconds, name="real")
+real = live(*run, cluster=cluster, stop=seconds, name="real")
 decentral.Comparison([simulated, real]).plot("loss", against="seconds")
 
 # %% [markdown]
@@ -80,7 +80,7 @@ decentral.Comparison([simulated, real]).plot("loss", against="seconds")
 # The real curve is a replay of what the processes did. Did they hold these very numbers?
 
 # %%
-print(decentral.verify(real))
+print(verify(real))
 
 # %% [markdown]
 # ## Your machines in the simulator

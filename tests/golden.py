@@ -30,7 +30,7 @@ import jax.numpy as jnp
 import numpy as np
 from chains import reversible_mlp
 
-from decentral import InvalidInput, Record, Result, Simulation, Trace, replay
+from decentral import InvalidInput, Record, Result, Trace, replay
 from decentral.algorithm import (
     ACCO,
     ADOM,
@@ -89,6 +89,7 @@ from decentral.protocol import (
 )
 from decentral.protocol.service import Service
 from decentral.simulation.api import prepare
+from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Faults, Links, NodeLinks, TableLinks
 from decentral.timing.compute import Constant, LogNormal, Markov
 from decentral.topology import named, named_directed

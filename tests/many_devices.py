@@ -7,11 +7,12 @@ import jax
 import numpy as np
 
 import decentral
-from decentral import Cluster, Faults, InvalidInput, Links, Record, Simulation, problem
+from decentral import Cluster, Faults, InvalidInput, Links, Record, problem
 from decentral.engine.execute import executor
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 from decentral.timing.compute import Exponential
 from decentral.topology import named
 

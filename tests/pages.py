@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import inspect
-import pkgutil
 import re
 import shlex
 import tomllib
@@ -78,11 +76,6 @@ def inline_commands(page: str) -> Iterator[str]:
     """`` `decentral ...` `` and `` `make ...` `` in running text."""
     text = FENCE.sub("", (ROOT / page).read_text())
     yield from re.findall(r"`((?:decentral|make) [^`]+)`", text)
-
-
-def names_in_text(page: str) -> set[str]:
-    """`` `decentral.x.y` ``: names of the package in running text."""
-    return set(re.findall(r"`(decentral(?:\.\w+)+)", FENCE.sub("", (ROOT / page).read_text())))
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------
@@ -174,16 +167,3 @@ def run_page(page: str, *, python: bool = True) -> int:
             continue
         ran += 1
     return ran
-
-
-def resolves(name: str) -> bool:
-    """Whether a dotted name leads somewhere: to a module, an attribute, or a field of a class."""
-    try:
-        pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
-        home, _, field = name.rpartition(".")
-        try:
-            return field in inspect.get_annotations(pkgutil.resolve_name(home))
-        except (ImportError, AttributeError, TypeError):
-            return False
-    return True

@@ -126,7 +126,7 @@ def test_bandwidths_of_a_storage():
 
 
 def light(task, unit=GEN2, **other):
-    return cost.optical(task, Rivals(unit, A100, **other))
+    return cost.optical_cost(task, Rivals(unit, A100, **other))
 
 
 def test_a_frame_is_15_millijoules_and_half_a_millisecond():
@@ -210,12 +210,12 @@ def test_dense_is_the_product_of_the_cost_model_for_batches_and_bound_by_memory_
     rivals = Rivals(GEN2, A100)
     many, one = RandomProjection(50_000, 40_000, 4096), RandomProjection(50_000, 40_000)
     expected = product(4096, 50_000, 40_000, A100, Constants()).products_s + 4e-6
-    assert cost.dense(many, rivals).seconds == pytest.approx(expected)
+    assert cost.dense_cost(many, rivals).seconds == pytest.approx(expected)
     matrix = 2 * 50_000 * 40_000
     streamed = (matrix + 2 * 90_000) / (2.039e12 * 0.8) + 4e-6
-    assert cost.dense(one, rivals).seconds == pytest.approx(streamed)
-    assert cost.dense(one, rivals).joules == pytest.approx(400 * streamed, rel=0.01)
-    both = cost.dense(replace(one, complex_rows=True), rivals)
+    assert cost.dense_cost(one, rivals).seconds == pytest.approx(streamed)
+    assert cost.dense_cost(one, rivals).joules == pytest.approx(400 * streamed, rel=0.01)
+    both = cost.dense_cost(replace(one, complex_rows=True), rivals)
     assert both.matrix_bytes == 2 * matrix
     assert both.seconds == pytest.approx(2 * streamed, rel=0.01)
 
@@ -223,7 +223,7 @@ def test_dense_is_the_product_of_the_cost_model_for_batches_and_bound_by_memory_
 def test_a_matrix_that_does_not_fit_is_generated_or_sharded():
     task = RandomProjection(300_000, 300_000, 1000)  # 180 GB
     stored, drawn, spread = (
-        cost.dense(task, Rivals(GEN2, A100, matrix=how)) for how in ("stored", "generated", "sharded")
+        cost.dense_cost(task, Rivals(GEN2, A100, matrix=how)) for how in ("stored", "generated", "sharded")
     )
     assert not stored.possible
     assert np.isinf(stored.seconds)
@@ -239,36 +239,36 @@ def test_a_matrix_that_does_not_fit_is_generated_or_sharded():
 def test_hadamard_in_closed_form():
     """n log2 n additions, or the passes over memory; zeros are not read, numbers that are not chosen not written."""
     slow_memory = Rivals(GEN2, ideal_gpu(bytes_per_s=1e12, watts=100.0), IDEAL)
-    found = cost.hadamard(RandomProjection(300, 100, 1000), slow_memory)
+    found = cost.hadamard_cost(RandomProjection(300, 100, 1000), slow_memory)
     assert found.seconds == pytest.approx(2 * 1000 * (300 + 100) / 1e12)
     assert found.joules == pytest.approx(100 * found.seconds)
     assert found.matrix_bytes == 512 / 8 + 4 * 100
-    large = cost.hadamard(RandomProjection(2**20, 2**20, 1), slow_memory)  # two passes of 10 stages
+    large = cost.hadamard_cost(RandomProjection(2**20, 2**20, 1), slow_memory)  # two passes of 10 stages
     assert large.seconds == pytest.approx(1.2 * 2 * 4 * 2**20 / 1e12)
-    wide = cost.hadamard(RandomProjection(256, 1024, 1), slow_memory)
+    wide = cost.hadamard_cost(RandomProjection(256, 1024, 1), slow_memory)
     assert wide.seconds == pytest.approx(2 * (4 * 256 + 1024) / 1e12), "four blocks"
     slow_sums = Rivals(GEN2, ideal_gpu(flops=1e12, watts=100.0), IDEAL)
-    assert cost.hadamard(RandomProjection(300, 100, 1000), slow_sums).seconds == pytest.approx(
+    assert cost.hadamard_cost(RandomProjection(300, 100, 1000), slow_sums).seconds == pytest.approx(
         1000 * 512 * 9 / 0.5e12
     )
     launch = 4e-6
-    one = cost.hadamard(RandomProjection(1024, 1024), Rivals(GEN2, A100)).seconds
-    many = cost.hadamard(RandomProjection(1024, 1024, 10_800), Rivals(GEN2, A100)).seconds
+    one = cost.hadamard_cost(RandomProjection(1024, 1024), Rivals(GEN2, A100)).seconds
+    many = cost.hadamard_cost(RandomProjection(1024, 1024, 10_800), Rivals(GEN2, A100)).seconds
     assert many - launch == pytest.approx(100 * (one - launch)), "a vector keeps one of 108 units busy"
-    idle = cost.hadamard(RandomProjection(1024, 1024), Rivals(GEN2, A100)).joules
+    idle = cost.hadamard_cost(RandomProjection(1024, 1024), Rivals(GEN2, A100)).joules
     assert idle == pytest.approx(400 * (0.3 * one + 0.7 * (one - launch) / 108))
-    split = cost.hadamard(RandomProjection(2**15, 2**15), Rivals(GEN2, A100)).seconds
+    split = cost.hadamard_cost(RandomProjection(2**15, 2**15), Rivals(GEN2, A100)).seconds
     assert 2 * launch < split < 1.2 * 2 * launch, "two passes busy more units than one"
 
 
 def test_bytes_over_a_link_to_the_gpu():
     near, far = (Rivals(GEN2, A100, link_bytes_per_s=rate) for rate in (np.inf, 10e9))
     task = RandomProjection(10_000, 10_000, 1000)
-    assert cost.dense(task, near).bytes_in == 0
-    assert cost.dense(task, far).bytes_in == 2 * 10_000 * 1000
-    assert cost.dense(task, far).seconds > cost.dense(task, near).seconds
-    expected = 2 * 10_000 * 1000 / 10e9 + (cost.dense(task, far).work_s + 2e7 / 10e9) / 1000
-    assert cost.dense(task, far).seconds == pytest.approx(expected), (
+    assert cost.dense_cost(task, near).bytes_in == 0
+    assert cost.dense_cost(task, far).bytes_in == 2 * 10_000 * 1000
+    assert cost.dense_cost(task, far).seconds > cost.dense_cost(task, near).seconds
+    expected = 2 * 10_000 * 1000 / 10e9 + (cost.dense_cost(task, far).work_s + 2e7 / 10e9) / 1000
+    assert cost.dense_cost(task, far).seconds == pytest.approx(expected), (
         "bound by the link, filled and emptied once"
     )
 
@@ -378,7 +378,7 @@ def test_a_cost_that_is_shown_has_its_context():
         shown = repr(found)
         assert shown.startswith(f"{found.projector}: ")
         assert cost.verdict(one, rivals) in shown
-    several = repr(cost.optical(replace(one, batch=np.array([1, 10])), rivals))
+    several = repr(cost.optical_cost(replace(one, batch=np.array([1, 10])), rivals))
     for part in ("real rows", "intensity mode", "Gen-2", "A100"):
         assert part in several
 
@@ -416,7 +416,7 @@ def test_feedback_of_a_step():
         (lambda: Rivals(GEN2, A100, units=0), "units"),
         (lambda: Rivals(GEN2, A100, exposure_s=-1), "exposure_s"),
         (lambda: Rivals(GEN2, A100, link_bytes_per_s=0), "link_bytes_per_s.*above 0"),
-        (lambda: cost.dense(RandomProjection(1, 1), Rivals(GEN2, ideal_gpu())), "watts.*not known"),
+        (lambda: cost.dense_cost(RandomProjection(1, 1), Rivals(GEN2, ideal_gpu())), "watts.*not known"),
         (lambda: light(RandomProjection(1, 1, mode="linear")), "mode.*intensity, anchor"),
         (lambda: light(RandomProjection(1, 1, 1, "anchor", True)), "complex outputs"),
         (lambda: cost.crossover(RandomProjection(1, 1), Rivals(GEN2, A100), "cpu"), "against.*dense or hadamard"),

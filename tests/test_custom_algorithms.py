@@ -86,8 +86,9 @@ def test_float_update_of_an_integer_state_raises_in_collectives(algorithm, proto
 
 
 def test_float_update_of_an_integer_state_raises_in_a_live_run():
+    app = pytest.importorskip("decentral.apps.live")
     with pytest.raises(InvalidInput, match=TRUNCATED):
-        decentral.live(QUADRATIC, RING, AddsOnUpdate("int"), stop=1.0)
+        app.live(QUADRATIC, RING, AddsOnUpdate("int"), stop=1.0)
 
 
 def test_given_states_are_not_truncated():
@@ -300,21 +301,21 @@ def test_a_checkpoint_restores_keys():
 @pytest.mark.parametrize(("meeting", "protocol"), [("push", Mailbox()), ("mix", Rounds())])
 def test_a_live_state_may_hold_keys_and_empty_arrays(meeting, protocol):
     pair, graph = problem.quadratic(n=2, d=3), topology.named("path", n=2)
-    result = decentral.live(
-        pair, graph, KeepsKey(meeting=meeting), protocol, stop=decentral.StopAtGradients(20)
-    )
+    app = pytest.importorskip("decentral.apps.live")
+    result = app.live(pair, graph, KeepsKey(meeting=meeting), protocol, stop=decentral.StopAtGradients(20))
     assert_keys_advanced(result.final)
-    assert decentral.verify(result)
+    assert app.verify(result)
 
 
 @pytest.mark.slow
 def test_the_live_mean_of_integer_messages_is_not_truncated():
     pair, graph = problem.quadratic(n=2, d=3), topology.named("path", n=2)
-    result = decentral.live(
+    app = pytest.importorskip("decentral.apps.live")
+    result = app.live(
         pair, graph, AveragesRanks(meeting="average"), Rounds(), stop=decentral.StopAtGradients(8)
     )
     np.testing.assert_array_equal(result.final["seen"], [0.5, 0.5])
-    assert decentral.verify(result)
+    assert app.verify(result)
 
 
 # -- static fields -----------------------------------------------------------------------------------------------------

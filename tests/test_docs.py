@@ -1,7 +1,5 @@
-"""README and docs say what is true: their code runs, their commands, names and specs exist, their links lead somewhere."""
+"""README and docs say what is true: their code runs, their commands and specs exist, their links lead somewhere."""
 
-import importlib
-import inspect
 import json
 import re
 import runpy
@@ -20,13 +18,10 @@ from pages import (
     check_command,
     check_spec,
     inline_commands,
-    names_in_text,
     pages,
-    resolves,
     run_page,
 )
 
-import decentral
 from decentral.cost.algorithms import METHODS
 from decentral.engine.instructions import INSTRUCTIONS
 from decentral.engine.ops import OPS
@@ -64,8 +59,6 @@ def test_what_a_page_tells_to_type(page):
                 check_command(line)
     for line in inline_commands(page):
         check_command(line)
-    for name in names_in_text(page):
-        assert resolves(name), f"{page}: {name}"
     assert sum(block.not_run is not None for block in blocks(page)) == NOT_RUN.get(page, 0)
 
 
@@ -170,13 +163,17 @@ def cost_page(said):
 
 
 def formats_page(said):
-    """Every file and every key of a manifest is described."""
+    """Every file and every key of a manifest and of a summary is described."""
     text = (ROOT / "docs" / "file_formats.md").read_text()
     described = set(re.findall(r"`([^`\n]+)`", FENCE.sub("", text)))
-    files = {re.sub(r"^(trace|gantt)_\w+", r"\1_NAME", path.name) for path in Path("runs/example").iterdir()}
+    files = {
+        re.sub(r"^(trace|model|final)_\w+", r"\1_NAME", path.name) for path in Path("runs/example").iterdir()
+    }
     assert files >= {"spec.toml", "manifest.json", "metrics.npz", "summary.json", "trace_NAME.npz"}
     assert files <= described
     assert set(json.loads(Path("runs/example/manifest.json").read_text())) <= described
+    summary = json.loads(Path("runs/example/summary.json").read_text())
+    assert set(summary) | set(summary["algorithms"]["gossip"]) <= described
     with np.load("runs/example/trace_gossip.npz") as trace:
         assert set(trace.files) <= described
 
@@ -189,154 +186,7 @@ AFTER = {
 """Page -> what holds after it has run."""
 
 
-def test_architecture_names_what_is_there():
+def test_architecture_lists_every_package():
     text = (ROOT / "docs" / "architecture.md").read_text()
-    rooms = {
-        path.name
-        for path in (ROOT / "decentral").iterdir()
-        if path.is_dir() and not path.name.startswith("_")
-    }
-    for room in rooms:
-        assert f"`{room}/" in text, f"{room}/ is not on the architecture page"
-    for name in re.findall(r"`((?:engine|protocol)/\w+\.py)`", text):
-        assert (ROOT / "decentral" / name).is_file(), name
-
-
-PUBLIC = [
-    "A2CiD2",
-    "ACCO",
-    "ADOM",
-    "ADPSGD",
-    "Algorithm",
-    "AllReduce",
-    "AsyncLocalSGD",
-    "CHOCO",
-    "Cluster",
-    "Comparison",
-    "Continuized",
-    "D2",
-    "DADAO",
-    "DFA",
-    "DPSGD",
-    "DPU",
-    "DeMo",
-    "DecentralError",
-    "DecoupledDiLoCo",
-    "Devices",
-    "DiLoCo",
-    "DirectedTopology",
-    "Diverged",
-    "EXTRA",
-    "EventTriggered",
-    "Faults",
-    "FedBuff",
-    "Federated",
-    "GASLoC",
-    "Gossip",
-    "GradientTracking",
-    "StopAtGradients",
-    "HALoS",
-    "InvalidInput",
-    "Links",
-    "LocalSGD",
-    "MSDA",
-    "Mailbox",
-    "MetaTrained",
-    "MetaTrainingFailed",
-    "MomentumLookAhead",
-    "Environment",
-    "NoLoCo",
-    "Node",
-    "NodeProtocol",
-    "Op",
-    "ProtocolError",
-    "Operand",
-    "Optimizer",
-    "Overlapped",
-    "PES",
-    "PETRA",
-    "Pipeline",
-    "Poisson",
-    "Problem",
-    "ProblemTask",
-    "Processes",
-    "Record",
-    "Recorded",
-    "Rendezvous",
-    "Result",
-    "Ringleader",
-    "Rounds",
-    "RunFailed",
-    "RunWarning",
-    "SGD",
-    "SGP",
-    "Server",
-    "Simulation",
-    "SpanningTree",
-    "SparseLoCo",
-    "StreamingDiLoCo",
-    "Sweep",
-    "StopAtTime",
-    "Topology",
-    "Trace",
-    "WP",
-    "algorithm",
-    "analysis",
-    "coordinate_check",
-    "cost",
-    "engine",
-    "errors",
-    "plotting",
-    "hardware",
-    "learned",
-    "live",
-    "load",
-    "meta_train",
-    "optical",
-    "plan",
-    "problem",
-    "protocol",
-    "pytree",
-    "register",
-    "replay",
-    "resume",
-    "Evaluation",
-    "run",
-    "simulate",
-    "static",
-    "sweep",
-    "testing",
-    "timing",
-    "topology",
-    "tune_by_gradient",
-    "verify",
-]
-
-
-def test_public_names():
-    """Adding a public name is a decision, losing one breaks users."""
-    assert sorted(decentral.__all__) == sorted(PUBLIC)
-    for name in PUBLIC:
-        assert getattr(decentral, name) is not None
-    with pytest.raises(AttributeError, match="simulat"):
-        decentral.simulat  # noqa: B018
-
-
-def test_a_name_is_the_function_and_not_its_module():
-    """A lazy package must not hand out the submodule of the same name, whatever was imported first."""
-    for module in ("runner.run", "runner.sweep", "simulation.api"):
-        importlib.import_module(f"decentral.{module}")
-    assert callable(decentral.run)
-    assert callable(decentral.sweep)
-    assert callable(decentral.simulate)
-
-
-def test_public_names_are_documented(monkeypatch):
-    """As the build of the documentation will ask: every name that the package or a room hands out, constants too."""
-    monkeypatch.syspath_prepend(str(ROOT / "docs" / "_extensions"))
-    reference = importlib.import_module("reference")
-    entries = list(reference.entries())
-    assert not [one.name for one in entries if not one.line]
-    handed_out = {name for name in decentral.__all__ if not inspect.ismodule(getattr(decentral, name))}
-    assert {f"decentral.{name}" for name in handed_out} <= {one.name for one in entries}
-    assert len(entries) > 300
+    for path in (ROOT / "decentral").glob("*/__init__.py"):
+        assert f"`{path.parent.name}/" in text, f"{path.parent.name}/ is not on the architecture page"

@@ -36,10 +36,7 @@ def test_build(tmp_path, monkeypatch):
     with open(tmp_path / "objects.inv", "rb") as file:
         inventory = InventoryFile.load(file, "", lambda base, uri: uri)
     known = {name for kind, names in inventory.items() if kind.startswith("py:") for name in names}
-    rooms = {name for name in decentral.__all__ if f"decentral.{name}" in sys.modules}
-    assert {f"decentral.{name}" for name in decentral.__all__} - known <= {
-        f"decentral.{name}" for name in rooms
-    }
+    assert {f"decentral.{name}" for name in decentral.__all__} <= known
     pages = sorted(tmp_path.rglob("*.html"))
     assert len(pages) > 30
     for page in pages:

@@ -22,7 +22,6 @@ from decentral import (
     Record,
     Rounds,
     Server,
-    Simulation,
     StopAtTime,
     Trace,
     replay,
@@ -37,6 +36,7 @@ from decentral.problem import Quadratic
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
 

@@ -22,6 +22,7 @@ from decentral import (
     StopAtGradients,
     pytree,
 )
+from decentral.apps.gradient_tuning import tune_by_gradient
 from decentral.problem import from_loss, quadratic
 from decentral.protocol import Requirements
 from decentral.timing.compute import LogNormal
@@ -38,7 +39,7 @@ NOISY = quadratic(n=N, d=3, heterogeneity=1.0, noise=0.1, dtype="float64")
 def tuned(algorithm, tune, protocol=None, problem=NOISY, **options):
     arguments = {"stop": 8.0, "steps": 3, "metric": "distance_to_optimum"} | options
     record = Record(count=1, evaluate=arguments["metric"] == "loss")
-    return decentral.tune_by_gradient(
+    return tune_by_gradient(
         problem, named("ring", n=N), algorithm, protocol, tune=tune, record=record, **arguments
     )
 

@@ -27,6 +27,7 @@ import decentral as d
 from decentral import problem, topology
 from decentral.analysis.activity import summary_of
 from decentral.analysis.fit_cluster import write_cluster
+from decentral.apps.live import Processes, live, verify
 from decentral.apps.live.process import Clock
 from decentral.apps.live.wire import Wire, new_key
 from decentral.cli.main import main
@@ -86,8 +87,8 @@ def pool():
 
 
 def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RING, stop=STOP, **options):
-    objective, processes = objective or noisy(), d.Processes(pool, **options)
-    result = d.live(
+    objective, processes = objective or noisy(), Processes(pool, **options)
+    result = live(
         objective,
         graph,
         algorithm,
@@ -97,7 +98,7 @@ def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RI
         processes=processes,
         record=d.Record(count=2),
     )
-    found = d.verify(result, launcher=pool)
+    found = verify(result, launcher=pool)
     assert found, found
     # The simulator's own executor, which shares no compiled program with the processes.
     assert found.runs[0].rounding < (1e-9 if objective.dtype == np.float64 else 1e-3)
@@ -210,7 +211,7 @@ def test_one_worker(pool, way):
 
 @slow
 def test_a_run_folder_is_verified_and_swapped_events_are_found(pool, tmp_path, capsys):
-    result = d.run(SPEC, seeds=2, out=tmp_path, live=d.Processes(pool))["a2cid2"]
+    result = d.run(SPEC, seeds=2, out=tmp_path, live=Processes(pool))["a2cid2"]
     assert main(["verify", str(tmp_path)]) == 0
     assert capsys.readouterr().out.count("equal to the bit") == 2
     assert main(["report", str(tmp_path)]) == 0
@@ -325,14 +326,14 @@ def test_a_clear_end_and_no_process_left(node, deed, words, tmp_path):
 
     before, alone = workers(), topology.named("ring", n=1)
     with meanwhile(node, tmp_path, deed), pytest.raises(d.RunFailed, match=words):
-        d.live(
+        live(
             noisy(n=1),
             alone,
             d.SGD(MOMENTUM),
             d.Server(),
             CLUSTER,
             stop=300.0,
-            processes=d.Processes(folder=tmp_path),
+            processes=Processes(folder=tmp_path),
         )
     assert workers() <= before
 
@@ -357,22 +358,22 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
     import distributed
 
     def run(n, **where):
-        return d.live(
+        return live(
             noisy(n=n),
             topology.named("ring", n=n),
             d.Gossip(MOMENTUM),
             stop=STOP,
-            processes=d.Processes(**where),
+            processes=Processes(**where),
         )
 
     with distributed.LocalCluster(
         n_workers=2, threads_per_worker=1, dashboard_address="127.0.0.1:0"
     ) as cluster:
         launcher = f"dask:{cluster.scheduler_address}"
-        assert d.verify(run(2, launcher=launcher), launcher=launcher)
+        assert verify(run(2, launcher=launcher), launcher=launcher)
         with pytest.raises(d.RunFailed, match="of 3 processes"):
             run(3, launcher=launcher, wait_s=3.0)
-    assert d.verify(run(2, launcher="submitit?cluster=local&timeout_min=5", folder=tmp_path))
+    assert verify(run(2, launcher="submitit?cluster=local&timeout_min=5", folder=tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -392,7 +393,7 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
 )
 def test_what_cannot_run_live_is_refused_before_anything_is_written(changes, words, tmp_path):
     with pytest.raises(d.InvalidInput, match=words):
-        d.run(SPEC, out=tmp_path / "run", live=d.Processes(), **changes)
+        d.run(SPEC, out=tmp_path / "run", live=Processes(), **changes)
     assert not (tmp_path / "run").exists()
 
 
@@ -401,7 +402,7 @@ def test_an_occupied_port_is_refused(tmp_path):
         socket.create_server(("127.0.0.1", 0)) as taken,
         pytest.raises(d.InvalidInput, match="already in use"),
     ):
-        d.run(SPEC, out=tmp_path, live=d.Processes(listen=f"127.0.0.1:{taken.getsockname()[1]}"))
+        d.run(SPEC, out=tmp_path, live=Processes(listen=f"127.0.0.1:{taken.getsockname()[1]}"))
 
 
 def test_only_who_has_the_key_is_heard():
@@ -467,4 +468,4 @@ def test_a_trace_knows_the_unit_of_its_time_or_a_replay_says_that_it_does_not(tm
     with pytest.warns(UserWarning, match="no unit of time"):
         d.replay(unknown, result.problems, result.algorithm)
     with pytest.raises(d.InvalidInput, match="simulated"):
-        d.verify(result)
+        verify(result)

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 import decentral
+from decentral.apps.live import live, verify
 from decentral.cli.main import main
 from decentral.errors import MissingExtra
 
@@ -15,9 +16,9 @@ def test_live_and_verify_ask_for_the_extra(module, monkeypatch, tmp_path):
     problem, graph = decentral.problem.quadratic(n=2, d=2), decentral.topology.named("path", n=2)
     monkeypatch.setitem(sys.modules, module, None)
     with pytest.raises(MissingExtra):
-        decentral.live(problem, graph, decentral.Gossip(), stop=1.0)
+        live(problem, graph, decentral.Gossip(), stop=1.0)
     with pytest.raises(MissingExtra):
-        decentral.verify(tmp_path)
+        verify(tmp_path)
     assert main(["live", "live", "--smoke", "--out", str(tmp_path / "run")]) == 2
     assert not (tmp_path / "run").exists()
 
@@ -25,4 +26,5 @@ def test_live_and_verify_ask_for_the_extra(module, monkeypatch, tmp_path):
 @pytest.mark.slow
 def test_all_public_names_can_be_imported_without_the_extra():
     code = "import sys; sys.modules.update(zmq=None, flatbuffers=None); from decentral import *"
+    code += "; from decentral.apps.live import *"
     subprocess.run([sys.executable, "-c", code], check=True)

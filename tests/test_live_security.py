@@ -20,7 +20,7 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.apps.live import coordinator, wire
+from decentral.apps.live import Processes, coordinator, live, verify, wire
 from decentral.apps.live.completeness import required_states
 from decentral.apps.live.watchdog import Watchdog
 from decentral.cli.main import main
@@ -57,7 +57,7 @@ def honest(pool, tmp_path_factory):
     # With a stop by gradients the workers run past the end of the trace, and no final states are stored.
     cluster = {"compute": {"kind": "constant", "mean_s": 0.02}}
     d.run(
-        SPEC | {"stop": {"kind": "time", "time_s": 2.0}, "cluster": cluster}, out=path, live=d.Processes(pool)
+        SPEC | {"stop": {"kind": "time", "time_s": 2.0}, "cluster": cluster}, out=path, live=Processes(pool)
     )
     return path
 
@@ -67,8 +67,8 @@ def folder(honest, tmp_path):
     return Path(shutil.copytree(honest, tmp_path / "run"))
 
 
-def live(pool, algorithm=None, protocol=None, cluster=None, *, stop, n=2, **options):
-    return d.live(
+def run_live(pool, algorithm=None, protocol=None, cluster=None, *, stop, n=2, **options):
+    return live(
         problem.quadratic(n=n, d=4, noise=0.5),
         topology.named("ring", n=n),
         algorithm or d.ADPSGD(SGD),
@@ -76,7 +76,7 @@ def live(pool, algorithm=None, protocol=None, cluster=None, *, stop, n=2, **opti
         cluster,
         stop=stop,
         record=d.Record(count=2),
-        processes=d.Processes(pool, **options),
+        processes=Processes(pool, **options),
     )
 
 
@@ -305,7 +305,7 @@ FORGERIES = {
 def test_a_forged_folder_is_rejected(pool, folder, forgery):
     forge, message = FORGERIES[forgery]
     forge(folder)
-    found = d.verify(folder, launcher=pool)
+    found = verify(folder, launcher=pool)
     assert not found
     assert re.search(message, repr(found)), found
 
@@ -320,10 +320,10 @@ def test_exit_status_of_verify(folder, capsys):
 
 @slow
 def test_a_result_in_memory_is_checked_too(pool):
-    result = live(pool, d.SGD(SGD), d.AllReduce(), stop=d.StopAtGradients(20))
-    assert d.verify(result, launcher=pool)
+    result = run_live(pool, d.SGD(SGD), d.AllReduce(), stop=d.StopAtGradients(20))
+    assert verify(result, launcher=pool)
     flattering = dataclasses.replace(result, metrics=result.metrics | {"loss": result.metrics["loss"] / 2})
-    assert "DIFFERS in the metric loss" in repr(d.verify(flattering, launcher=pool))
+    assert "DIFFERS in the metric loss" in repr(verify(flattering, launcher=pool))
 
     # Both copies of the model after the first step are declared as interrupted.
     kept = result.session.kept[0]
@@ -331,7 +331,7 @@ def test_a_result_in_memory_is_checked_too(pool):
     result.session.kept[0] = kept._replace(
         event=kept.event[2:], node=kept.node[2:], checksums=kept.checksums[2:], unapplied=unapplied
     )
-    assert "worker 0 has no state" in repr(d.verify(result, launcher=pool))
+    assert "worker 0 has no state" in repr(verify(result, launcher=pool))
 
 
 @slow
@@ -339,8 +339,8 @@ def test_a_result_in_memory_is_checked_too(pool):
 def test_a_run_that_diverged_still_verifies(pool, tmp_path):
     changes = {"algorithm.local.optimizer.learning_rate": 1e12, "seeds": 1}
     with pytest.raises(d.Diverged):
-        d.run(SPEC, out=tmp_path, live=d.Processes(pool), **changes)
-    found = d.verify(tmp_path, launcher=pool)
+        d.run(SPEC, out=tmp_path, live=Processes(pool), **changes)
+    found = verify(tmp_path, launcher=pool)
     assert found, found
 
 
@@ -490,7 +490,7 @@ def test_a_frozen_worker_fails_the_run(pool, tmp_path, monkeypatch, freeze_at, r
     stop = d.StopAtGradients(20) if freeze_at else 4.0
     try:
         with pytest.raises(d.RunFailed, match=message):
-            live(pool, cluster=d.Cluster(Constant(0.05)), stop=stop, folder=tmp_path)
+            run_live(pool, cluster=d.Cluster(Constant(0.05)), stop=stop, folder=tmp_path)
     finally:
         for process in frozen:
             process.resume()
@@ -499,5 +499,5 @@ def test_a_frozen_worker_fails_the_run(pool, tmp_path, monkeypatch, freeze_at, r
 @slow
 def test_a_planned_outage_or_a_long_gradient_is_not_a_frozen_worker(pool):
     cluster = d.Cluster(Constant(0.05), speeds=(1.0, 0.01, 1.0), faults=d.Faults(down=((2, 0.0, 10.0),)))
-    result = live(pool, cluster=cluster, stop=3.0, n=3)
+    result = run_live(pool, cluster=cluster, stop=3.0, n=3)
     assert result.trace.gradients_of_workers[1:].tolist() == [0, 0]

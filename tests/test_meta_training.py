@@ -13,18 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from decentral import (
-    PES,
-    Gossip,
-    MetaTrainingFailed,
-    Optimizer,
-    ProblemTask,
-    learned,
-    meta_train,
-    problem,
-    simulate,
-    topology,
-)
+from decentral import Gossip, Optimizer, learned, problem, simulate, topology
+from decentral.apps.meta_training import PES, MetaTrainingFailed, ProblemTask, meta_train
 from decentral.apps.meta_training.pes import pes_gradient
 from decentral.apps.meta_training.run import load_meta_spec, resume_meta_training, run_meta_training
 from decentral.apps.meta_training.trainer import MetaTraining

@@ -13,7 +13,8 @@ import pytest
 from scipy import stats
 
 import decentral
-from decentral import Optimizer, coordinate_check
+from decentral import Optimizer
+from decentral.apps.coordinate_check import coordinate_check
 from decentral.errors import InvalidInput
 from decentral.plotting import plot_coordinate_check
 from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure

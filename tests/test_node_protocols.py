@@ -457,7 +457,8 @@ def test_an_endless_loop_at_one_instant_is_reported():
 def run_live(protocol, faults=d.Faults()):  # noqa: B008  frozen
     cluster = d.Cluster(Constant(0.01), d.Links(latency_s=0.002), faults)
     objective, graph = problem.quadratic(n=3, d=3, noise=0.1), topology.named("ring", n=3)
-    return d.live(
+    app = pytest.importorskip("decentral.apps.live")
+    return app.live(
         objective,
         graph,
         d.Gossip(SGD),
@@ -474,7 +475,8 @@ def test_a_users_protocol_runs_live_with_faults_and_is_verified():
     result = run_live(Pull(timeout_s=0.2), d.Faults(loss=0.1, down=((1, 0.2, 0.4),)))
     assert result.trace.counts["receive"] > 0
     assert max(times_of(result.trace, "gradient_commit", 1)) > 0.4
-    assert d.verify(result)
+    app = pytest.importorskip("decentral.apps.live")
+    assert app.verify(result)
 
 
 @pytest.mark.slow

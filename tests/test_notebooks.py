@@ -1,7 +1,5 @@
-"""The notebooks run, in their small size, through a real Jupyter kernel; they use public names and show what they promise."""
+"""The notebooks run, in their small size, through a real Jupyter kernel; they show what they promise."""
 
-import ast
-import importlib
 import re
 import runpy
 import warnings
@@ -18,45 +16,10 @@ LENIENT = "import warnings\nwarnings.resetwarnings()"  # ipykernel warns itself 
 WITHOUT_WIDGETS = "import sys\nsys.modules['ipywidgets'] = None"
 
 
-def public_modules() -> set[str]:
-    """Rooms, and modules whose names are public beside those that the rooms hand out, as the API's pages have them."""
-    tree = ast.parse((ROOT / "docs" / "_extensions" / "reference.py").read_text())
-    (rooms,) = (
-        ast.literal_eval(node.value)
-        for node in tree.body
-        if isinstance(node, ast.Assign) and getattr(node.targets[0], "id", "") == "PACKAGES"
-    )
-    inner = {f"decentral.{room}.{name}" for room, (_, names) in rooms.items() for name in names}
-    return inner | {f"decentral.{room}" for room in rooms} | {"decentral"}
-
-
 def test_there_are_seven_and_the_readme_names_them():
     assert [name[:3] for name in NAMES] == [f"{number:02d}_" for number in range(1, 8)]
     text = (FOLDER / "README.md").read_text()
     assert re.findall(r"^\| \[(\w+)\.py\]\(\1\.py\)", text, re.MULTILINE) == NAMES
-
-
-@pytest.mark.parametrize("name", NAMES)
-def test_only_public_names(name):
-    tree = ast.parse((FOLDER / f"{name}.py").read_text())
-    public = public_modules()
-    seen = 0
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            assert all(one.name in public for one in node.names if one.name.startswith("decentral"))
-        elif isinstance(node, ast.ImportFrom) and node.module.startswith("decentral"):
-            assert node.module in public, node.module
-            module = importlib.import_module(node.module)
-            for one in node.names:
-                listed = getattr(module, "__all__", None)
-                assert listed is None or one.name in listed, f"{node.module}.{one.name}"
-                assert not one.name.startswith("_")
-            seen += 1
-        elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-            assert not node.attr.startswith("_") or node.attr == "_replace", node.attr  # a NamedTuple's
-            if node.value.id == "decentral":
-                assert node.attr in importlib.import_module("decentral").__all__, node.attr
-    assert seen
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -31,7 +31,6 @@ from decentral import (
     Rendezvous,
     Rounds,
     Server,
-    Simulation,
     StopAtTime,
 )
 from decentral.engine.batching import make_plan
@@ -41,6 +40,7 @@ from decentral.problem import Quadratic, quadratic
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 from decentral.timing.compute import Exponential
 from decentral.topology import named
 

@@ -9,7 +9,7 @@ import pytest
 from chains import reversible_mlp
 
 import decentral
-from decentral import Cluster, Faults, InvalidInput, Links, Poisson, Record, Simulation, StopAtGradients
+from decentral import Cluster, Faults, InvalidInput, Links, Poisson, Record, StopAtGradients
 from decentral.apps.meta_training.tasks import trace_task
 from decentral.engine.trace import merge
 from decentral.learned.meta_parameters import load_meta_parameters
@@ -17,6 +17,7 @@ from decentral.problem import from_loss, quadratic
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Unroll
 from decentral.timing.compute import LogNormal
 from decentral.topology import named

@@ -17,6 +17,7 @@ import numpy as np
 import decentral as d
 from decentral.analysis.activity import summary_of
 from decentral.analysis.fit_cluster import write_cluster
+from decentral.apps.live import Processes, live, verify
 from decentral.apps.live.wire import Wire, new_key
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import INK, SKY, save_figure
@@ -62,8 +63,8 @@ def runs(launcher, algorithm, protocol, cluster):
     data = d.problem.digits(n=N, partition="label", batch_size=8, dtype="float32")
     what, how = (data, d.topology.named("ring", n=N), algorithm, protocol), {"record": d.Record(count=50)}
     how["stop"] = SECONDS if cluster else SECONDS / 5
-    real = d.live(*what, cluster, processes=d.Processes(launcher), **how)
-    print(found := d.verify(real, launcher=launcher))
+    real = live(*what, cluster, processes=Processes(launcher), **how)
+    print(found := verify(real, launcher=launcher))
     assert found
     with tempfile.TemporaryDirectory() as folder:
         write_cluster(real.trace, f"{folder}/mine.toml")

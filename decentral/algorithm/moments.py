@@ -24,6 +24,8 @@ from decentral.algorithm.base import Algorithm
 from decentral.errors import InvalidInput
 from decentral.topology import Topology
 
+__all__ = ["Decay", "second_moment_decay", "stationary_consensus"]
+
 MAX_SIZE = 100
 """Numbers in all workers' states together, m, for an exact spectrum: 8 m^4 bytes are 0.8 GB."""
 SOURCES = ("persistent", "white")

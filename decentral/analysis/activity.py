@@ -22,6 +22,21 @@ from decentral.engine.ops import GRADIENT_START, MIX, REQUEST, SERVE, SERVER, SY
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, check_integer
 
+__all__ = [
+    "Activity",
+    "Intervals",
+    "Outcome",
+    "Staleness",
+    "Throughput",
+    "Traffic",
+    "Utilization",
+    "activity",
+    "bytes_per_link",
+    "staleness",
+    "throughput",
+    "utilization",
+]
+
 MOST_INSTANTANEOUS = 1_000_000
 """Messages of mixing steps beyond which those that take no time are not looked at one by one."""
 

@@ -13,6 +13,8 @@ from decentral.engine.ops import GATHER, MIX, SERVER
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
 
+__all__ = ["write_cluster"]
+
 MOST_ROWS = 2000
 """Times of each worker in a file; of more, so many at equal distances."""
 MOST_WORKERS = 1024

@@ -14,6 +14,8 @@ from decentral.protocol.base import Environment
 from decentral.protocol.service import Service, turn_of
 from decentral.topology import DirectedTopology, Topology
 
+__all__ = ["OpticalUnitUsage", "unit_accounts"]
+
 
 class OpticalUnitUsage(NamedTuple):
     """One optical unit in one replica of a run. A model of a unit: none was measured by us.

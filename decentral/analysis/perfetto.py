@@ -16,6 +16,8 @@ from decentral.engine.ops import SERVER, UNKNOWN
 from decentral.engine.trace import Trace
 from decentral.topology.nodes import worker_name
 
+__all__ = ["write_perfetto"]
+
 _OUTCOMES = "done", "lost", "under way at the end"
 
 

@@ -15,6 +15,8 @@ from decentral.analysis.events import require_one_replica, slots_of, spans_s, wh
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, check_integer
 
+__all__ = ["Delays", "InFlight", "batch_ends_s", "delays", "in_flight", "stage_bytes"]
+
 
 def shape_of(trace: Trace) -> tuple[int, int]:
     """``(pipelines, stages)`` of a trace: every pipeline has one last stage.

@@ -18,6 +18,8 @@ from decentral.errors import InvalidInput, check_integer
 from decentral.plotting.coordinate_check import CoordinateCheck
 from decentral.problem.base import Problem, PyTree, take
 
+__all__ = ["CoordinateCheck", "coordinate_check"]
+
 SAMPLES = 256
 """At which outputs are compared: held-out ones where there are some, else the first worker's."""
 
@@ -44,7 +46,8 @@ def coordinate_check(
             without a learning rate; widths or steps that do not increase.
 
     Example:
-        >>> from decentral import Optimizer, coordinate_check, problem
+        >>> from decentral import Optimizer, problem
+        >>> from decentral.apps.coordinate_check import coordinate_check
         >>> def build(width):
         ...     return problem.mlp(1, data="teacher", hidden=(width, width), batch_size=64, parametrization="mup")
         >>> check = coordinate_check(build, (16, 64), Optimizer("adam", learning_rate=0.01, parametrization="mup"), seeds=1)

@@ -25,6 +25,8 @@ from decentral.simulation.unroll import Unroll
 from decentral.timing import Cluster
 from decentral.topology import Topology
 
+__all__ = ["GradientTuning", "tune_by_gradient"]
+
 SHARES = ("momentum", "b1", "b2", "b3", "decay", "decay_rate")
 """Arguments of optimizers that lie between 0 and 1: they move in logit coordinates, all else in logarithms."""
 STENCIL = {np.dtype("float64"): 1e-3, np.dtype("float32"): 3e-2}
@@ -106,7 +108,8 @@ def tune_by_gradient(
         RunFailed: the run diverges at the start, or has no finite gradient there.
 
     Example:
-        >>> from decentral import A2CiD2, problem, simulate, topology, tune_by_gradient
+        >>> from decentral import A2CiD2, problem, simulate, topology
+        >>> from decentral.apps.gradient_tuning import tune_by_gradient
         >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
         >>> ring = topology.named("ring", n=16)
         >>> tuned = tune_by_gradient(quadratic, ring, A2CiD2(), tune=("eta", "alpha_tilde"), stop=10.0, metric="suboptimality")

@@ -55,12 +55,12 @@ def cost_model_cluster(
     Args:
         network: see :func:`decentral.topology.load_network`; its ``hardware.device`` is one of ``decentral list hardware``.
             Its ``efficiency`` and ``peak_flops_per_s`` are not used: the cost model has its own.
-        model: a size such as ``"1b"``, a name such as ``"llama3_8b"``, or a table ``[model]`` as of ``decentral estimate``.
+        model: a size such as ``"1b"``, a name such as ``"llama3_8b"``, or a table ``[model]`` as of ``decentral cost``.
         batch: sequences (or images) in one gradient of one worker.
         workers: groups of devices that hold a copy of the model each: ``topology.n``. By default the nodes, or the sites; the
             devices, where there is one node.
-        parallelism: inside a worker, as of ``decentral estimate``; by default the fastest layout that fits.
-        memory_of: the algorithm of ``decentral estimate`` whose copies of the model have to fit as well.
+        parallelism: inside a worker, as of ``decentral cost``; by default the fastest layout that fits.
+        memory_of: the algorithm of ``decentral cost`` whose copies of the model have to fit as well.
         message_bits: of a number that is not compressed.
         step_sigma: standard deviation of the logarithm of a gradient's time (the default is assumed).
         jitter_sigma: the same of a message's transmission.

@@ -1,4 +1,4 @@
-"""From a TOML file to projections: what ``decentral estimate`` reads.
+"""From a TOML file to cost estimates: what ``decentral cost`` reads.
 
 Tables: ``model``, ``cluster``, ``parallelism``, one or more ``[[algorithm]]``, and ``stragglers``, ``failures``, ``data``,
 ``prices``, ``training``, ``search`` where there is something to say. No JAX, unless the model is a problem to be measured.

@@ -23,6 +23,21 @@ from decentral.cost.step_time.kernels import Constants, product
 from decentral.errors import InvalidInput, suggest
 from decentral.hardware import OpticalDevice
 
+__all__ = [
+    "MEASURED_HOST",
+    "NO_HOST",
+    "Crossover",
+    "OpticalHost",
+    "ProjectorCost",
+    "RandomProjection",
+    "Rivals",
+    "crossover",
+    "dense_cost",
+    "hadamard_cost",
+    "optical_cost",
+    "verdict",
+]
+
 NUMBER_BYTES = 2
 """Of an operand of the digital projectors: bf16 or fp16."""
 MATRICES = ("stored", "generated", "sharded")
@@ -254,7 +269,7 @@ def asked_of(task: RandomProjection, unit: OpticalDevice, exposure_s: ArrayLike 
     return Asked(mode.frames(task.complex_rows), frame_s, sent, read, possible)
 
 
-def optical(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
+def optical_cost(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
     """On the optical unit: a frame, or several, for each bit plane of each vector.
 
     Frames as in :func:`asked_of`. Bytes in, light, bytes out are three stages: F frames
@@ -289,7 +304,7 @@ def optical(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
     )
 
 
-def dense(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
+def dense_cost(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
     """On GPUs, as a product with a matrix of 16-bit numbers, in the quicker of two kernels, and one launch.
 
     A large batch is a matrix product (``decentral.cost.step_time.kernels.product``), bound by arithmetic. That model cuts
@@ -328,7 +343,7 @@ def dense(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
     return _on_gpus("dense", task, rivals, per, work_s, matrix_bytes, sharing, possible, kernels_s / work_s)
 
 
-def hadamard(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
+def hadamard_cost(task: RandomProjection, rivals: Rivals) -> ProjectorCost:
     """On GPUs, as random signs, a Walsh-Hadamard transform and a random choice of its outputs (SRHT).
 
     The transform needs a power of two, N >= n, that inputs are padded to with zeros; more than N outputs take several blocks,
@@ -371,7 +386,7 @@ def project_on_each(task: RandomProjection, rivals: Rivals) -> dict[str, Project
     return {name: _PROJECT[name](task, rivals) for name in PROJECTORS}
 
 
-_PROJECT = {"optical": optical, "dense": dense, "hadamard": hadamard}
+_PROJECT = {"optical": optical_cost, "dense": dense_cost, "hadamard": hadamard_cost}
 
 
 def _bandwidth(cluster: Machine) -> Any:
@@ -493,7 +508,7 @@ def crossover(
 
     def evaluate(sizes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         square = replace(task, inputs=sizes, outputs=sizes)
-        light, rival = optical(square, rivals), _PROJECT[against](square, rivals)
+        light, rival = optical_cost(square, rivals), _PROJECT[against](square, rivals)
         return getattr(light, measure) < getattr(rival, measure), np.broadcast_to(rival.possible, sizes.shape)
 
     steps = [size for rate in unit.rates for size in (rate.max_inputs, rate.max_outputs // each)]
@@ -517,7 +532,7 @@ def verdict(task: RandomProjection, rivals: Rivals) -> str:
     """Who wins in time and in energy, and by how much, with everything named that the answer depends on. Of one projection.
 
     Raises:
-        InvalidInput: what :func:`optical` and :func:`hadamard` refuse.
+        InvalidInput: what :func:`optical_cost` and :func:`hadamard_cost` refuse.
     """
     found = project_on_each(task, rivals)
     gpu, unit = rivals.cluster.device.name, rivals.unit

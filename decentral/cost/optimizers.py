@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from decentral.cost.step_time.checks import check_numbers
 from decentral.errors import check_flag, check_integer
 
+__all__ = ["OptimizerCost"]
+
 NUMBER_BYTES = 4
 FEATURES = 16
 """Of a parameter of a matrix, that the network of a learned optimizer sees for it alone: 12 more are of its row or column, and go

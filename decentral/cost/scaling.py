@@ -13,6 +13,8 @@ from numpy.typing import ArrayLike
 
 from decentral.cost.step_time.checks import check_numbers
 
+__all__ = ["LAWS", "AdditiveLaw", "JointLaw"]
+
 PF_DAY = 8.64e19
 """FLOP of a day at 1e15 FLOP/s."""
 

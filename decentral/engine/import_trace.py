@@ -89,6 +89,8 @@ from decentral.engine.torch_profiler import profile_files, read_profiles
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, suggest
 
+__all__ = ["export_csv", "import_trace"]
+
 _ROW_OPS = {
     name: op for name, op in OPS.items() if not op.is_group and op not in (LOAD, RELAY, ADOPT, OFFER, MATCH)
 }

@@ -15,6 +15,8 @@ import jax.numpy as jnp
 
 from decentral.engine.arrays import as_inexact
 
+__all__ = ["INSTRUCTIONS"]
+
 
 class Draw(IntEnum):
     """What a device draw is for. The values are part of every result: never renumber them."""

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 from decentral.errors import InvalidInput, suggest
 
+__all__ = ["OPS", "Op", "Operand"]
+
 
 @dataclass(frozen=True)
 class Operand:

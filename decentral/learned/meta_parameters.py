@@ -16,6 +16,14 @@ from decentral import files
 from decentral.errors import InvalidInput, check_integer, suggest
 from decentral.problem.pytrees import pytree, static
 
+__all__ = [
+    "MetaParameters",
+    "initial_meta_parameters",
+    "load_meta_parameters",
+    "provenance",
+    "save_meta_parameters",
+]
+
 FEATURES = 39
 """What the network sees of one parameter: 28 features of its gradient's history, and 11 of the time."""
 OUTPUTS = 2

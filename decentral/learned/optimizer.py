@@ -18,6 +18,8 @@ import optax
 from decentral.errors import InvalidInput
 from decentral.learned.meta_parameters import MetaParameters
 
+__all__ = ["LearnedState", "learned"]
+
 MOMENTUM = (0.9, 0.99, 0.999)
 RMS = (0.999,)
 ADAFACTOR = (0.9, 0.99, 0.999)

@@ -26,6 +26,8 @@ from decentral.optical.encoders import Thermometer
 from decentral.optical.maps import median_distance
 from decentral.optical.unit import OpticalUnit
 
+__all__ = ["FourierFeatures", "OpticalRandomFeatures"]
+
 CODES = ("threshold", "thermometer", "binary")
 BATCH = 2048
 """Vectors that are projected at a time."""

@@ -35,6 +35,8 @@ from decentral.optical.unit import OpticalUnit
 from decentral.problem import Problem, StagedProblem, Stages
 from decentral.protocol.service import Service
 
+__all__ = ["FEEDBACKS", "Feedback"]
+
 PyTree = Any
 
 KINDS = ("dfa", "shallow", "backprop", "intensity")

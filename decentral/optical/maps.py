@@ -18,6 +18,8 @@ from decentral.optical.encoders import Thermometer
 from decentral.optical.projection import Dense, Fastfood, Projection
 from decentral.optical.unit import OpticalUnit
 
+__all__ = ["Features", "median_distance"]
+
 MATRICES: dict[str, type[Projection]] = {"fourier": Dense, "fastfood": Fastfood, "optical": OpticalUnit}
 
 

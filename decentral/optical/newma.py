@@ -19,6 +19,8 @@ import numpy as np
 
 from decentral.errors import InvalidInput, check_integer, check_number, made
 
+__all__ = ["DETECTORS", "Factors", "Newma", "newma_parameters"]
+
 
 class Factors(NamedTuple):
     """``fast``, ``slow``: forgetting factors, Lambda and lambda; ``features``: how many random features are worth having."""

@@ -21,6 +21,8 @@ from decentral.problem.data import digits
 from decentral.problem.finite_sum import FiniteSum, from_loss
 from decentral.problem.linear import gram_eigenvalues, softmax_accuracy, with_intercept
 
+__all__ = ["random_features"]
+
 
 def random_features(
     n: int,

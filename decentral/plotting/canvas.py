@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+__all__ = ["canvas", "curve"]
+
 
 @contextlib.contextmanager
 def canvas(

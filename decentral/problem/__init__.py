@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from decentral.problem.base import Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
-from decentral.problem.drifting import Drifting, drifting
+from decentral.problem.drift import Drifting, drifting
 from decentral.problem.finite_sum import FiniteSum, from_loss
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity

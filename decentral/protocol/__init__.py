@@ -9,6 +9,7 @@ from decentral.protocol.base import (
     Stop,
     StopAtGradients,
     StopAtTime,
+    until,
 )
 from decentral.protocol.context import Context, Message, Timer
 from decentral.protocol.federated import Federated
@@ -66,4 +67,5 @@ __all__ = [
     "StopAtTime",
     "Timer",
     "rounds_of_counts",
+    "until",
 ]

@@ -129,7 +129,7 @@ class NodeProtocol(ClusterProtocol):
     """Base class of protocols in which every node runs a :class:`Node`.
 
     A subclass is a frozen dataclass whose fields are the protocol's settings and whose attribute ``Worker`` is a subclass
-    of :class:`Node`. The same class runs in :func:`decentral.simulate` and in :func:`decentral.live`. Compute times, links,
+    of :class:`Node`. The same class runs in :func:`decentral.simulate` and in live runs. Compute times, links,
     losses, outages, partitions and optical units come from the cluster and need no code in the protocol.
 
     By default the protocol serves algorithms that communicate by one-sided messages, such as ``Gossip``, ``ADPSGD`` and
@@ -137,7 +137,7 @@ class NodeProtocol(ClusterProtocol):
 
     Attributes:
         Worker: The class of each worker's node.
-        runs_live: Whether :func:`decentral.live` accepts the protocol. It is False if nodes rely on global knowledge.
+        runs_live: Whether :func:`~decentral.apps.live.live` accepts the protocol. It is False if nodes rely on global knowledge.
 
     Example:
         >>> import dataclasses

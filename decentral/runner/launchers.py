@@ -33,6 +33,8 @@ from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
 from decentral.runner.packing import pack, unpack
 from decentral.runner.safe_path import safe_path
 
+__all__ = ["Launcher"]
+
 FORMS = "inline, spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60&jobs=8"
 ONE_THREAD = {
     **{f"{library}_NUM_THREADS": "1" for library in ("OMP", "OPENBLAS", "MKL", "NUMBA")},

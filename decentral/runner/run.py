@@ -78,7 +78,7 @@ def run(
         overwrite: replace a run folder that exists.
         seeds: replaces the number of seeds.
         smoke: apply the spec's ``[smoke]`` table, its small version, before the overrides.
-        live: real processes make the events, as in :func:`decentral.live`; ``decentral live``.
+        live: real processes make the events, as in :func:`~decentral.apps.live.live`; ``decentral live``.
         progress: show progress bars.
         command_line: kept in the manifest.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are

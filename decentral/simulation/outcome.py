@@ -180,7 +180,7 @@ class RunOutcome:
         trace, values = self.trace, self._constants()
         accounts = accounts_of(trace, self.environments) if self.run.stream is None else ()
         if units := [[unit._asdict() for unit in of_seed] for of_seed in accounts]:
-            values["units"] = units
+            values["optical_units"] = units
         deferred = {
             ("hyper_parameters",): partial(_hyperparameters, self.algorithms),
             ("problem_hash",): partial(_problem_hash, self.problems),

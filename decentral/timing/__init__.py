@@ -1,10 +1,29 @@
-"""When things happen: random tapes, compute times, links, faults, and clusters made of these. No JAX here."""
+"""Clusters and their parts: compute-time models, link models, faults and random streams.
 
-from decentral.timing.cluster import CLUSTERS, Cluster, cluster_from
-from decentral.timing.compute import COMPUTE, ComputeModel
+Import compute models such as :class:`LogNormal` and link models such as :class:`NodeLinks` from this package. It does not
+import JAX.
+"""
+
+from decentral.timing.cluster import CLUSTERS, Cluster, cluster_from, from_file, on_network
+from decentral.timing.compute import (
+    COMPUTE,
+    ComputeModel,
+    Constant,
+    DeviceTime,
+    Exponential,
+    Gamma,
+    LogNormal,
+    Markov,
+    Normal,
+    Pareto,
+    RecordedTimes,
+    ShiftedExponential,
+)
 from decentral.timing.faults import Faults
-from decentral.timing.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
+from decentral.timing.links import LINKS, GraphLinks, LinkModel, Links, NodeLinks, TableLinks
 from decentral.timing.random_streams import PoissonClocks, Purpose, poisson_ticks, uniforms
+from decentral.timing.sharing import finish_times_ns
+from decentral.timing.transport import LinkTable
 
 __all__ = [
     "CLUSTERS",
@@ -12,14 +31,29 @@ __all__ = [
     "LINKS",
     "Cluster",
     "ComputeModel",
+    "Constant",
+    "DeviceTime",
+    "Exponential",
     "Faults",
+    "Gamma",
+    "GraphLinks",
     "LinkModel",
+    "LinkTable",
     "Links",
+    "LogNormal",
+    "Markov",
     "NodeLinks",
+    "Normal",
+    "Pareto",
     "PoissonClocks",
     "Purpose",
+    "RecordedTimes",
+    "ShiftedExponential",
     "TableLinks",
     "cluster_from",
+    "finish_times_ns",
+    "from_file",
+    "on_network",
     "poisson_ticks",
     "uniforms",
 ]

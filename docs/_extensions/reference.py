@@ -1,7 +1,9 @@
-"""Pages made from the code: the API, and the grammar of specs. What is public and not documented is a warning.
+"""Sphinx extension that generates the API reference and the spec reference from the code.
 
-A reference to a Python name leads to where the name is documented, under whichever of its names it is written. A name that
-can be imported and has no page (``numpy.ndarray``, an inner class) stays text; one that does not exist is a warning.
+A name is public if the ``__all__`` of a package or module lists it. A public name without a docstring causes a warning.
+
+A cross-reference links to the place where its target is documented, whichever import path it uses. A target that can be
+imported but has no page, such as ``numpy.ndarray``, is shown as text. A target that does not exist causes a warning.
 """
 
 from __future__ import annotations
@@ -29,33 +31,7 @@ import decentral
 
 logger = logging.getLogger(__name__)
 
-PACKAGES = {
-    "experiment": (
-        "Running things",
-        ["launchers", "coordinates", "unroll", "live", "verification", "projected"],
-    ),
-    "planning": ("Plans", ["command", "report"]),
-    "problem": ("Problems", []),
-    "topology": ("Topologies", []),
-    "algorithm": ("Algorithms", ["moments"]),
-    "protocol": ("Protocols", []),
-    "timing": ("Clusters and time", ["compute", "cluster"]),
-    "engine": ("Traces", ["trace", "import_trace"]),
-    "analysis": (
-        "Statistics, tables, figures",
-        ["canvas", "timeline", "perfetto", "pipeline", "units", "meta_loss", "coordinates", "calibration"],
-    ),
-    "cost": ("The cost model", ["optimizers", "optical", "moe", "scaling", "pipeline"]),
-    "hardware": ("Hardware", []),
-    "optical": (
-        "Optical processing units",
-        ["projection", "features", "ridge", "feedback", "newma", "maps"],
-    ),
-    "learned": ("Learned optimizers", ["optimizer", "meta_parameters", "meta_training", "pes", "tasks"]),
-    "testing": ("Checks of an algorithm", []),
-    "errors": ("Errors", []),
-}
-"""Room -> what its page is called, and modules whose names are public beside those that the room hands out."""
+ROOT = Path(decentral.__file__).parent
 
 
 # -- what is public ----------------------------------------------------------------------------------------------------
@@ -71,41 +47,23 @@ class Entry(typing.NamedTuple):
     object: object
 
 
-def public(package: str) -> dict[str, list[Entry]]:
-    """Module -> its public names, each where it is met first."""
-    home = importlib.import_module(f"decentral.{package}")
-    known: set[int] = set()
-    pages: dict[str, list[Entry]] = {}
-    for module in (
-        home,
-        *(importlib.import_module(f"decentral.{package}.{name}") for name in PACKAGES[package][1]),
-    ):
-        entries = []
-        for name in names_of(module):
-            thing = getattr(module, name)
-            if inspect.ismodule(thing) or id(thing) in known:
-                continue
-            known.add(id(thing))
-            entries.append(entry(module, name, thing))
-        pages[module.__name__] = entries
-    return pages
+@cache
+def public_modules() -> list[types.ModuleType]:
+    """Return the packages and modules that define ``__all__``. Each package comes before its modules, and the top level last."""
+    names = [
+        ".".join(path.relative_to(ROOT.parent).with_suffix("").parts).removesuffix(".__init__")
+        for path in ROOT.rglob("*.py")
+        if re.search(r"^[\w, ]*\b__all__ = ", path.read_text(), re.MULTILINE)
+    ]
+    return [
+        importlib.import_module(name) for name in sorted(names, key=lambda name: (name == "decentral", name))
+    ]
 
 
-def names_of(module: types.ModuleType) -> list[str]:
-    """What a module hands out: ``__all__``, else the classes and functions it defines and the constants it describes."""
-    if hasattr(module, "__all__"):
-        return sorted(module.__all__, key=str.lower)
-    documented = {name for _, name in ModuleAnalyzer.for_module(module.__name__).find_attr_docs()}
-    own = {
-        name
-        for name, thing in vars(module).items()
-        if getattr(thing, "__module__", None) == module.__name__
-        and (inspect.isclass(thing) or inspect.isroutine(getattr(thing, "py_func", thing)))
-    }
-    return sorted(
-        (name for name in own | documented if not name.startswith("_") and hasattr(module, name)),
-        key=str.lower,
-    )
+def page_of(module: str) -> str:
+    """Return the name of the page that documents a module. There is one page per subpackage and one per application."""
+    parts = module.split(".")[1:] or ["decentral"]
+    return parts[1] if parts[0] == "apps" else parts[0]
 
 
 def entry(module: types.ModuleType, name: str, thing: object) -> Entry:
@@ -141,23 +99,24 @@ def constant(module: types.ModuleType, name: str) -> tuple[str, str | None]:
 
 
 @cache
-def everything() -> Mapping[str, Mapping[str, list[Entry]]]:
-    """Room -> module -> entries."""
-    packages = {package: public(package) for package in PACKAGES}
-    known = {one.name for package in packages.values() for some in package.values() for one in some}
-    for name in decentral.__all__:  # what the package hands out of a room that does not do so itself
-        thing = getattr(decentral, name)
-        package = getattr(thing, "__module__", "").split(".")[1:2]
-        if f"decentral.{name}" not in known and package and package[0] in packages:
-            packages[package[0]][f"decentral.{package[0]}"].append(entry(decentral, name, thing))
-    return packages
+def everything() -> Mapping[str, list[Entry]]:
+    """Return the entries of each public module. A name that several modules export belongs to the first of them."""
+    found: dict[str, list[Entry]] = {}
+    seen: set[str] = set()
+    for module in public_modules():
+        names = sorted(set(module.__all__) - seen, key=str.lower)
+        seen.update(names)
+        things = {name: getattr(module, name) for name in names}
+        found[module.__name__] = [
+            entry(module, name, thing) for name, thing in things.items() if not inspect.ismodule(thing)
+        ]
+    return found
 
 
 def entries() -> Iterator[Entry]:
-    """All public names."""
-    for package in everything().values():
-        for some in package.values():
-            yield from some
+    """Yield the entries of all public names."""
+    for some in everything().values():
+        yield from some
 
 
 # -- pages -------------------------------------------------------------------------------------------------------------
@@ -168,35 +127,30 @@ def write_pages(app: Sphinx) -> None:
     folder = Path(app.srcdir) / "api"
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
-    known = {one.name: one for one in entries()}
-    lost = [
-        name
-        for name in decentral.__all__
-        if f"decentral.{name}" not in known and not inspect.ismodule(getattr(decentral, name))
-    ]
-    for name in lost:
-        logger.warning("decentral.%s is public and on no page", name, type="api", subtype="undocumented")
-    for package, (title, _) in PACKAGES.items():
-        (folder / f"{package}.rst").write_text(page(package, title))
-    (folder / "index.rst").write_text(index(known))
+    pages: dict[str, list[str]] = {"decentral": []}
+    for module in everything():
+        pages.setdefault(page_of(module), []).append(module)
+    for name, modules in pages.items():
+        (folder / f"{name}.rst").write_text(page(modules))
+    (folder / "index.rst").write_text(index(pages))
 
 
 def heading(text: str, line: str) -> str:
     return f"{text}\n{line * len(text)}\n\n"
 
 
-def page(package: str, title: str) -> str:
-    """One room: its names with a line each, then each at length."""
-    home = importlib.import_module(f"decentral.{package}")
-    text = heading(title, "=")
-    for module, some in everything()[package].items():
-        loaded = importlib.import_module(module)
-        if loaded is home:
-            text += f".. module:: {module}\n\n"
-        else:
-            text += heading(f"``{module}``", "-") + f".. module:: {module}\n\n"
-        text += "\n".join(map(without_bars, (loaded.__doc__ or "").strip().splitlines())) + "\n\n"
-        for one in some:
+def page(modules: list[str]) -> str:
+    """Return the page for the public modules of one subpackage or application."""
+    title = modules[0] if len(modules) == 1 else ".".join(modules[0].split(".")[:2])
+    text = heading(f"``{title}``", "=")
+    for module in modules:
+        if module != title:
+            text += heading(f"``{module}``", "-")
+        text += f".. module:: {module}\n\n"
+        text += (
+            "\n".join(map(without_bars, (inspect.getdoc(sys.modules[module]) or "").splitlines())) + "\n\n"
+        )
+        for one in everything()[module]:
             text += f".. {one.directive}:: {one.documented}\n"
             if one.directive == "autodata":
                 text += "   :no-value:\n"
@@ -204,25 +158,26 @@ def page(package: str, title: str) -> str:
     return text
 
 
-def index(known: Mapping[str, Entry]) -> str:
-    """What ``import decentral`` gives, and the rooms."""
+def index(pages: Iterable[str]) -> str:
+    """Return the page that lists the top-level names and the other pages."""
+    known = {one.name: one for one in entries()}
     text = heading("Python API", "=")
-    text += "Names are loaded on first use. What a room hands out, and nothing else, is public.\n\n"
-    text += heading("import decentral", "-")
+    text += "A name is public if the ``__all__`` of a package or module lists it. These pages show all such names.\n\n"
+    text += heading("Top-level names", "-")
     text += ".. list-table::\n   :widths: 30 70\n\n"
     for name in sorted(decentral.__all__, key=str.lower):
         if one := known.get(f"decentral.{name}"):
             text += f"   * - :py:obj:`{name} <{one.documented}>`\n     - {one.line}\n"
-    text += "\n" + heading("Rooms", "-") + ".. toctree::\n   :maxdepth: 1\n\n"
-    return text + "".join(f"   {package}\n" for package in PACKAGES)
+    text += "\n" + heading("Packages and modules", "-") + ".. toctree::\n   :maxdepth: 1\n\n"
+    return text + "".join(f"   {name}\n" for name in pages)
 
 
 # -- specs -------------------------------------------------------------------------------------------------------------
 
 NESTED = {
-    "cluster.compute": ("decentral.timing.compute", "COMPUTE", "Seconds of a gradient."),
-    "cluster.links": ("decentral.timing.links", "LINKS", "What a message passes."),
-    "cluster.faults": ("decentral.timing.faults", "Faults", "What fails."),
+    "cluster.compute": ("decentral.timing", "COMPUTE", "Seconds of a gradient."),
+    "cluster.links": ("decentral.timing", "LINKS", "What a message passes."),
+    "cluster.faults": ("decentral.timing", "Faults", "What fails."),
     "topology.optical_units": (
         "decentral.topology.optical_units",
         "optical_units_from",
@@ -311,7 +266,7 @@ COMMON: dict[str, dict[str, tuple[str, str]]] = {
     "rates_budget": {"topology": ('``"total"``', 'or ``"nic"``: what they share.')},
     "edge_time_s": {"topology": ("", "seconds of an exchange, with the budget ``nic``.")},
 }
-"""Key -> room whose kinds all take it -> default and what it is."""
+"""Key -> table whose kinds all take it -> default and what it is."""
 
 
 def table(kind: str | None, build: object, keys: list[str], titled: bool) -> str:
@@ -453,7 +408,7 @@ def looked_up(dotted: str) -> Found | None:
 def imports() -> Mapping[str, str]:
     """Name -> where the package's modules import it from, also those that only type checkers do."""
     found = {}
-    for path in sorted(Path(decentral.__file__).parent.rglob("*.py")):
+    for path in sorted(ROOT.rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.ImportFrom) and not node.level:
                 found |= {name.asname or name.name: f"{node.module}.{name.name}" for name in node.names}

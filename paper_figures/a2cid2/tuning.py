@@ -7,9 +7,9 @@ import jax
 import numpy as np
 from scipy.optimize import minimize
 
-import decentral
 from decentral import A2CiD2, Environment, Poisson, Record
 from decentral.algorithm.moments import second_moment_decay
+from decentral.apps.gradient_tuning import tune_by_gradient
 from decentral.plotting.canvas import canvas
 from decentral.plotting.metrics import BLUE, INK, RED
 from decentral.problem import quadratic
@@ -56,7 +56,7 @@ def best(n: int) -> dict[str, float]:
 def tuned(n: int, smoke: bool) -> list[dict[str, float]]:
     """Eta and alpha_tilde at each step, and those chosen: by gradient, on sampled events, for consensus at the end."""
     own = theory(n)
-    found = decentral.tune_by_gradient(
+    found = tune_by_gradient(
         quadratic(n=n, d=20, structure="scalar", heterogeneity=0.0, initial="per_worker", seed=0, dtype="float32"),
         named("ring", n=n), dataclasses.replace(own, eta=WRONG * own.eta, alpha_tilde=own.alpha_tilde / WRONG),
         Poisson(gradients_per_s=0.0), tune=("eta", "alpha_tilde"), stop=RINGS[n][-1], seeds=2 if smoke else 32,
@@ -117,7 +117,7 @@ def claims(runs):
             note=f"at the start {decay(n, **start) / decay(n):.2f}",
         )
     with jax.enable_x64(True):
-        slope = decentral.tune_by_gradient(
+        slope = tune_by_gradient(
             quadratic(n=16, d=10, heterogeneity=1.0, dtype="float64"), named("ring", n=16), A2CiD2(),
             tune=("optimizer.learning_rate", "eta", "alpha_tilde"), stop=20.0 if runs.smoke else 200.0, steps=1,
             record=Record(count=1, evaluate=False), metric="distance_to_optimum",

@@ -9,7 +9,15 @@ from itertools import product
 
 import numpy as np
 
-from decentral.cost.optical import RandomProjection, Rivals, crossover, dense, feedback, hadamard, optical
+from decentral.cost.optical import (
+    RandomProjection,
+    Rivals,
+    crossover,
+    dense_cost,
+    feedback,
+    hadamard_cost,
+    optical_cost,
+)
 from decentral.cost.step_time.cluster import of_device
 from decentral.hardware import device, optical_unit
 from decentral.plotting.canvas import canvas
@@ -25,10 +33,10 @@ SIZES = np.unique(np.geomspace(100, 1_039_680, 1500).astype(int))  # up to all m
 MODES = {"anchor": False, "intensity": True}  # whether the rivals' matrix is complex: |H x|² is two products
 BATCHES = {1: "one vector", 1000: "a batch of 1,000"}
 PROJECTIONS = {  # words: how, against or on what, colour
-    "optical, Gen-2": (optical, UNITS["Gen-2"], ORANGE),
-    "optical, Gen-3": (optical, UNITS["Gen-3"], PURPLE),
-    "GPU, dense": (dense, UNITS["Gen-2"], GREY),
-    "GPU, Walsh-Hadamard": (hadamard, UNITS["Gen-2"], BLUE),
+    "optical, Gen-2": (optical_cost, UNITS["Gen-2"], ORANGE),
+    "optical, Gen-3": (optical_cost, UNITS["Gen-3"], PURPLE),
+    "GPU, dense": (dense_cost, UNITS["Gen-2"], GREY),
+    "GPU, Walsh-Hadamard": (hadamard_cost, UNITS["Gen-2"], BLUE),
 }
 MEASURES = {"seconds": "time", "joules": "energy"}
 
@@ -52,7 +60,7 @@ def least_ratio(measure: str) -> tuple[float, str]:
     ratios = []
     for name, mode, batch in product(UNITS, MODES, BATCHES):
         case = square(batch, mode), UNITS[name]
-        ratio = getattr(optical(*case), measure) / getattr(hadamard(*case), measure)
+        ratio = getattr(optical_cost(*case), measure) / getattr(hadamard_cost(*case), measure)
         ratios.append((ratio.min(), f"{name}, {mode} mode, batch {batch:,}, n = {SIZES[ratio.argmin()]:,}"))
     return min(ratios)
 
@@ -61,11 +69,11 @@ def draw_costs(axes, measure: str, batch: int) -> None:
     for label, (project, rivals, colour) in PROJECTIONS.items():
         for mode, look in (("anchor", series(label, colour)), ("intensity", series("", colour, "--"))):
             axes.plot(SIZES, each(project, square(batch, mode), rivals, measure), **look)
-    axes.plot(SIZES, each(dense, square(batch, "anchor"), SHARDED["Gen-2"], measure), ":", color=GREY)
+    axes.plot(SIZES, each(dense_cost, square(batch, "anchor"), SHARDED["Gen-2"], measure), ":", color=GREY)
     for (name, rivals), height in zip(UNITS.items(), (0.13, 0.04), strict=True):
         found, colour = first(name, batch, "dense", measure), PROJECTIONS[f"optical, {name}"][-1]
         if found.first != found.without_rival:
-            there = each(optical, square(batch, "anchor", found.first), rivals, measure)
+            there = each(optical_cost, square(batch, "anchor", found.first), rivals, measure)
             axes.plot(found.first, there, "o", color=colour)
             axes.text(0.7, height, f"● n = {found.first:,}", transform=axes.transAxes, color=colour)
 
@@ -101,7 +109,7 @@ CAUSES = {
 def claims(runs):
     sheets = "data sheets of the devices, formulas of decentral/cost/optical.py"
     checked = Claims("Optical projection", CAUSES, source=sheets, tag="derived", tier="exact")
-    frame = float(optical(RandomProjection(1000, 1000), UNITS["Gen-2"]).work_s)
+    frame = float(optical_cost(RandomProjection(1000, 1000), UNITS["Gen-2"]).work_s)
     checked.check("O1", "Joules of a frame of Gen-2, 30 W at 2 kHz", (14.9e-3, 15.1e-3), 30 * frame)
     one = RandomProjection(1, 1)
     text = "Size from which an optical unit (Gen-2, intensity, 1 frame) is quicker than an A100's dense product of one vector "

@@ -1,6 +1,14 @@
-"""Live runs: real processes that compute, exchange messages and log what they did. See :func:`decentral.live`.
+"""Live runs, in which real processes compute, exchange messages and log what they did.
 
-``wire`` carries messages. ``process`` is the event loop of every process, on which ``coordinator`` and ``worker`` build.
-``host`` runs the nodes of a message-driven protocol, ``rounds`` implements real collectives, and ``kernels`` does the
-arithmetic. ``log`` turns the processes' logs into a trace, and ``replay`` checks it.
+:func:`live` takes the arguments of :func:`decentral.simulate`, and :func:`verify` checks its result against a replay.
 """
+
+# wire.py carries messages. process.py is the event loop of every process, on which coordinator.py and worker.py build.
+# host.py runs the nodes of a message-driven protocol, rounds.py implements real collectives, and kernels.py does the
+# arithmetic. log.py turns the processes' logs into a trace, and replay.py checks it.
+
+import lazy_loader
+
+# The public names are listed in __init__.pyi. Each is imported on first use, because child processes configure JAX
+# after they have imported this package.
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -54,8 +54,6 @@ from decentral.timing.faults import Partitions
 from decentral.timing.links import NodeLinks
 from decentral.topology import Topology
 
-__all__ = ["Processes", "live"]
-
 PROCESS_BYTES = 400e6
 """Of a process with JAX and a small problem (assumed)."""
 TRIAL_GRADIENTS = 30
@@ -87,8 +85,8 @@ def live(
 ) -> Result:
     """Run an algorithm for real: a process for each worker, which compute and send messages at the same time.
 
-    The result is the replay of what they did; :func:`decentral.verify` holds that against the states that they had. Arguments
-    are those of :func:`decentral.simulate`. For a run folder: ``decentral.run(spec, live=decentral.Processes())``.
+    The result is the replay of their trace, and :func:`verify` compares it with the states that they held. The arguments
+    are those of :func:`decentral.simulate`. To write a run folder, use ``decentral.run(spec, live=Processes())``.
 
     Args:
         problem: the objective, or one per seed.
@@ -112,9 +110,10 @@ def live(
 
     Example:
         >>> import decentral
+        >>> from decentral.apps.live import live, verify
         >>> digits = decentral.problem.digits(n=2, dtype="float32")
-        >>> result = decentral.live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
-        >>> bool(decentral.verify(result))
+        >>> result = live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
+        >>> bool(verify(result))
         True
     """
     processes, protocol, kept = processes or Processes(), protocol or Rendezvous(), {}

@@ -41,8 +41,6 @@ from decentral.spec.build import build_setups
 from decentral.spec.hashing import hash_of
 from decentral.spec.spec import load_spec
 
-__all__ = ["Checked", "Verification", "verify"]
-
 FAR = 1e-2
 """Relative distance between the fast replay and the real states above which a warning is issued."""
 COUNTS = (*AXES, "messages")
@@ -127,7 +125,7 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
     process that is started like the workers. Metrics must agree up to rounding.
 
     Args:
-        run: The folder that ``decentral live`` wrote, or the result of :func:`decentral.live`.
+        run: The folder that ``decentral live`` wrote, or the result of :func:`~decentral.apps.live.live`.
         launcher: Where the replay runs. See :class:`Processes`.
 
     Returns:
@@ -142,7 +140,7 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
     if isinstance(run, Result) and run.place is None:
         session = run.session
         if session is None or session.kept is None or session.trace is None:
-            raise InvalidInput("run", run, "a result of decentral.live", "This one was simulated.")
+            raise InvalidInput("run", run, "a result of decentral.apps.live.live", "This one was simulated.")
         if absent := [seed for seed in run.seeds if seed not in session.kept]:
             return Verification(
                 tuple(Checked(run.name, seed, 0, 0, "in that it has no states") for seed in absent)

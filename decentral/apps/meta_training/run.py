@@ -73,7 +73,8 @@ def meta_train(
         MetaTrainingFailed: a meta-gradient is NaN or infinite; it holds the last good meta-parameters.
 
     Example:
-        >>> from decentral import PES, Gossip, Optimizer, ProblemTask, meta_train, problem
+        >>> from decentral import Gossip, Optimizer, problem
+        >>> from decentral.apps.meta_training import PES, ProblemTask, meta_train
         >>> teacher = problem.mlp(n=1, data="teacher", hidden=(16,), batch_size=64, parametrization="mup")
         >>> optimizer = Optimizer("learned", meta_parameters="hand_made", parametrization="mup")
         >>> trained = meta_train(ProblemTask(teacher, optimizer), PES(outer_steps=20))  # Use more steps in practice.
@@ -233,7 +234,7 @@ def _with_placeholder(table: Any) -> Any:
     if inner.get("kind") != "learned":
         return inner
     if "meta_parameters" in inner:
-        advice = "Leave it out. To start from known ones: decentral.meta_train(..., initial=...)."
+        advice = "Leave it out. To start from known ones, in Python: meta_train(..., initial=...)."
         allowed = "those that are to be found"
         raise InvalidInput("optimizer.meta_parameters", inner["meta_parameters"], allowed, advice)
     return inner | {"meta_parameters": HAND_MADE}

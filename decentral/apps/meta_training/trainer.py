@@ -200,7 +200,7 @@ class MetaTraining:
             raise InvalidInput("tasks", "none", "at least one task to be good at")
         for task in tasks:
             if not (all(hasattr(task, part) for part in ("name", "max_steps", "start", "step"))):
-                raise InvalidInput("tasks", task, "tasks", "E.g. decentral.ProblemTask(problem, optimizer).")
+                raise InvalidInput("tasks", task, "tasks", "E.g. ProblemTask(problem, optimizer).")
             if task.max_steps is not None and task.max_steps < pes.episode_steps[1]:
                 allowed = f"at most the {task.max_steps} steps of {task.name}"
                 raise InvalidInput("episode_steps", list(pes.episode_steps), allowed)

@@ -1,5 +1,10 @@
-"""From a cluster and a model to the method that gets there first: see :func:`decentral.plan`.
+"""The planner, which finds the method that trains a model fastest on a cluster. See :func:`plan`."""
 
-``question`` is what was asked. ``candidates`` are the ways to train, and what closed forms say of them; ``trials`` simulates one,
-``race`` many. ``report`` has words and figure, ``command`` puts it all together.
-"""
+# question.py checks the arguments, and candidates.py lists the methods with their closed-form estimates. trials.py simulates
+# one candidate and race.py compares them. report.py presents the answer, and command.py connects these steps.
+
+import lazy_loader
+
+# The public names are listed in __init__.pyi. Each is imported on first use, because child processes configure JAX
+# after they have imported this package.
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -106,7 +106,7 @@ def ask(
     cluster: str | os.PathLike | Mapping, model: str | Mapping, budget: str | float | None, target: str | float | None,
     batch: int | None, settings: Mapping[str, Any],
 ) -> Question:  # fmt: skip
-    """The arguments of :func:`decentral.plan`, checked and with nothing left open."""
+    """The arguments of :func:`~decentral.apps.planner.plan`, checked and with nothing left open."""
     if isinstance(model, str) and model.endswith(".toml"):
         model = files.read_toml(model, "--model").get("model", {})
     for key in {

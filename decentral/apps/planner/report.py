@@ -19,8 +19,6 @@ from decentral.apps.planner.trials import Trial
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.metrics import BLUE, GREEN, INK, ORANGE, PURPLE, RED
 
-__all__ = ["Recommendation"]
-
 WIDTH = 120
 USUAL = Candidate("all_reduce")
 """The run that sets the target."""
@@ -96,7 +94,7 @@ def first_answer(question: Question, estimates: Mapping[Candidate, CandidateEsti
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Recommendation:
-    """The answer of :func:`decentral.plan`; print it.
+    """The answer of :func:`~decentral.apps.planner.plan`; print it.
 
     Attributes:
         question: model, cluster and target.

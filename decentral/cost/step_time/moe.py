@@ -14,6 +14,8 @@ from numpy.typing import ArrayLike
 from decentral.cost.step_time.checks import check_numbers
 from decentral.errors import InvalidInput, check_integer, check_number
 
+__all__ = ["all_to_all_bytes", "imbalance", "routing_shares", "uniform_imbalance"]
+
 TILE = 128
 """Rows of a tile of a grouped matrix product: an expert's rows are padded to a multiple."""
 

@@ -11,6 +11,8 @@ import numpy as np
 
 from decentral.errors import check_choice, check_integer
 
+__all__ = ["FeedbackTimes", "bubble_s", "dfa_times"]
+
 SCHEDULES = ("1f1b", "gpipe", "interleaved", "zero_bubble", "dualpipe")
 """Of synchronous pipelines; PETRA and DFA have their own, "petra" and "dfa"."""
 

@@ -1,0 +1,2 @@
+from .run import leaderboard as leaderboard
+from .table import Leaderboard as Leaderboard

@@ -1,0 +1,9 @@
+from .plots import plot_meta_loss as plot_meta_loss
+from .run import meta_train as meta_train
+from .task import Task as Task
+from .tasks import ProblemTask as ProblemTask
+from .tasks import TraceTask as TraceTask
+from .tasks import trace_task as trace_task
+from .trainer import PES as PES
+from .trainer import MetaTrained as MetaTrained
+from .trainer import MetaTrainingFailed as MetaTrainingFailed

@@ -1,0 +1,2 @@
+from .command import plan as plan
+from .report import Recommendation as Recommendation

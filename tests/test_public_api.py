@@ -1,0 +1,179 @@
+"""The public API is what the ``__all__`` lists say, and the documentation refers only to names and files that exist."""
+
+import ast
+import importlib
+import inspect
+import pkgutil
+import re
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+from pages import ROOT, blocks, pages
+
+import decentral
+from decentral.algorithm import ALGORITHMS
+from decentral.protocol import PROTOCOLS
+
+PACKAGE = Path(decentral.__file__).parent
+NOTEBOOKS = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "notebooks").glob("*.py"))
+REMOVED_APPS = [name for name in ("live", "planner") if not (PACKAGE / "apps" / name).is_dir()]
+"""These two applications may be deleted from a checkout. References to them are then not checked."""
+
+STABLE = """
+    simulate replay run resume sweep load register enable_compilation_cache
+    Result Comparison Evaluation Sweep Trace
+    Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
+    Algorithm Optimizer Problem Protocol Node NodeProtocol Environment pytree static
+    DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning
+    algorithm analysis cost errors hardware loggers optical plotting problem protocol testing timing topology
+"""
+"""The top-level names other than the algorithm and protocol classes."""
+
+
+@pytest.fixture(scope="module")
+def reference():
+    """The Sphinx extension that generates the API pages."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(str(ROOT / "docs" / "_extensions"))
+        return importlib.import_module("reference")
+
+
+def is_removed(name: str) -> bool:
+    return any(re.search(rf"\bapps[./]{app}\b", name) for app in REMOVED_APPS)
+
+
+def test_top_level_names():
+    classes = {
+        cls.__name__
+        for cls in (*ALGORITHMS.values(), *PROTOCOLS.values())
+        if cls.__module__.startswith("decentral.")
+    }
+    assert set(decentral.__all__) == set(STABLE.split()) | classes
+    with pytest.raises(AttributeError):
+        decentral.simulat  # noqa: B018
+
+
+def test_every_public_name_has_one_meaning(reference):
+    meanings = defaultdict(dict)
+    for module in reference.public_modules():
+        for name in module.__all__:
+            meanings[name][id(getattr(module, name))] = module.__name__
+    assert {"simulate", "LogNormal", "meta_train", "import_trace"} <= set(meanings)
+    assert not {name: list(homes.values()) for name, homes in meanings.items() if len(homes) > 1}
+
+
+def test_no_public_name_hides_a_module(reference):
+    """Otherwise ``package.name`` would be a function or a module, depending on the order of imports."""
+    for package in reference.public_modules():
+        submodules = {found.name for found in pkgutil.iter_modules(getattr(package, "__path__", []))}
+        for name in submodules & set(package.__all__):
+            module = importlib.import_module(f"{package.__name__}.{name}")
+            assert getattr(package, name) is module, module.__name__
+
+
+def test_public_names_are_documented(reference):
+    entries = list(reference.entries())
+    assert not [one.name for one in entries if not one.line]
+    top_level = {name for name in decentral.__all__ if not inspect.ismodule(getattr(decentral, name))}
+    assert {f"decentral.{name}" for name in top_level} <= {one.name for one in entries}
+
+
+def test_importing_a_package_of_an_application_is_cheap():
+    """Child processes import these packages before they configure JAX."""
+    apps = [f"decentral.apps.{path.parent.name}" for path in PACKAGE.glob("apps/*/__init__.py")]
+    code = f"import sys, {', '.join(apps)}; sys.exit(sorted({{'jax', 'numpy'}} & set(sys.modules)) or None)"
+    subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
+
+
+# -- what the documentation uses ---------------------------------------------------------------------------------------
+
+
+def names_used(code: str) -> set[str]:
+    """Return the full dotted names of everything that some code imports from the package or reaches through those imports."""
+    tree, imported = ast.parse(code), {"decentral": "decentral"}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            imported |= {one.asname or one.name: one.name for one in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            imported |= {one.asname or one.name: f"{node.module}.{one.name}" for one in node.names}
+    names = set(imported.values())
+    for statement in tree.body:
+        nodes = list(ast.walk(statement))
+        arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}  # They shadow imported names.
+        for node in nodes:
+            if isinstance(node, ast.Attribute):
+                first, _, rest = ast.unparse(node).partition(".")
+                if first in imported.keys() - arguments and re.fullmatch(r"[\w.]+", rest):
+                    names.add(f"{imported[first]}.{rest}")
+    return {name for name in names if name.startswith("decentral.")}
+
+
+def is_public(name: str) -> bool:
+    """Return whether a dotted name is a module with ``__all__``, a name in that list, or an attribute of such a name."""
+    thing = decentral
+    for part in name.split(".")[1:]:
+        if not inspect.ismodule(thing):
+            return not part.startswith("_")
+        if part in getattr(thing, "__all__", ()):
+            thing = getattr(thing, part)
+        else:
+            try:
+                thing = importlib.import_module(f"{thing.__name__}.{part}")
+            except ModuleNotFoundError:
+                return False
+    return not inspect.ismodule(thing) or hasattr(thing, "__all__")
+
+
+def test_private_names_are_recognized():
+    code = """
+from decentral import Simulation, timing
+from decentral.timing.compute import Gamma
+from decentral.engine.ops import Op
+timing.LogNormal(timing.links.JITTERS, decentral.Trace.load)
+"""
+    private = {"Simulation", "timing.compute.Gamma", "timing.links", "timing.links.JITTERS"}
+    assert {name.removeprefix("decentral.") for name in names_used(code) if not is_public(name)} == private
+
+
+@pytest.mark.parametrize("file", [*pages(), *NOTEBOOKS, "docs/add_an_algorithm.py"])
+def test_examples_use_only_public_names(file):
+    if file.endswith(".py"):
+        code = (ROOT / file).read_text()
+    else:
+        code = "\n".join(block.text for block in blocks(file) if block.language == "python")
+    assert not [name for name in names_used(code) if not is_removed(name) and not is_public(name)]
+    attributes = {node.attr for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Attribute)}
+    assert not [name for name in attributes if re.match(r"_(?!_|replace$|asdict$)", name)]
+
+
+def prose() -> dict[str, str]:
+    """Return the text of every page, notebook and module, by path."""
+    files = [ROOT / file for file in (*pages(), *NOTEBOOKS)] + sorted(PACKAGE.rglob("*.py"))
+    return {str(file.relative_to(ROOT)): file.read_text() for file in files}
+
+
+def test_dotted_names_exist(reference):
+    missing = [
+        (file, name)
+        for file, text in prose().items()
+        for name in sorted(set(re.findall(r"(?<![\w./-])decentral(?:\.\w+)+", text)))
+        if not is_removed(name) and reference.looked_up(name) is None
+    ]
+    assert not missing
+
+
+def test_paths_exist():
+    """A path may be relative to the repository, to the package, or to the folder of the file that mentions it."""
+    folders = {path.name for base in (ROOT, PACKAGE) for path in base.iterdir() if path.is_dir()}
+    missing = [
+        (file, path)
+        for file, text in prose().items()
+        for path in sorted(set(re.findall(r"(?<![\w./-])\w+(?:/\w+)+\.(?:py|pyi|md|toml|json|bib)\b", text)))
+        if path.endswith(".py") or path.split("/")[0] in folders - {"runs"}
+        if not is_removed(path)
+        and not any((base / path).exists() for base in (ROOT, PACKAGE, (ROOT / file).parent))
+    ]
+    assert not missing
