@@ -125,13 +125,12 @@ def is_public(name: str) -> bool:
 
 def test_private_names_are_recognized():
     code = """
-from decentral import timing
-from decentral.simulation.simulation import Simulation
+from decentral import Setup, timing
 from decentral.timing.compute import Gamma
 from decentral.engine.ops import Op
 timing.LogNormal(timing.links.JITTERS, decentral.Trace.load)
 """
-    private = {"Simulation", "timing.compute.Gamma", "timing.links", "timing.links.JITTERS"}
+    private = {"Setup", "timing.compute.Gamma", "timing.links", "timing.links.JITTERS"}
     assert {name.removeprefix("decentral.") for name in names_used(code) if not is_public(name)} == private
 
 
