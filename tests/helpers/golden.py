@@ -32,7 +32,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral import InvalidInput, Record, Result, Simulation, Trace, replay
+from decentral import InvalidInput, Record, Result, Trace, replay
 from decentral.algorithm import (
     ACCO,
     ADOM,
@@ -92,6 +92,7 @@ from decentral.protocol import (
 from decentral.protocol.service import Service
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
+from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Faults, Links, NodeLinks, TableLinks
 from decentral.timing.compute import Constant, LogNormal, Markov
 from decentral.topology import named, named_directed
