@@ -19,8 +19,8 @@ repos:
         files: ^decentral/.*\.py$
         pass_filenames: false
       - id: lint-imports
-        name: import layers
+        name: import layers and cycles
         entry: .venv/bin/lint-imports
         language: system
-        files: ^(decentral/.*\.py|pyproject\.toml)$
+        files: ^((decentral|tools)/.*\.py|pyproject\.toml)$
         pass_filenames: false

@@ -8,7 +8,7 @@ ROWS ?=
 
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
-CHECKED := decentral tests benchmarks validation paper_figures notebooks docs/conf.py docs/_extensions
+CHECKED := decentral tests benchmarks validation paper_figures notebooks tools docs/conf.py docs/_extensions
 
 # NumPy's BLAS threads beside XLA's get in each other's way; what loads NumPy before the tests' own setting needs it here.
 export OPENBLAS_NUM_THREADS ?= 1
@@ -67,7 +67,7 @@ bench: $(VENV)/.installed-test ## speed beside what one would write oneself: rat
 validate-cost: $(VENV)/.installed-test ## the cost model against published measurements: writes docs/validation.md; ROWS=file.json scores others
 	$(BIN)/python validation/validate_cost.py $(ROWS)
 
-lint: $(VENV)/.installed-dev ## format, lint rules, types and import layers: checked, nothing changed
+lint: $(VENV)/.installed-dev ## format, lint rules, types, import layers and cycles: checked, nothing changed
 	$(BIN)/ruff format --check $(CHECKED)
 	$(BIN)/ruff check $(CHECKED)
 	$(BIN)/basedpyright --pythonpath $(BIN)/python

@@ -27,6 +27,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
+from decentral.version import __version__ as __version__
+
 if TYPE_CHECKING:
     from decentral import (
         algorithm,
@@ -127,8 +129,6 @@ if TYPE_CHECKING:
     from decentral.spec.registry import register
     from decentral.timing import Cluster, Faults, Links
     from decentral.topology import DirectedTopology, Topology
-
-__version__ = "0.1.0"
 
 _HOMES = {
     "decentral.algorithm": (

@@ -1,4 +1,4 @@
-"""Programs that JAX compiled are kept for the next run: a short run is mostly compiling."""
+"""The persistent cache of compiled programs, which saves most of the time of a short run when it is repeated."""
 
 from __future__ import annotations
 
@@ -6,62 +6,127 @@ import contextlib
 import hashlib
 import os
 import platform
+import re
 import sys
 import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from decentral.errors import InvalidInput
+
 if TYPE_CHECKING:
     import numpy as np
 
-QUIET = "TF_CPP_MIN_LOG_LEVEL"
-SMALLEST = {
+__all__ = ["enable_compilation_cache"]
+
+XLA_LOG_LEVEL = "TF_CPP_MIN_LOG_LEVEL"
+THRESHOLDS = {
     "jax_persistent_cache_min_compile_time_secs": "0",
     "jax_persistent_cache_min_entry_size_bytes": "-1",
 }
-"""Short programs are kept, too: there are many."""
+"""The settings with which JAX also caches small programs. A run compiles many of them."""
 LARGEST_BYTES = 2**30
-"""Of all folders together; the programs that were written first go first."""
+"""The size limit of the default cache. The oldest files are deleted first."""
 
 
-def keep_compiled() -> None:
-    """Have JAX keep what it compiles in the user's cache folder and read it back from there.
+def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path:
+    """Store the programs that JAX compiles on disk, so that later processes do not compile them again.
 
-    JAX's own switches stay in force: ``JAX_COMPILATION_CACHE_DIR`` names another folder, ``JAX_ENABLE_COMPILATION_CACHE=0`` turns
-    it off. What cannot be read or written is compiled again.
+    The command line does this by itself. In Python, call it at any time, also after JAX has been used. It applies to all
+    programs that this process and its child processes compile from then on. A damaged entry is compiled again.
+
+    Programs are kept in a subdirectory for each type of processor and number of threads. On some processors XLA nevertheless
+    logs a long, false error about machine features for every program that it loads. This function therefore turns off XLA's
+    C++ log below the fatal level. Python exceptions and warnings are not affected. To keep that log, set the environment
+    variable ``TF_CPP_MIN_LOG_LEVEL=0`` or JAX's option ``jax_logging_level``.
+
+    Args:
+        directory: Where to keep the cache. Its size is not limited. By default, a directory that JAX has been given already,
+            such as ``JAX_COMPILATION_CACHE_DIR``, is used as it is. Otherwise the default is ``~/.cache/decentral``, or
+            ``$XDG_CACHE_HOME/decentral``, which is trimmed to 1 GiB.
+
+    Returns:
+        The directory that holds the compiled programs.
+
+    Raises:
+        InvalidInput: The directory cannot be written, or JAX's option ``jax_enable_compilation_cache`` is off.
+
+    Example:
+        >>> from decentral.cache import enable_compilation_cache
+        >>> directory = enable_compilation_cache()  # doctest: +SKIP
     """
-    given = os.environ.get("JAX_COMPILATION_CACHE_DIR")
+    jax = sys.modules.get("jax")  # It is not imported here, because the command line may never need it.
+    switch = os.environ.get("JAX_ENABLE_COMPILATION_CACHE", "1").lower()
+    if not (
+        jax.config.jax_enable_compilation_cache if jax else switch in ("1", "y", "yes", "t", "true", "on")
+    ):
+        advice = "Unset the environment variable JAX_ENABLE_COMPILATION_CACHE."
+        raise InvalidInput("jax_enable_compilation_cache", False, "true", advice)
     try:
-        folder = _folder()
-    except RuntimeError:  # no home: as without
-        return
-    if given and Path(given).parent != folder.parent:  # else of the process that started this one
-        return
-    jax = sys.modules.get("jax")
-    # XLA says of every program read back that another machine may have compiled it, unless it was told not to when it was
-    # loaded; the folder's name excludes that.
-    if jax and (jax.config.jax_compilation_cache_dir or os.environ.get(QUIET) != "3"):
-        return
-    try:
+        folder = _choose_folder(directory, jax)
+        if "://" in str(folder):  # JAX can use a cloud bucket, which cannot be checked here.
+            return Path(folder)
+        folder = Path(folder)
         folder.mkdir(parents=True, exist_ok=True)
-        _shorten(folder.parent)
-    except OSError:  # it cannot be written: as without
-        return
+        if not os.access(folder, os.W_OK | os.X_OK):
+            raise PermissionError(f"{folder} is read-only")
+    except (
+        OSError,
+        RuntimeError,
+        TypeError,
+        ValueError,
+    ) as error:  # RuntimeError: there is no home directory.
+        raise InvalidInput("directory", directory, "a directory that can be written", f"{error}.") from None
+    with contextlib.suppress(OSError, RuntimeError):
+        if (
+            folder.parent == cache_root()
+        ):  # Nothing is ever deleted from a directory that the user has chosen.
+            _shorten(folder.parent)
     # Another process may be writing what this one reads.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation cache")
-    settings = {"jax_compilation_cache_dir": str(folder)} | {
-        name: os.environ.get(name.upper(), everything) for name, everything in SMALLEST.items()
-    }
-    os.environ.setdefault(QUIET, "3")
-    os.environ.update({name.upper(): value for name, value in settings.items()})
+    if _is_per_processor(folder):
+        _silence_xla(jax)
+    settings = {name: os.environ.get(name.upper(), value) for name, value in THRESHOLDS.items()}
+    os.environ.update(
+        {name.upper(): value for name, value in settings.items()}, JAX_COMPILATION_CACHE_DIR=str(folder)
+    )
     if jax:
         from jax.experimental.compilation_cache.compilation_cache import reset_cache
 
-        reset_cache()  # JAX looks once whether there is one
+        reset_cache()  # JAX decides only once whether it has a cache, at its first compilation.
+        jax.config.update("jax_compilation_cache_dir", str(folder))
         for name, value in settings.items():
-            before = getattr(jax.config, name)
-            jax.config.update(name, value if before is None else type(before)(value))
+            jax.config.update(name, type(getattr(jax.config, name))(value))
+    return folder
+
+
+def _choose_folder(directory: str | os.PathLike | None, jax: Any) -> str | Path:
+    if directory is not None:
+        return Path(directory).expanduser().absolute() / _processor_folder()
+    if jax and jax.config.jax_compilation_cache_dir:
+        return jax.config.jax_compilation_cache_dir
+    if given := os.environ.get("JAX_COMPILATION_CACHE_DIR"):
+        # A parent process may have chosen it, on another processor or with another number of threads.
+        return Path(given).with_name(_processor_folder()) if _is_per_processor(Path(given)) else given
+    return cache_root() / _processor_folder()
+
+
+def _is_per_processor(folder: Path) -> bool:
+    return re.fullmatch("compiled-[0-9a-f]{8}", folder.name) is not None
+
+
+def _silence_xla(jax: Any) -> None:
+    """Restrict XLA's C++ log to fatal errors, unless the user has chosen a level."""
+    if not jax:
+        os.environ.setdefault(XLA_LOG_LEVEL, "3")
+    elif os.environ.get(XLA_LOG_LEVEL, "1") == "1" and jax.config.jax_logging_level in (None, "NOTSET"):
+        # Importing JAX has set the variable to 1, and XLA has read it. The option sets both the C++ and the Python level, and
+        # restoring it resets only the latter.
+        before = jax.config.jax_logging_level
+        jax.config.update("jax_logging_level", "CRITICAL")
+        jax.config.update("jax_logging_level", before)
+        os.environ[XLA_LOG_LEVEL] = "3"
 
 
 def kept(key: str, compute: Callable[[], np.ndarray]) -> np.ndarray:
@@ -99,15 +164,15 @@ def cache_root() -> Path:
     return (Path(given) if os.path.isabs(given) else Path.home() / ".cache") / "decentral"
 
 
-def _folder() -> Path:
-    """One for each kind of processor, whose instructions programs use, and number of threads, which share out their loops."""
+def _processor_folder() -> str:
+    """Return a folder name for this processor's instruction set and number of threads. Compiled programs depend on both."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
         processor = next(line for line in lines if line.startswith(("flags", "Features")))
     except (OSError, StopIteration):
         processor = f"{platform.machine()} {platform.processor()}"
     kind = f"{processor} {os.environ.get('NPROC') or os.cpu_count()}"
-    return cache_root() / f"compiled-{hashlib.sha256(kind.encode()).hexdigest()[:8]}"
+    return f"compiled-{hashlib.sha256(kind.encode()).hexdigest()[:8]}"
 
 
 def _shorten(root: Path) -> None:

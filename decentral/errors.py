@@ -284,19 +284,46 @@ def check_keys(
             raise InvalidInput(f"{category}.{key}", "nothing", f"a value: {of or category} needs it")
 
 
-def made(name: str, recipe: Any, kinds: Mapping[str, Callable], base: type) -> Any:
-    """What a recipe names: an instance of ``base`` as it is, the name of a kind, or a table with ``kind`` and arguments.
+def made(name: str, recipe: Any, kinds: Mapping[str, Callable], base: Any, default: str | None = None) -> Any:
+    """Return the object that a table describes. Specs and constructors both build their objects with this function.
+
+    Args:
+        name: The dotted key of the table in a spec, for error messages.
+        recipe: An instance of ``base``, which is returned as it is, or the name of a kind, or a table with ``kind`` and that
+            kind's arguments. Lists in a table become tuples.
+        kinds: The class or function of each kind.
+        base: The type of the result.
+        default: The kind of a table that has none.
 
     Raises:
-        InvalidInput: none of these; no such kind or argument, with the nearest one.
+        InvalidInput: The recipe has another type, or its kind or one of its keys is unknown, or an argument is missing.
     """
     if isinstance(recipe, base):
         return recipe
+    kind, arguments = split_table(name, recipe, kinds, default)
+    return function_of(name, kinds, kind, arguments)(**arguments)
+
+
+def split_table(
+    name: str, recipe: Any, kinds: Iterable[str], default: str | None = None
+) -> tuple[Any, dict[str, Any]]:
+    """Return the kind and the arguments of a table or of a kind's name. The arguments are those of :func:`made`."""
     table = {"kind": recipe} if isinstance(recipe, str) else recipe
-    if not isinstance(table, Mapping) or "kind" not in table:
-        raise InvalidInput(name, recipe, f"a table with kind, one of: {', '.join(sorted(kinds))}")
-    arguments = {key: value for key, value in table.items() if key != "kind"}
-    return function_of(name, kinds, table["kind"], arguments)(**arguments)
+    if isinstance(table, type):
+        kind = table.__name__
+        raise InvalidInput(name, recipe, "an instance, not a class", f"Write {kind}() instead of {kind}.")
+    if not isinstance(table, Mapping):
+        raise InvalidInput(
+            name, recipe, f"an object, or a table with kind, one of: {', '.join(sorted(kinds))}"
+        )
+    return table.get("kind", default), {
+        key: as_tuples(value) for key, value in table.items() if key != "kind"
+    }
+
+
+def as_tuples(value: Any) -> Any:
+    """Return a value with its lists replaced by tuples, at any depth, so that it can be hashed."""
+    return tuple(map(as_tuples, value)) if type(value) in (list, tuple) else value
 
 
 def function_of(

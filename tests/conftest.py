@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -10,9 +11,11 @@ for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("MPLBACKEND", "Agg")
 
-from decentral.cache import keep_compiled
+from decentral.cache import enable_compilation_cache
+from decentral.errors import InvalidInput
 
-keep_compiled()
+with contextlib.suppress(InvalidInput):
+    enable_compilation_cache()
 
 import jax
 import pytest

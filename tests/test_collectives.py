@@ -12,8 +12,7 @@ from decentral.protocol import Requirements
 from decentral.protocol.synchronous.collectives import all_reduce_ns, step_ns
 from decentral.timing import NodeLinks, Purpose, TableLinks
 from decentral.timing.random_streams import four_uniforms
-from decentral.timing.sharing import finish_times_ns
-from decentral.timing.transport import LinkTable
+from decentral.timing.transport import LinkTable, finish_times_ns
 from decentral.topology import named, named_directed
 
 SIZE = 1000

@@ -11,8 +11,12 @@ import decentral
 from decentral import problem, topology
 
 PROGRAM = """
-from decentral.cache import keep_compiled
-keep_compiled()
+from decentral.cache import enable_compilation_cache
+from decentral.errors import InvalidInput
+try:
+    enable_compilation_cache()
+except InvalidInput as error:
+    print(error.name)
 import jax
 found = []
 jax.monitoring.register_event_listener(lambda event, **_: found.append(event))
@@ -37,22 +41,58 @@ def test_programs_are_read_back_and_damaged_ones_compiled_again(tmp_path):
     assert run() == ["7.0", "False"]
     assert run() == ["7.0", "True"]
     assert run(NPROC=str(1 + (os.cpu_count() or 1))) == ["7.0", "False"]  # other threads, other last digits
-    assert run(JAX_ENABLE_COMPILATION_CACHE="0") == ["7.0", "False"]
+    assert run(JAX_ENABLE_COMPILATION_CACHE="0") == ["jax_enable_compilation_cache", "7.0", "False"]
     loaded = "import jax\n" + PROGRAM
-    assert run(program=loaded, TF_CPP_MIN_LOG_LEVEL="3") == ["7.0", "True"]
+    assert run(program=loaded) == ["7.0", "True"]
     for file in tmp_path.rglob("*-cache"):
         file.write_bytes(file.read_bytes()[:100])
     assert run() == ["7.0", "False"]
     # no folder can be made there
     assert run(XDG_CACHE_HOME=str(next(tmp_path.rglob("*-cache")))) == [
+        "directory",
         "7.0",
         "False",
     ]
 
 
+AFTER_USE = """
+import sys
+import jax
+jax.jit(lambda x: x + 1)(1.0)
+import decentral
+from decentral.cache import enable_compilation_cache
+print(enable_compilation_cache(sys.argv[1]))
+events = []
+jax.monitoring.register_event_listener(lambda event, **_: events.append(event.rpartition("/")[2]))
+quadratic = decentral.problem.quadratic(n=4, d=2, dtype="float32")
+decentral.simulate(quadratic, decentral.topology.named("ring", n=4), decentral.Gossip(), stop=3.0)
+print(events.count("compile_requests_use_cache"), events.count("cache_hits"), sep="\\n")
+"""
+
+
+@pytest.mark.slow
+def test_the_cache_can_be_enabled_after_jax_was_used(tmp_path):
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "TF_CPP"))
+    }
+
+    def run():
+        command = [sys.executable, "-c", AFTER_USE, str(tmp_path)]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+        assert not done.stderr
+        directory, requests, hits = done.stdout.splitlines()
+        assert os.path.dirname(directory) == str(tmp_path)
+        assert os.listdir(directory)
+        return int(requests), int(hits)
+
+    requests, hits = run()
+    assert hits < requests
+    assert run() == (requests, requests)
+
+
 OPTIMUM = """
-from decentral.cache import keep_compiled
-keep_compiled()
+from decentral.cache import enable_compilation_cache
+enable_compilation_cache()
 import sys
 import numpy as np
 from decentral import problem

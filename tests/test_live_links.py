@@ -9,8 +9,7 @@ import pytest
 
 from decentral.apps.live.links import EmulatedLinks
 from decentral.timing import Cluster, Links
-from decentral.timing.sharing import finish_times_ns
-from decentral.timing.transport import LinkTable, Transport
+from decentral.timing.transport import LinkTable, Transport, finish_times_ns
 from decentral.topology import named
 
 

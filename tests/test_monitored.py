@@ -347,7 +347,7 @@ def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, words):
 @pytest.mark.parametrize(
     ("build", "words"),
     [
-        (lambda: Monitored(3), "algorithm.inner.*an algorithm"),
+        (lambda: Monitored(3), "algorithm.inner"),
         (lambda: Monitored(SGD()), "SGD, which sends no messages"),
         (lambda: Monitored(PETRA()), "PETRA"),
         (lambda: Monitored(Faulty(ADPSGD())), r"Faulty\(inner=Monitored"),

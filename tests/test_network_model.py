@@ -27,8 +27,7 @@ from decentral.protocol.spanning_tree import SpanningTree
 from decentral.timing import NodeLinks, TableLinks
 from decentral.timing.cluster import linked, links_of_network
 from decentral.timing.compute import Constant, Exponential, LogNormal
-from decentral.timing.sharing import finish_times_ns
-from decentral.timing.transport import LinkTable
+from decentral.timing.transport import LinkTable, finish_times_ns
 from decentral.topology import load_network, named
 from decentral.topology.networks import network_tables
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from decentral.timing import Links, NodeLinks, TableLinks
-from decentral.timing.sharing import NO_RESOURCE, finish_times_ns
-from decentral.timing.transport import LinkTable
+from decentral.timing.sharing import NO_RESOURCE
+from decentral.timing.transport import LinkTable, finish_times_ns
 
 
 def progressive_filling(uses, capacity):

@@ -20,7 +20,7 @@ from decentral.algorithm.async_local_sgd import (
     MomentumLookAhead,
 )
 from decentral.algorithm.averaging import ADPSGD, DPSGD, SGD, Gossip, LocalSGD
-from decentral.algorithm.base import Algorithm, State, pytree, static
+from decentral.algorithm.base import ALGORITHMS, Algorithm, State, pytree, static
 from decentral.algorithm.choco import CHOCO, CHOCOState, EventTriggered, EventTriggeredState
 from decentral.algorithm.compression import COMPRESSORS, Compressor
 from decentral.algorithm.diloco import DeMo, DiLoCo, DiLoCoState, SparseLoCo, StreamingDiLoCo, StreamingState
@@ -39,7 +39,7 @@ from decentral.algorithm.ringleader import Ringleader
 from decentral.algorithm.sgp import SGP, SGPState
 from decentral.algorithm.wrapper import Annealed, Faulty, Monitored
 
-ALGORITHMS = {
+ALGORITHMS |= {
     "gossip": Gossip,
     "a2cid2": A2CiD2,
     "dadao": DADAO,
@@ -77,7 +77,6 @@ ALGORITHMS = {
     "monitored": Monitored,
     "faulty": Faulty,
 }
-"""Every shipped algorithm by the name a spec uses; the conformance battery runs on all of them."""
 
 __all__ = [
     "ACCO",

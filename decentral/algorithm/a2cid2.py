@@ -76,6 +76,7 @@ class A2CiD2(WithOptimizer):
     step_sizes: str = static(default="cluster", kw_only=True)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
         object.__setattr__(self, "compressor", as_compressor(self.compressor))
         check_choice("algorithm.rescale", self.rescale, RESCALES)

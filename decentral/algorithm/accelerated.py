@@ -126,6 +126,7 @@ class MSDA(Accelerated):
     momentum: float | None = None
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.mixings is not None:
             check_integer("algorithm.mixings", self.mixings)
 

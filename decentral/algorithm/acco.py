@@ -76,6 +76,7 @@ class ACCO(Overlapping):
     released: bool = static(default=False)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_flag("algorithm.released", self.released)
 
     @property

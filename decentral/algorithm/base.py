@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.algorithm.optimizer import Optimizer, given_optimizer
-from decentral.errors import InvalidInput, Needs
+from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer
+from decentral.errors import InvalidInput, Needs, function_of, split_table
+from decentral.optical.feedback import as_feedback
 from decentral.problem.pytrees import pytree as pytree
 from decentral.problem.pytrees import static as static
 from decentral.protocol.base import Environment, Requirements
@@ -20,6 +21,36 @@ Own = TypeVar("Own", bound="Algorithm")
 
 STEP_SIZES = ("cluster", "paper")
 """The values of an algorithm's ``step_sizes``: adapted to the cluster's delays and speeds, or the paper's constants."""
+OPTIMIZERS = ("optimizer", "outer_optimizer")
+"""The fields of an algorithm that hold optimizers."""
+ALGORITHMS: dict[str, Any] = {}
+"""The class of every algorithm by its ``kind`` in a spec. The package adds its own, and ``decentral.register`` adds yours."""
+
+
+def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of an algorithm with the tables of its optimizers and its feedback replaced by objects."""
+    arguments = dict(arguments)
+    for name in OPTIMIZERS:
+        if isinstance(arguments.get(name), Mapping):
+            arguments[name] = as_optimizer(arguments[name], name)
+    if "feedback" in arguments:
+        arguments["feedback"] = as_feedback(arguments["feedback"])
+    return arguments
+
+
+def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
+    """Return an algorithm, given as one, as a table of a spec, or as the name of a kind.
+
+    Raises:
+        InvalidInput: The value is none of these, or its arguments are invalid. The error's name begins with ``name``.
+    """
+    if isinstance(value, Algorithm):
+        return value
+    if not isinstance(value, Mapping | str):
+        raise InvalidInput(name, value, "an instance of decentral.Algorithm, or a table with kind")
+    kind, arguments = split_table(name, value, ALGORITHMS)
+    # The __post_init__ of a user's class need not call that of Algorithm, so the tables are converted here too.
+    return function_of(name, ALGORITHMS, kind, arguments)(**with_objects(arguments))
 
 
 @pytree
@@ -37,6 +68,9 @@ class Algorithm:
 
     needs: ClassVar[Needs] = {}
     feedback: Any = static(default=None, kw_only=True)
+
+    def __post_init__(self) -> None:
+        vars(self).update(with_objects(vars(self)))
 
     @property
     def reads_before_flow(self) -> bool:

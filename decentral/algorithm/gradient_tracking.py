@@ -25,6 +25,7 @@ class Corrected(Algorithm):
     learning_rate: float | None = None
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.learning_rate is not None and not 0 <= self.learning_rate < float("inf"):
             raise InvalidInput("learning_rate", self.learning_rate, "a finite number >= 0")
 

@@ -176,7 +176,7 @@ def _milestones(key: str, value: Any, warmup_steps: Any) -> tuple[int, ...]:
 
 def _number(key: str, value: Any) -> Any:
     """``value``; plain numbers as floats (replicas with 1 and 0.1 must have one structure), finite and not negative."""
-    if isinstance(value, bool | str) or value is None:
+    if isinstance(value, bool | str | list | tuple | Mapping) or value is None:
         raise InvalidInput(key, value, "a finite number >= 0")
     if not isinstance(value, Real):
         return value  # an array: of replicas, or traced
@@ -220,14 +220,14 @@ class Optimizer(_Recipe):
 
     def __init__(self, kind: str | optax.GradientTransformation = "sgd", **arguments: Any) -> None:
         self.kind, self.arguments = kind, arguments
-        if not isinstance(kind, str):
+        if isinstance(kind, optax.GradientTransformation):
             if arguments:
                 allowed = "no arguments beside a finished transformation"
                 raise InvalidInput("optimizer", sorted(arguments), allowed)
             return
-        if kind not in optimizers():
+        if not isinstance(kind, str) or kind not in optimizers():
             allowed = 'an optax optimizer or "learned"'
-            raise InvalidInput("optimizer.kind", kind, allowed, suggest(kind, optimizers()))
+            raise InvalidInput("optimizer.kind", kind, allowed, suggest(str(kind), optimizers()))
         accepted = inspect.signature(optimizers()[kind]).parameters
         for name, value in arguments.items():
             if name not in (*accepted, *OURS):
@@ -423,18 +423,33 @@ def _as_schedule(value: Any) -> LearningRateSchedule:
     return LearningRateSchedule(table.pop("kind", None), **table)
 
 
-def as_optimizer(value: Any) -> Optimizer:
-    """Accept an :class:`Optimizer`, an optax transformation, or a spec table ``{"kind": "sgd", ...}``."""
+def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
+    """Accept an :class:`Optimizer`, an optax transformation, or a spec table ``{"kind": "sgd", ...}``.
+
+    Args:
+        value: The optimizer.
+        name: The name of the setting, for error messages.
+
+    Raises:
+        InvalidInput: The value has another type, or the table has an unknown kind or an invalid argument.
+    """
     if isinstance(value, Optimizer):
         return value
-    if isinstance(value, Mapping):
-        table = dict(value)
-        return Optimizer(table.pop("kind", "sgd"), **table)
     if isinstance(value, optax.GradientTransformation):
         return Optimizer(value)
-    raise InvalidInput(
-        "optimizer", value, "Optimizer('sgd', ...), an optax transformation, or a table with kind"
-    )
+    if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
+        raise InvalidInput(
+            name, value, "Optimizer('sgd', ...), an optax transformation, or a table with kind"
+        )
+    try:
+        return Optimizer(**value)
+    except InvalidInput as error:
+        if name == "optimizer" or type(error) is not InvalidInput:
+            raise
+        renamed = (
+            name + error.name.removeprefix("optimizer") if error.name.startswith("optimizer") else error.name
+        )
+        raise InvalidInput(renamed, error.got, error.allowed, error.advice) from None
 
 
 def given_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
@@ -447,7 +462,7 @@ def given_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
     Raises:
         InvalidInput: it is not; an outer optimizer with noise.
     """
-    optimizer = as_optimizer(value)
+    optimizer = as_optimizer(value, name)
     if optimizer.needs_learning_rate:
         raise InvalidInput(
             f"{name}.learning_rate", None, "a finite number >= 0",

@@ -55,6 +55,7 @@ class NoLoCo(WithOptimizer):
     local_steps: int = static(default=50)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
         check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
         check_number("algorithm.coupling", self.coupling)

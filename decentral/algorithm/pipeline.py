@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
 from decentral.errors import InvalidInput, check_choice, check_flag, check_integer
-from decentral.optical.feedback import Feedback, as_feedback
+from decentral.optical.feedback import Feedback
 from decentral.protocol.base import Environment, Requirements
 
 Own = TypeVar("Own", bound="StageAlgorithm")
@@ -237,7 +237,7 @@ class DFA(StageAlgorithm):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_flag("algorithm.keep_weights", self.keep_weights)
-        object.__setattr__(self, "feedback", as_feedback(self.feedback) or Feedback())
+        object.__setattr__(self, "feedback", self.feedback or Feedback())
 
     def requirements(self, environment: Environment) -> Requirements:
         """A worker per stage."""

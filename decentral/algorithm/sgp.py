@@ -54,6 +54,7 @@ class SGP(WithOptimizer):
     share: float | None = None
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.share is not None:
             check_number("algorithm.share", self.share, above=True)
             if self.share > 1:

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.averaging import ADPSGD
-from decentral.algorithm.base import Algorithm, known, pytree, static
+from decentral.algorithm.base import Algorithm, as_algorithm, known, pytree, static
 from decentral.algorithm.diloco import SparseLoCo
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
@@ -43,15 +43,15 @@ class Wrapper(Algorithm):
 
     Args:
         inner: the algorithm, with a state per worker, that sends messages: its events are the wrapper's events.
+            It may be given as a table of a spec, or as the name of its kind.
     """
 
     watches_messages: ClassVar[bool] = True
     inner: Any = dataclasses.field(default_factory=ADPSGD)
 
     def __post_init__(self) -> None:
-        inner, name = self.inner, type(self).__name__
-        if not isinstance(inner, Algorithm):
-            raise InvalidInput("algorithm.inner", inner, "an algorithm", f"E.g. {name}(inner=ADPSGD(...)).")
+        inner = as_algorithm(self.inner, "algorithm.inner")
+        object.__setattr__(self, "inner", inner)
         alone = self.watches_messages and type(inner).message is Algorithm.message
         served = type(inner).serve is not Algorithm.serve
         if alone or served or type(inner).forward is not Algorithm.forward:
@@ -60,7 +60,7 @@ class Wrapper(Algorithm):
             raise InvalidInput(
                 "algorithm.inner", f"{type(inner).__name__}, {what}", "an algorithm of workers that meet, e.g. ADPSGD"
             )  # fmt: skip
-        feedback = as_feedback(inner.feedback if self.feedback is None else self.feedback)
+        feedback = as_feedback(inner.feedback) if self.feedback is None else self.feedback
         if feedback is not None:
             # The engine asks the algorithm it runs, its gradients are the inner one's: both say the same.
             object.__setattr__(self, "inner", dataclasses.replace(inner, feedback=feedback))

@@ -19,7 +19,7 @@ from contextlib import nullcontext
 from threading import Event
 from typing import Any, TextIO
 
-from decentral.cache import keep_compiled
+from decentral.cache import enable_compilation_cache
 from decentral.errors import (
     DecentralError,
     Interrupted,
@@ -682,7 +682,8 @@ def _carry_out(arguments: list[str]) -> int:
             # One thread, as in all processes that compute for them: the same bits.
             os.environ.setdefault("NPROC", "1")
         if options.function not in (estimate_cost, list_names):  # they compile nothing, or next to nothing
-            keep_compiled()
+            with contextlib.suppress(InvalidInput):  # A command can do without the cache.
+                enable_compilation_cache()
         if modules := getattr(options, "imports", None):
             from decentral.config.plugins import import_module
 

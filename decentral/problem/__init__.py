@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from decentral.problem.base import Problem, stack_shards
+from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
 from decentral.problem.drifting import Drifting, drifting
 from decentral.problem.finite_sum import FiniteSum, from_loss
@@ -19,7 +17,7 @@ from decentral.problem.proxies import proxy
 from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.synthetic import least_squares, logistic
 
-PROBLEMS: dict[str, Callable[..., Problem]] = {
+PROBLEMS |= {
     "quadratic": quadratic,
     "least_squares": least_squares,
     "logistic": logistic,
@@ -36,7 +34,6 @@ PROBLEMS: dict[str, Callable[..., Problem]] = {
     "recommender": recommender,
     "drifting": drifting,
 }
-"""Every problem by the name a spec uses."""
 
 __all__ = [
     "PROBLEMS",

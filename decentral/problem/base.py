@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any, ClassVar
 
 import jax
 import jax.numpy as jnp
@@ -13,13 +13,12 @@ import numpy as np
 
 from decentral.errors import InvalidInput, check_choice
 
-if TYPE_CHECKING:
-    from decentral.problem.finite_sum import FiniteSum
-
 PyTree = Any
 INITIAL = ("zeros", "common", "per_worker")
 WEIGHTS = ("workers", "samples")
 """What counts alike in an objective: every worker, or every sample, so that a worker counts as its share of them."""
+PROBLEMS: dict[str, Callable[..., Problem]] = {}
+"""The function of every problem by its ``kind`` in a spec. The package adds its own, and ``decentral.register`` adds yours."""
 
 
 class Problem(abc.ABC):
@@ -200,12 +199,9 @@ class Problem(abc.ABC):
             losses = jax.jit(lambda x, shards: jax.lax.map(lambda shard: self.loss(x, shard), shards))
             return float(self.mean(np.asarray(losses(self.optimum, to_float64(self.shards))), self.shards))
 
-    @staticmethod
-    def from_loss(loss: Callable, params: PyTree, data: PyTree, **options: Any) -> FiniteSum:
-        """A problem from your own model: see ``decentral.problem.from_loss`` for the arguments."""
-        from decentral.problem.finite_sum import from_loss
-
-        return from_loss(loss, params, data, **options)
+    # The function is attached in finite_sum.py, which defines the subclass that it returns.
+    from_loss: ClassVar[Callable[..., Problem]]
+    """Create a problem from your own model and data. This is :func:`decentral.problem.from_loss`."""
 
 
 def stack_shards(problems: Sequence[Problem]) -> PyTree:

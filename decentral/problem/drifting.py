@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.errors import InvalidInput, check_choice, check_integer
-from decentral.problem.base import PyTree, pad, take
+from decentral.errors import InvalidInput, check_choice, check_integer, made
+from decentral.problem.base import PROBLEMS, Problem, PyTree, pad, take
 from decentral.problem.checks import random_generator
 from decentral.problem.finite_sum import FiniteSum, check_samples
 
@@ -78,7 +78,7 @@ def _drifting(kind: type[FiniteSum]) -> type:
 
 
 def drifting(
-    inner: FiniteSum,
+    inner: FiniteSum | Mapping[str, Any],
     *,
     worker: int = 0,
     after: int = 0,
@@ -88,7 +88,7 @@ def drifting(
     """A problem one of whose workers' data change.
 
     Args:
-        inner: a problem of samples, each worker with its own.
+        inner: A problem in which each worker has its own samples, or its table as in a spec, with the number of workers ``n``.
         worker: whose data change.
         after: gradients it takes before they do.
         change: "labels": every class becomes another one (-1 and 1 change sides; real targets their sign; where nothing is to be
@@ -100,6 +100,7 @@ def drifting(
     Raises:
         InvalidInput: no problem of samples or one that drifts, no such worker, a change that these samples do not allow.
     """
+    inner = made("problem.inner", inner, PROBLEMS, Problem)
     if not isinstance(inner, FiniteSum) or inner.sharing is not None:
         got = "data that all workers share" if isinstance(inner, FiniteSum) else type(inner).__name__
         advice = "E.g. digits, logistic, mlp, or from_loss with data of every worker."

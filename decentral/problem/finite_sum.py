@@ -479,3 +479,6 @@ def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTr
         return array
 
     return jax.tree_util.tree_map_with_path(cast, tree)
+
+
+Problem.from_loss = staticmethod(from_loss)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from numbers import Real
@@ -16,7 +16,7 @@ import numpy as np
 
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Replica, Trace
-from decentral.errors import InvalidInput, RunFailed, check_integer, check_number
+from decentral.errors import InvalidInput, RunFailed, check_integer, check_number, made
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.service import Service
 from decentral.timing.cluster import Cluster
@@ -221,7 +221,12 @@ class Environment:
     @cached_property
     def delayed(self) -> DelayedGossip:
         """The exchange weights and the graph constants that account for the cluster's delays, speeds and faults."""
-        return DelayedGossip(self)
+        if self.nominal_topology is None:
+            return DelayedGossip(self, self.requirements.message_bytes)
+        nominal = dataclasses.replace(
+            self, topology=self.nominal_topology
+        )  # The weights are those of the nominal rates.
+        return DelayedGossip(nominal, self.requirements.message_bytes, realized=self.undirected)
 
     def for_seed(self, seed: int) -> Environment:
         """Return the network with the speeds and latencies that a seed draws. Seeds that draw the same share one object."""
@@ -350,16 +355,18 @@ Stop = StopAtTime | StopAtGradients
 
 
 def as_stop(value: Any) -> Stop:
-    """A stop, or a number of simulated seconds as one.
+    """Return a stop, given as one, as a table of a spec, or as a number of simulated seconds.
 
     Raises:
-        InvalidInput: it is neither.
+        InvalidInput: The value is none of these.
     """
     if isinstance(value, Real):
         return StopAtTime(value)  # type: ignore[arg-type]
+    if isinstance(value, Mapping):
+        return made("stop", value, STOPS, Stop)
     if not isinstance(value, Stop):
         raise InvalidInput(
-            "stop", value, "simulated seconds, decentral.StopAtTime or decentral.StopAtGradients"
+            "stop", value, "simulated seconds, a table, decentral.StopAtTime or decentral.StopAtGradients"
         )
     return value
 

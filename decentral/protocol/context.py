@@ -5,10 +5,10 @@ from __future__ import annotations
 import itertools
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from numbers import Real
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -18,11 +18,8 @@ from decentral.protocol.base import Environment
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.faults import Partitions
 from decentral.timing.random_streams import Purpose, four_uniforms
-from decentral.timing.transport import Link, Transport
+from decentral.timing.transport import Link, LinkTable, Transport
 from decentral.topology import neighbors
-
-if TYPE_CHECKING:
-    from decentral.protocol.node import Node, NodeProtocol
 
 Slot = int | str
 """The name of a gradient or a message that is in progress. It is an integer in a simulation and a string in a live run."""
@@ -74,10 +71,37 @@ class Timer:
         self.canceled = True
 
 
+class Handlers(Protocol):
+    """What a context calls on its node. :class:`~decentral.Node` implements and documents these methods."""
+
+    def on_start(self) -> None: ...  # noqa: D102
+    def on_gradient_done(self) -> None: ...  # noqa: D102
+    def on_timer(self, tag: Any) -> None: ...  # noqa: D102
+    def on_crash(self) -> None: ...  # noqa: D102
+    def on_recovery(self) -> None: ...  # noqa: D102
+    def on_arrival(self, message: Message) -> None: ...  # noqa: D102
+    def on_returned(self, message: Message) -> None: ...  # noqa: D102
+    def on_process_lost(self, worker: int) -> None: ...  # noqa: D102
+
+
+class ProtocolRules(Protocol):
+    """What a run asks of its protocol. :class:`~decentral.NodeProtocol` implements and documents these methods."""
+
+    @property
+    def pattern(self) -> str: ...  # noqa: D102
+    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Handlers]]: ...  # noqa: D102
+    def server_places(self, environment: Environment) -> Sequence[int]: ...  # noqa: D102
+    def links(self, environment: Environment, seed: int) -> LinkTable: ...  # noqa: D102
+    def ops(self, environment: Environment) -> tuple[Op, ...]: ...  # noqa: D102
+    def unrecorded_ops(self, environment: Environment) -> tuple[Op, ...]: ...  # noqa: D102
+    def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]: ...  # noqa: D102
+    def events_per_gradient(self, environment: Environment) -> float: ...  # noqa: D102
+
+
 class SharedContext:
     """The description of a run that all contexts of one process share."""
 
-    def __init__(self, protocol: NodeProtocol, environment: Environment, seed: int) -> None:
+    def __init__(self, protocol: ProtocolRules, environment: Environment, seed: int) -> None:
         self.protocol, self.environment, self.seed = protocol, environment, seed
         self.cluster, self.n_workers = environment.cluster_or_default, environment.topology.n
         self.partitions = Partitions(self.cluster.faults, self.n_workers)
@@ -112,7 +136,7 @@ class Context(ABC):
     """
 
     is_live: bool
-    node: Node
+    node: Handlers
 
     def __init__(self, shared: SharedContext, rank: int) -> None:
         self.shared, self.rank = shared, rank
@@ -415,7 +439,7 @@ class Context(ABC):
 
     # -- called by the simulator and by live runs --------------------------------------------------------------------
 
-    def _attach(self, create: Callable[[Context], Node]) -> Node:
+    def _attach(self, create: Callable[[Context], Handlers]) -> Handlers:
         self.node = create(self)
         if getattr(self.node, "ctx", None) is not self:
             raise ProtocolError("The node's __init__ must call super().__init__(ctx).")

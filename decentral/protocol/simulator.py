@@ -20,7 +20,7 @@ import struct
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -41,16 +41,13 @@ from decentral.engine.trace import Trace
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context, Message, SharedContext, Slot, Timer
+from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Timer
 from decentral.protocol.service import Service, turn_of
 from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.timing.durations import ComputeTimes
 from decentral.timing.saturation import SaturationMonitor
 from decentral.timing.transport import Link
 from decentral.topology import OpticalUnitNode
-
-if TYPE_CHECKING:
-    from decentral.protocol.node import NodeProtocol
 
 # The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap
 # never compares two callbacks.
@@ -82,7 +79,9 @@ class Simulator(SharedContext):
         saturation: Watches the queues of the links and NICs.
     """
 
-    def __init__(self, protocol: NodeProtocol, environment: Environment, seed: int, horizon_s: float) -> None:
+    def __init__(
+        self, protocol: ProtocolRules, environment: Environment, seed: int, horizon_s: float
+    ) -> None:
         super().__init__(protocol, environment, seed)
         self.now_ns, self.horizon_ns = 0, horizon_of(horizon_s)
         self.last_activity_ns = 0

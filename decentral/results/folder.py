@@ -27,6 +27,7 @@ import numpy as np
 from decentral import files
 from decentral.errors import InvalidInput
 from decentral.files import TEMPORARY, replacing
+from decentral.version import __version__
 
 WRITTEN = (
     "spec.toml",
@@ -43,6 +44,8 @@ WRITTEN = (
 )
 """What a run leaves in its folder, beside ``manifest.json``, ``checkpoint/`` and the files of each algorithm that it names."""
 OF_ALGORITHMS = ("trace_{}.npz", "states_{}.npz", "model_{}.safetensors", "final_{}.npz")
+LOGS = {"csv": "metrics.csv", "tensorboard": "tensorboard", "wandb": "wandb"}
+"""The file or folder of each logger that a manifest can list under ``log``."""
 META_TRAINING = "meta-training"
 """The kind that the manifest of a meta-training says; that of a run says none."""
 SAVED = "saved"
@@ -92,7 +95,10 @@ def create(
         with exclusive(folder):
             require_free(folder, overwrite)  # another run may have begun, and even finished, since
             for path in _written(folder, manifest) if (folder / "manifest.json").is_file() else ():
-                path.unlink()
+                if path.name in LOGS.values() and path.is_dir() and not path.is_symlink():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
             write_json(folder / "manifest.json", manifest)
     except OSError as error:
         where = "runs" if out is None else str(out)
@@ -135,10 +141,18 @@ def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
         folder: which has a manifest.
         manifest: of the run that comes; it has the names of its own files for itself.
     """
-    algorithms = {*read_manifest(folder).get("trace", {}), *manifest.get("trace", {})}
+    earlier = read_manifest(folder)
+    algorithms = {*earlier.get("trace", {}), *manifest.get("trace", {})}
     names = {*WRITTEN, *(form.format(name) for form in OF_ALGORITHMS for name in algorithms)}
+    names |= {LOGS[name] for name in (*logs_of(earlier), *logs_of(manifest))}
     there = [path for path in folder.iterdir() if path.name in names]
     return [*there, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
+
+
+def logs_of(manifest: Mapping[str, Any]) -> list[str]:
+    """Return the names of the loggers that have written to a run folder, according to its manifest."""
+    listed = manifest.get("log")
+    return [name for name in LOGS if isinstance(listed, list) and name in listed]
 
 
 def tidy(folder: Path) -> None:
@@ -314,8 +328,6 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
         device: look at JAX's devices, which takes hold of them.
     """
     import jax
-
-    from decentral import __version__
 
     versions: dict[str, str | None] = {"python": platform.python_version(), "decentral": __version__}
     for package in PACKAGES:

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import parse_qsl
 
-from decentral.cache import keep_compiled
+from decentral.cache import enable_compilation_cache
 from decentral.config.plugins import import_module, modules
 from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
 from decentral.runner.packing import pack, unpack
@@ -139,7 +139,8 @@ def perform(caller: dict[str, Any], function: str, *arguments: Any) -> Answer:
         if (mine := _versions()) != caller["versions"]:
             who = f"The worker on {platform.node()} has {mine}, the caller {caller['versions']}."
             raise RunFailed(f"{who} All must have the same.")
-        keep_compiled()
+        with contextlib.suppress(InvalidInput):  # A worker can do without the cache.
+            enable_compilation_cache()
         for name, folder in caller["imports"]:
             import_module(name, folder)
         module, _, name = function.partition(":")

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from decentral import files
+from decentral import files, loggers
 from decentral.config.plugins import flags
 from decentral.errors import InvalidInput
 from decentral.protocol import Stop
@@ -49,6 +49,7 @@ def resume(
     stop: Stop | float | None = None,
     progress: bool = False,
     callback: Callback | Sequence[Callback] = (),
+    log: Sequence[str] = (),
     plot: bool = True,
     checkpoint_every_s: float = CHECKPOINT_EVERY_S,
 ) -> Any:
@@ -65,6 +66,8 @@ def resume(
         stop: The new stop of a finished run, counted from its beginning: simulated seconds, or a stop of the run's own kind.
         progress: Whether to show progress bars.
         callback: A function, or a list of functions, that receives every new :class:`~decentral.Evaluation`.
+        log: Loggers that write to the run folder, as in :func:`decentral.run`. They continue the logs that it has. The loggers
+            of an earlier start are not used unless they are named again.
         plot: Whether to draw the figures of a run folder.
         checkpoint_every_s: The wall time between checkpoints in a run folder, in seconds.
 
@@ -84,12 +87,20 @@ def resume(
         300.0
     """
     callbacks, stop = as_callbacks(callback), None if stop is None else as_stop(stop)
+    log = loggers.check_names(log)
     if isinstance(run, Result) and run.place is None:
+        if log:
+            advice = "Pass a logger of decentral.loggers as the callback."
+            raise InvalidInput("log", log, "nothing for a result that has no run folder", advice)
         return _extend_in_memory(run, stop, progress, callbacks)
     path = _folder_of(run)
     with interruptible() as on_interrupt, folders.exclusive(_require_resumable(path, stop)):
         writer = RunWriter(path, manifest := folders.read_manifest(_require_resumable(path, stop)))
-        with keeping_warnings(manifest), precision(manifest.get("flags", {}).get("x64") is True):
+        with (
+            keeping_warnings(manifest),
+            precision(manifest.get("flags", {}).get("x64") is True),
+            loggers.opened(log, path) as own,
+        ):
             spec, tuning = _unchanged_spec(writer)
             advice = how_to_continue(writer) + flags(spec.as_dict())
             if stop is None:
@@ -101,6 +112,8 @@ def resume(
             simulations = _restored(writer, setups) if setups else None
             # Everything above only reads, so a rejected run is left as it was.
             mark_resumed(manifest)
+            if log:
+                manifest["log"] = list(dict.fromkeys([*folders.logs_of(manifest), *log]))
             with writer.recording_status(), explaining_failures(writer):
                 on_interrupt(advice)
                 writer.update()
@@ -114,7 +127,7 @@ def resume(
                     (path / "summary.json").unlink(missing_ok=True)
                 simulations = simulations or simulations_of(setups)
                 results = execute(
-                    writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks
+                    writer, simulations, checkpoint_every_s, progress=progress, callbacks=[*own, *callbacks]
                 )
     finished = stored(results, path, plot=plot)
     return finished[run.place.algorithm] if isinstance(run, Result) and run.place else finished

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 import jax
 
+from decentral import loggers
 from decentral.config.overrides import overridden, read_tables
 from decentral.config.plugins import flags
 from decentral.errors import InvalidInput, RunFailed
@@ -66,6 +67,7 @@ def run(
     progress: bool = False,
     command_line: list[str] | None = None,
     callback: Callback | Sequence[Callback] = (),
+    log: Sequence[str] = (),
     plot: bool = True,
     checkpoint_every_s: float = CHECKPOINT_EVERY_S,
     **overrides: Any,
@@ -83,6 +85,8 @@ def run(
         command_line: kept in the manifest.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
             recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
+        log: Loggers that write to the run folder: ``"csv"``, ``"tensorboard"`` or ``"wandb"``. See
+            :func:`decentral.loggers.from_name`.
         plot: Whether to draw ``overview.png``, and ``tuning.png`` if the run was tuned.
         checkpoint_every_s: wall seconds between checkpoints.
         **overrides: other values for keys of the spec: tables that are merged into its own, ``topology={"n": 64}``, or dotted
@@ -112,11 +116,13 @@ def run(
         given = overrides if seeds is None else overrides | {"seeds": seeds}
         spec = validate(overridden(read_tables(spec, smoke=smoke), given), where)
     folders.require_free(out, overwrite)
-    callbacks = as_callbacks(callback)
+    callbacks, log = as_callbacks(callback), loggers.check_names(log)
     with interruptible() as on_interrupt, precision(spec.dtype == "float64"):
         manifest = new_manifest(spec.name, command_line, **fingerprints(spec))
         # This tells an overwriting run which files are its own.
         manifest["trace"] = {name: name for name in spec.algorithm_names()}
+        if log:
+            manifest["log"] = log
         with keeping_warnings(manifest):
             if live is not None:
                 live.check_protocols(*spec.protocols().values())
@@ -134,9 +140,14 @@ def run(
                     setups = live.with_events(setups, writer.path, progress=progress)
                 simulations = simulations or simulations_of(setups)
                 write_inputs(writer, spec, setups)
-                results = execute(
-                    writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks
-                )
+                with loggers.opened(log, writer.path) as own:
+                    results = execute(
+                        writer,
+                        simulations,
+                        checkpoint_every_s,
+                        progress=progress,
+                        callbacks=[*own, *callbacks],
+                    )
     return stored(results, writer.path, plot=plot)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from decentral.algorithm import Algorithm
@@ -28,19 +28,19 @@ from decentral.topology import Topology
 
 
 def simulate(
-    problem: Problem | Sequence[Problem],
-    topology: Topology | Sequence[Topology],
-    algorithm: Algorithm,
-    protocol: Protocol | None = None,
+    problem: Problem | Mapping[str, Any] | Sequence[Problem],
+    topology: Topology | Mapping[str, Any] | Sequence[Topology],
+    algorithm: Algorithm | Mapping[str, Any],
+    protocol: Protocol | Mapping[str, Any] | None = None,
     *,
-    cluster: Cluster | None = None,
-    stop: Stop | float,
-    record: Record | None = None,
+    cluster: Cluster | Mapping[str, Any] | None = None,
+    stop: Stop | Mapping[str, Any] | float,
+    record: Record | Mapping[str, Any] | None = None,
     initial: Any = None,
     seeds: int | Sequence[int] = 1,
     constants: str = "assumed",
     name: str | None = None,
-    devices: Devices | int | None = None,
+    devices: Devices | Mapping[str, Any] | int | None = None,
     progress: bool = False,
     callback: Callback | Sequence[Callback] = (),
     resume_from: Result | None = None,
@@ -49,6 +49,10 @@ def simulate(
 
     Seeds are disjoint copies of the network in one run: seed k alone and seed k among many see the same events and
     draws, and agree to rounding.
+
+    The problem, the topology, the algorithm, the protocol, ``cluster``, ``stop``, ``record`` and ``devices`` may each be given
+    as a table of a spec, such as ``protocol={"kind": "rounds", "local_steps": 4}``. As in a spec, a random graph or problem
+    whose table has no ``seed`` is drawn anew for every seed.
 
     Args:
         problem: the objective, or one per seed.
@@ -132,12 +136,12 @@ def replay(
     algorithm: Algorithm | Sequence[Algorithm],
     *,
     environment: Environment | Sequence[Environment] | Topology | None = None,
-    record: Record | None = None,
+    record: Record | Mapping[str, Any] | None = None,
     initial: Any = None,
     states: Any = None,
     executor: str = "batched",
     name: str | None = None,
-    devices: Devices | int | None = None,
+    devices: Devices | Mapping[str, Any] | int | None = None,
     progress: bool = False,
     callback: Callback | Sequence[Callback] = (),
 ) -> Result:

@@ -6,12 +6,14 @@ import dataclasses
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
 
 from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
+from decentral.algorithm.base import as_algorithm
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, check_choice, check_integer
@@ -19,13 +21,24 @@ from decentral.optical.feedback import Feedback
 from decentral.optical.maps import Direction, Features
 from decentral.optical.newma import DETECTORS, Newma
 from decentral.problem import Problem
-from decentral.protocol import Environment, Poisson, Protocol, Stop
+from decentral.protocol import Environment, Protocol, Stop
 from decentral.protocol.base import as_stop
 from decentral.simulation.environment import environment_of
 from decentral.simulation.initial_state import each, resolved
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.record import Record
-from decentral.simulation.sharding import Devices
+from decentral.simulation.sharding import Devices, as_devices
+from decentral.simulation.tables import (
+    ALL_PROBLEMS,
+    ALL_TOPOLOGIES,
+    Table,
+    as_cluster,
+    as_problem,
+    as_protocol,
+    as_record,
+    as_topology,
+    per_seed,
+)
 from decentral.simulation.unused_settings import warn_of_unused
 from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
@@ -149,14 +162,15 @@ def make_setup(
 
 
 def user_setup(
-    problem: Problem | Sequence[Problem],
-    topology: Topology | Sequence[Topology],
-    algorithm: Algorithm,
-    protocol: Protocol | None = None,
+    problem: Problem | Table | Sequence[Problem],
+    topology: Topology | Table | Sequence[Topology],
+    algorithm: Algorithm | Table,
+    protocol: Protocol | Table | None = None,
     *,
-    cluster: Cluster | None = None,
-    stop: Stop | float,
-    record: Record | None = None,
+    cluster: Cluster | Table | None = None,
+    stop: Stop | Table | float,
+    record: Record | Table | None = None,
+    devices: Devices | Table | int | None = None,
     seeds: int | Sequence[int] = 1,
     name: str | None = None,
     check_unused: bool = True,
@@ -169,22 +183,15 @@ def user_setup(
     Raises:
         InvalidInput: An argument has the wrong type, the arguments do not fit together, or the run does not fit into memory.
     """
-    protocol, stop, chosen = protocol or Poisson(), as_stop(stop), check_seeds(seeds)
-    if not isinstance(algorithm, Algorithm):
-        raise InvalidInput("algorithm", algorithm, "an instance of decentral.Algorithm")
-    if isinstance(protocol, type):
-        kind = protocol.__name__
-        raise InvalidInput(
-            "protocol", protocol, "an instance, not a class", f"Write {kind}() instead of {kind}."
-        )
-    problems, topologies = each("problem", problem, len(chosen)), each("topology", topology, len(chosen))
-    for graph in topologies:
-        if not isinstance(graph, Topology | DirectedTopology):
-            advice = "Topology.from_graph(graph) makes one of a networkx graph."
-            raise InvalidInput("topology", graph, "a decentral.Topology", advice)
+    algorithm, protocol, cluster = as_algorithm(algorithm), as_protocol(protocol), as_cluster(cluster)
+    stop, record, devices, chosen = as_stop(stop), as_record(record), as_devices(devices), check_seeds(seeds)
+    topologies = per_seed(as_topology, each("topology", topology, len(chosen)), chosen, ALL_TOPOLOGIES)
+    problems = per_seed(
+        partial(as_problem, n=topologies[0].n), each("problem", problem, len(chosen)), chosen, ALL_PROBLEMS
+    )
     setup = make_setup(
         name or type(algorithm).__name__.lower(), problems, topologies, algorithm, protocol, cluster=cluster, stop=stop,
-        record=record or Record(), seeds=chosen, **fields,
+        record=record, devices=devices, seeds=chosen, **fields,
     )  # fmt: skip
     if check_unused:
         warn_of_unused(
@@ -199,7 +206,7 @@ def replay_setup(
     algorithm: Algorithm | Sequence[Algorithm],
     *,
     environment: Environment | Sequence[Environment] | Topology | None = None,
-    record: Record | None = None,
+    record: Record | Table | None = None,
     name: str | None = None,
     **fields: Any,
 ) -> Setup:
@@ -213,12 +220,12 @@ def replay_setup(
         environment = Environment(environment).with_time_unit(trace.replicas[0].unit_s or 1.0)
     environments, problems = each("environment", environment, replicas), each("problem", problem, replicas)
     check_workers(problems, trace)
-    given = each("algorithm", algorithm, replicas)
+    given = tuple(map(as_algorithm, each("algorithm", algorithm, replicas)))
     algorithms = resolve_all(given, problems, environments)
     name = name or type(algorithms[0]).__name__.lower()
     return Setup(
         name=name, seeds=tuple(replica.seed or 0 for replica in trace.replicas), problems=problems, environments=environments,
-        algorithms=algorithms, given=given[0], record=record or Record(), events=trace, trace_name=name, **fields,
+        algorithms=algorithms, given=given[0], record=as_record(record), events=trace, trace_name=name, **fields,
     )  # fmt: skip
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Integral
 from typing import Any
@@ -14,7 +14,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from decentral.engine.arrays import unwrap_keys, wrap_keys
-from decentral.errors import InvalidInput, check_integer
+from decentral.errors import InvalidInput, check_integer, made
 
 FORCE = "On a CPU, XLA_FLAGS=--xla_force_host_platform_device_count=N makes N of it."
 
@@ -57,16 +57,22 @@ class Devices:
         return there[: self.count]
 
 
+DEVICES = {"blocks": Devices}
+"""The kinds of ``devices`` in a spec."""
+
+
 def as_devices(value: Any) -> Devices | None:
-    """A number of devices as :class:`Devices`.
+    """Return the devices, given as :class:`Devices`, as a table of a spec, or as their number. None stays None.
 
     Raises:
-        InvalidInput: it is neither.
+        InvalidInput: The value is none of these.
     """
     if value is None or isinstance(value, Devices):
         return value
+    if isinstance(value, Mapping):
+        return made("devices", value, DEVICES, Devices, "blocks")
     if isinstance(value, bool) or not isinstance(value, Integral):
-        raise InvalidInput("devices", value, "a number of devices, or decentral.Devices")
+        raise InvalidInput("devices", value, "a number of devices, a table, or decentral.Devices")
     return Devices(int(value))
 
 

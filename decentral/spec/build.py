@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm.base import OPTIMIZERS
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.cost.step_time.workload import Measured, Workload
 from decentral.engine.trace import Trace
@@ -26,7 +27,7 @@ from decentral.simulation.setup import Setup, hyperparameters, make_setup, repla
 from decentral.simulation.shapes import size_of
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unused_settings import warn_of_unused
-from decentral.spec.spec import OPTIMIZERS, Spec, precision, validate
+from decentral.spec.spec import Spec, precision, validate
 from decentral.spec.tune import deciding
 from decentral.topology import DirectedTopology, Topology, named
 

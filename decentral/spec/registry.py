@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
-from collections import ChainMap
 from collections.abc import Callable, MutableMapping
 from typing import Any, TypeVar
 
 from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.optimizer import optimizers
 from decentral.config.plugins import NAMED, registered, remember
-from decentral.cost.cluster_config import cost_model_cluster
 from decentral.errors import (
     InvalidInput,
     check_choice,
 )
-from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
-from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS
-from decentral.simulation.record import Record
-from decentral.simulation.sharding import Devices
+from decentral.simulation.sharding import DEVICES
+from decentral.simulation.tables import ALL_PROBLEMS, ALL_TOPOLOGIES, RECORDS, all_clusters
 from decentral.spec.tune import Tune
-from decentral.timing.cluster import CLUSTERS
-from decentral.topology import DIRECTED, TOPOLOGIES
 
 REGISTRIES: dict[str, MutableMapping[str, Any]] = {
-    "topology": ChainMap(TOPOLOGIES, DIRECTED),
-    "problem": ChainMap(PROBLEMS, OPTICAL_PROBLEMS),
+    "topology": ALL_TOPOLOGIES,
+    "problem": ALL_PROBLEMS,
     "protocol": PROTOCOLS,
-    "cluster": ChainMap(CLUSTERS, {"cost_model": cost_model_cluster}),
+    "cluster": all_clusters(),
     "stop": STOPS,
-    "record": {"uniform": Record},
+    "record": RECORDS,
     "tune": {"grid": Tune},
-    "devices": {"blocks": Devices},
+    "devices": DEVICES,
     "algorithm": ALGORITHMS,
 }
 """Table -> what its ``kind`` may be -> the class or function whose arguments are its other keys."""

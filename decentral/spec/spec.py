@@ -19,7 +19,7 @@ from typing import Any, Literal
 import jax
 
 from decentral.algorithm import ALGORITHMS, Algorithm
-from decentral.algorithm.optimizer import as_optimizer, optimizers
+from decentral.algorithm.base import OPTIMIZERS, as_algorithm
 from decentral.config import schema as grammar
 from decentral.config.grid import points
 from decentral.config.overrides import algorithm_names, algorithm_tables, read_tables, set_in
@@ -28,23 +28,21 @@ from decentral.errors import (
     InvalidInput,
     InvalidInputs,
     attempt,
-    check_choice,
     check_integer,
-    check_number,
+    made,
     suggest,
 )
-from decentral.optical.feedback import as_feedback
 from decentral.problem import Problem
 from decentral.protocol import Protocol, Stop
 from decentral.results.folder import check_name
 from decentral.simulation.record import Record
 from decentral.simulation.sharding import Devices
+from decentral.simulation.tables import as_problem, as_topology
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.tune import Tune
-from decentral.timing.cluster import Cluster, cluster_from
-from decentral.topology import DIRECTED, DirectedTopology, Topology, named, named_directed
+from decentral.timing.cluster import Cluster
+from decentral.topology import DIRECTED, DirectedTopology, Topology
 
-OPTIMIZERS = ("optimizer", "outer_optimizer")
 MORE: dict[str, dict[str, Any]] = {
     "algorithm": {"name": str, "constants": str, "protocol": Any},
     "topology": {"rates": str, "optical_units": dict[str, Any] | list[dict[str, Any]]},
@@ -389,30 +387,26 @@ def _object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
     """
     if table is None:
         return None
-    given = grammar.arguments(table)
-    kind = given.pop("kind")
-    build = REGISTRIES[category][kind]
+    given = _arguments(category, table)
+    if category == "topology":
+        return as_topology(given, seed)
+    if category == "problem":
+        return as_problem(given, seed, n)
+    if category == "algorithm":
+        return as_algorithm(given)
     if hasattr(table, "seed"):
         given.setdefault("seed", seed)
-    if category == "topology":
-        return (named_directed if kind in DIRECTED else named)(kind, **given)
-    if category == "cluster":
-        return cluster_from({"kind": kind} | given, REGISTRIES[category])
-    if "inner" in given:
-        given["inner"] = _object(category, given["inner"], seed, n)
-    elif category == "problem":  # the workers are the inner problem's
-        given["n"] = n
-    if category == "algorithm":
-        for key in MORE[category]:
-            given.pop(key, None)
-        for key in set(OPTIMIZERS) & set(given):
-            check_choice(f"{key}.kind", given[key].get("kind", "sgd"), optimizers())
-            if given[key].get("learning_rate") is not None:
-                check_number(f"{key}.learning_rate", given[key]["learning_rate"])
-            given[key] = as_optimizer(given[key])
-        if "feedback" in given:
-            given["feedback"] = as_feedback(given["feedback"])
-    return build(**given)
+    return made(category, given, REGISTRIES[category], ())
+
+
+def _arguments(category: str, table: Any) -> dict[str, Any]:
+    """Return a checked table as a dictionary, without the keys that place an algorithm in its run."""
+    given = grammar.arguments(table)
+    if category in ("algorithm", "problem") and "inner" in given:
+        given["inner"] = _arguments(category, given["inner"])
+    return {
+        key: value for key, value in given.items() if category != "algorithm" or key not in MORE[category]
+    }
 
 
 def _plain(value: Any) -> Any:

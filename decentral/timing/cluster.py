@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from decentral import files
-from decentral.errors import InvalidInput, Needs, check_integer, check_number, function_of
+from decentral.errors import InvalidInput, Needs, as_tuples, check_integer, check_number, made
 from decentral.timing.compute import (
     COMPUTE,
     LONGEST_NS,
@@ -27,6 +27,12 @@ from decentral.timing.random_streams import Purpose, uniform_runs
 from decentral.topology import DirectedTopology, RealNetwork, Topology, load_network, neighbors
 
 NANOSECOND_S = 1e-9
+_PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
+    "compute": (COMPUTE, ComputeModel, None),
+    "links": (LINKS, LinkModel, "uniform"),
+    "faults": ({"uniform": Faults}, Faults, "uniform"),
+}
+"""The arguments of a cluster that may be tables, with their kinds, their type and their default kind."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,7 +40,8 @@ class Cluster:
     """The machines that a simulation runs on. By default: gradients of one second, instant messages, no faults.
 
     Args:
-        compute: seconds of a gradient on a worker of speed 1.
+        compute: The time of a gradient on a worker of speed 1. Like ``links`` and ``faults``, it is an object or a table as
+            in a spec, such as ``{"kind": "exponential", "mean_s": 0.5}``.
         links: what a message takes.
         faults: what goes wrong.
         speeds: relative speeds, cycled over the workers. By label: ``topology.in_order({"Oslo": 1.0, ...})``.
@@ -69,6 +76,8 @@ class Cluster:
     server_nic_bytes_per_s: float | None = None
 
     def __post_init__(self) -> None:
+        for name, (kinds, base, default) in _PARTS.items():
+            object.__setattr__(self, name, made(f"cluster.{name}", getattr(self, name), kinds, base, default))
         if not isinstance(self.speeds, tuple | list | np.ndarray) or not len(self.speeds):
             advice = "Topology.in_order makes one of speeds by label."
             raise InvalidInput("cluster.speeds", self.speeds, "a list of at least one speed", advice)
@@ -197,7 +206,7 @@ def links_of_network(network: RealNetwork | Topology | DirectedTopology) -> Link
     """Those that a named network, or the edges of a graph, say."""
     assert network.links is not None
     table = {
-        key: _tuples(value.tolist() if isinstance(value, np.ndarray) else value)
+        key: as_tuples(value.tolist() if isinstance(value, np.ndarray) else value)
         for key, value in network.links.items()
     }
     kind = table.pop("kind")
@@ -239,18 +248,6 @@ CLUSTERS: dict[str, Callable[..., Cluster]] = {"uniform": Cluster, "network": on
 """The kinds of ``cluster`` in a spec."""
 
 
-def _tuples(value: Any) -> Any:
-    return tuple(map(_tuples, value)) if isinstance(value, list | tuple) else value
-
-
-def _build(category: str, table: Any, kinds: Mapping[str, Callable], default: str | None) -> Any:
-    """What a table says: ``kind`` and the arguments of that kind."""
-    if not isinstance(table, Mapping):
-        raise InvalidInput(category, table, "a table with kind and its arguments")
-    arguments = {key: _tuples(value) for key, value in table.items() if key != "kind"}
-    return function_of(category, kinds, table.get("kind", default), arguments)(**arguments)
-
-
 def cluster_from(table: Mapping[str, Any], kinds: Mapping[str, Callable] = CLUSTERS) -> Cluster:
     """The cluster that a table of a spec says.
 
@@ -262,12 +259,4 @@ def cluster_from(table: Mapping[str, Any], kinds: Mapping[str, Callable] = CLUST
     Raises:
         InvalidInput: an unknown key or kind, with the nearest name; a missing or unacceptable argument.
     """
-    if not isinstance(table, Mapping):
-        raise InvalidInput("cluster", table, "a table")
-    rooms = {
-        "compute": (COMPUTE, None),
-        "links": (LINKS, "uniform"),
-        "faults": ({"uniform": Faults}, "uniform"),
-    }
-    built = {key: _build(f"cluster.{key}", table[key], *rooms[key]) for key in rooms.keys() & table.keys()}
-    return _build("cluster", dict(table) | built, kinds, "uniform")
+    return made("cluster", table, kinds, Cluster, "uniform")

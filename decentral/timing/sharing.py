@@ -26,15 +26,11 @@ from collections.abc import Sequence
 from functools import cached_property
 from heapq import heapify, heappop, heappush
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
-from numpy.typing import ArrayLike
 
 from decentral.timing.compute import LONGEST_NS
-
-if TYPE_CHECKING:
-    from decentral.timing.transport import LinkTable
 
 NO_RESOURCE = -1
 """The resource number of a link or NIC whose capacity is unlimited."""
@@ -439,43 +435,3 @@ class FairSharing:
                 rate, before = min(flow.limit, nic.level, other.level), flow.rate or 0.0
                 if rate != before:
                     self._run_at(flow, rate, flow.remaining - before * (now_ns - flow.since_ns))
-
-
-def finish_times_ns(
-    table: LinkTable, links: ArrayLike, start_ns: ArrayLike = 0, size_bytes: ArrayLike | None = None
-) -> np.ndarray:
-    """Return the time at which the last byte of each of a batch of messages is sent.
-
-    A message arrives ``table.latency_ns[links]`` later. Messages on the same link are transmitted in the order of their start
-    times, and in the order given if those are equal.
-
-    Args:
-        table: The links and their resources.
-        links: The row of each message's link, shape ``(messages,)``. Rows may repeat.
-        start_ns: When each message is handed to its link, either one integer or one for each message.
-        size_bytes: Size of the messages, either one number or one for each. The default is ``table.message_bytes[links]``.
-
-    Returns:
-        Nanoseconds, int64 of shape ``(messages,)``, at most ``LONGEST_NS``.
-    """
-    links = np.asarray(links, np.int64)
-    start_ns = np.broadcast_to(np.asarray(start_ns, np.int64), links.shape)
-    sizes = np.broadcast_to(table.message_bytes[links] if size_bytes is None else size_bytes, links.shape)
-    rows, flows, repeats = np.unique(links, return_inverse=True, return_counts=True)
-    resources, capacities = table.resources[rows], table.capacity_bytes_per_s
-    alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[flows] * sizes
-    finish_ns = start_ns + np.rint(np.minimum(alone_ns, LONGEST_NS - start_ns)).astype(np.int64)
-
-    sharing = FairSharing(resources, capacities)
-    interacting = np.flatnonzero((sharing.can_contend | (repeats > 1))[flows])
-    order = interacting[np.argsort(start_ns[interacting], kind="stable")]
-    waiting = deque(
-        zip(*(x.tolist() for x in (flows[order], sizes[order], order, start_ns[order])), strict=True)
-    )
-    while waiting or sharing.unfinished:
-        now_ns = min(sharing.next_finish_ns(), waiting[0][-1] if waiting else NEVER)
-        for message, _ in sharing.finish(now_ns):
-            finish_ns[message] = min(now_ns, LONGEST_NS)
-        while waiting and waiting[0][-1] == now_ns:
-            sharing.send(*waiting.popleft())
-    return np.minimum(finish_ns, LONGEST_NS)

@@ -6,16 +6,18 @@ The simulator and live runs both take the delay and the loss of each message fro
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.links import LinkModel
 from decentral.timing.random_streams import Purpose, four_uniforms
-from decentral.timing.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
+from decentral.timing.sharing import NEVER, NO_RESOURCE, FairSharing, uncontended_bytes_per_s
 from decentral.topology import DirectedTopology, Topology, neighbors
 
 _LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
@@ -238,3 +240,43 @@ class Transport:
             for link in links
         ]
         return sent, queued
+
+
+def finish_times_ns(
+    table: LinkTable, links: ArrayLike, start_ns: ArrayLike = 0, size_bytes: ArrayLike | None = None
+) -> np.ndarray:
+    """Return the time at which the last byte of each of a batch of messages is sent.
+
+    A message arrives ``table.latency_ns[links]`` later. Messages on the same link are transmitted in the order of their start
+    times, and in the order given if those are equal.
+
+    Args:
+        table: The links and their resources.
+        links: The row of each message's link, shape ``(messages,)``. Rows may repeat.
+        start_ns: When each message is handed to its link, either one integer or one for each message.
+        size_bytes: Size of the messages, either one number or one for each. The default is ``table.message_bytes[links]``.
+
+    Returns:
+        Nanoseconds, int64 of shape ``(messages,)``, at most ``LONGEST_NS``.
+    """
+    links = np.asarray(links, np.int64)
+    start_ns = np.broadcast_to(np.asarray(start_ns, np.int64), links.shape)
+    sizes = np.broadcast_to(table.message_bytes[links] if size_bytes is None else size_bytes, links.shape)
+    rows, flows, repeats = np.unique(links, return_inverse=True, return_counts=True)
+    resources, capacities = table.resources[rows], table.capacity_bytes_per_s
+    alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[flows] * sizes
+    finish_ns = start_ns + np.rint(np.minimum(alone_ns, LONGEST_NS - start_ns)).astype(np.int64)
+
+    sharing = FairSharing(resources, capacities)
+    interacting = np.flatnonzero((sharing.can_contend | (repeats > 1))[flows])
+    order = interacting[np.argsort(start_ns[interacting], kind="stable")]
+    waiting = deque(
+        zip(*(x.tolist() for x in (flows[order], sizes[order], order, start_ns[order])), strict=True)
+    )
+    while waiting or sharing.unfinished:
+        now_ns = min(sharing.next_finish_ns(), waiting[0][-1] if waiting else NEVER)
+        for message, _ in sharing.finish(now_ns):
+            finish_ns[message] = min(now_ns, LONGEST_NS)
+        while waiting and waiting[0][-1] == now_ns:
+            sharing.send(*waiting.popleft())
+    return np.minimum(finish_ns, LONGEST_NS)

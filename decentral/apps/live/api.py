@@ -49,6 +49,7 @@ from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.sharding import fetched
 from decentral.simulation.simulation import Simulation
+from decentral.simulation.tables import as_protocol
 from decentral.timing import Cluster
 from decentral.timing.faults import Partitions
 from decentral.timing.links import NodeLinks
@@ -117,7 +118,11 @@ def live(
         >>> bool(decentral.verify(result))
         True
     """
-    processes, protocol, kept = processes or Processes(), protocol or Rendezvous(), {}
+    processes, protocol, kept = (
+        processes or Processes(),
+        Rendezvous() if protocol is None else as_protocol(protocol),
+        {},
+    )
     processes.check_protocols(protocol)
     setup = user_setup(
         problem, topology, algorithm, protocol, cluster=cluster, stop=stop, record=record, seeds=seeds, name=name,

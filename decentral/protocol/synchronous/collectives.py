@@ -7,8 +7,8 @@ import numpy as np
 from decentral.errors import Needs, check_number
 from decentral.timing import Cluster, LinkModel, Links
 from decentral.timing.compute import LONGEST_NS
-from decentral.timing.sharing import NO_RESOURCE, finish_times_ns
-from decentral.timing.transport import LinkTable
+from decentral.timing.sharing import NO_RESOURCE
+from decentral.timing.transport import LinkTable, finish_times_ns
 
 COLLECTIVES = ("ring", "tree")
 _CACHED_RANKS = 2**18
@@ -47,7 +47,7 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     """Return the nanoseconds until the last of several equal messages, which all start at once, has arrived.
 
     The messages share links and NICs max-min fairly. A closed form gives the result in most cases, and
-    :func:`~decentral.timing.sharing.finish_times_ns` gives it in all others.
+    :func:`~decentral.timing.transport.finish_times_ns` gives it in all others.
 
     Args:
         table: Links whose messages all have the same size.

@@ -15,8 +15,8 @@ from decentral.protocol.synchronous.round_log import RoundLog
 from decentral.timing import Cluster, Purpose
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.random_streams import uniform_runs
-from decentral.timing.sharing import NO_RESOURCE, finish_times_ns
-from decentral.timing.transport import LinkTable
+from decentral.timing.sharing import NO_RESOURCE
+from decentral.timing.transport import LinkTable, finish_times_ns
 from decentral.topology import Schedule
 
 _MOST_COMPETING_PAIRS = 50_000

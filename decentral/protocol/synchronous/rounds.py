@@ -27,7 +27,7 @@ from decentral.errors import (
 from decentral.protocol.base import Environment, Requirements
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.synchronous.collectives import COLLECTIVES, MEAN_LINKS
-from decentral.protocol.synchronous.rounds_run import RoundsRun
+from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
 from decentral.timing import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
@@ -343,7 +343,10 @@ class Rounds(ClusterProtocol):
         """
         schedule = self.schedule(environment.topology, environment.requirements.mixing)
         pattern = self._pattern(environment.requirements, schedule)
-        return RoundsRun(self, pattern, schedule, environment, seed, horizon_s, events).pieces()
+        options = RoundOptions(
+            self.local_steps, self.round_s, self.participants, self.overlap, self.collective
+        )
+        return RoundsRun(options, pattern, schedule, environment, seed, horizon_s, events).pieces()
 
 
 def _check_weights(schedule: Schedule, requirements: Requirements, own: bool) -> None:

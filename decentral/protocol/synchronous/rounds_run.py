@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 import numpy as np
 
@@ -28,21 +28,28 @@ from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.timing import Purpose
 from decentral.topology import Schedule, neighbors
 
-if TYPE_CHECKING:
-    from decentral.protocol.synchronous.rounds import Rounds
+
+class RoundOptions(NamedTuple):
+    """The arguments of :class:`~decentral.Rounds` that determine the timing of a round."""
+
+    local_steps: int | None
+    round_s: float | None
+    participants: int | None
+    overlap: bool
+    collective: str
 
 
-def _ops(protocol: Rounds, environment: Environment, pattern: str) -> tuple[Op, ...]:
+def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple[Op, ...]:
     """Return the ops that can occur in a run. The last one is the synchronization."""
     requirements, faults = environment.requirements, environment.cluster_or_default.faults
     ops = []
-    if protocol.overlap:
+    if options.overlap:
         ops += [GRADIENT_START, GRADIENT_COMMIT, *([ABANDON] if faults.outage else [])]
     if faults.outage:
         ops += {"keep": [], "copy": [COPY], "reset": [RESET]}[
             "copy" if requirements.common_state else faults.on_return
         ]
-    if not protocol.overlap:
+    if not options.overlap:
         ops.append(GRADIENT)
     if pattern == "average":
         return (*ops, GATHER if requirements.gathered else AVERAGE)
@@ -53,7 +60,7 @@ class RoundsRun(SynchronousRun):
     """One run of :class:`~decentral.protocol.synchronous.rounds.Rounds`.
 
     Args:
-        protocol: The settings.
+        options: The settings.
         pattern: The communication pattern, a key of :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
         schedule: The mixing matrices, or None for random pairs.
         environment: Topology, cluster and the algorithm's requirements.
@@ -64,7 +71,7 @@ class RoundsRun(SynchronousRun):
 
     def __init__(
         self,
-        protocol: Rounds,
+        options: RoundOptions,
         pattern: str,
         schedule: Schedule | None,
         environment: Environment,
@@ -72,18 +79,18 @@ class RoundsRun(SynchronousRun):
         horizon_s: float,
         events: int,
     ) -> None:
-        ops = _ops(protocol, environment, pattern)
+        ops = _ops(options, environment, pattern)
         super().__init__(environment, seed, horizon_s, ops, events)
         n, requirements = self.n, environment.requirements
         self.requirements, self.overlap, self.pattern, self.sync_op = (
             requirements,
-            protocol.overlap,
+            options.overlap,
             pattern,
             ops[-1],
         )
-        self.local_steps = int(protocol.local_steps or requirements.local_steps)
-        self.round_ns = None if protocol.round_s is None else max(round(protocol.round_s * 1e9), 1)
-        self.participants = protocol.participants or n
+        self.local_steps = int(options.local_steps or requirements.local_steps)
+        self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)
+        self.participants = options.participants or n
         # Long rounds are simulated in slices of time that are expected to fill one piece each.
         self.slice_ns = 1 + int(min(1e9 * max(events, n) / self.compute_times.gradients_per_s, NEVER / 2))
         self.number = 0  # rounds that have been completed
@@ -94,7 +101,7 @@ class RoundsRun(SynchronousRun):
             self.first_neighbor, self.neighbors = neighbors(environment.topology)
 
         if pattern == "average":
-            kind = "gather" if requirements.gathered else protocol.collective
+            kind = "gather" if requirements.gathered else options.collective
             self.collective = Collective(self.cluster, n, kind, requirements.message_bytes, seed)
             self.optimizer_ns = round(requirements.optimizer_s * 1e9)
             self.mean_of_all = self.log.add_table(

@@ -1,0 +1,364 @@
+"""Callbacks that log metrics to a CSV file, to TensorBoard or to Weights & Biases while a run is in progress.
+
+Pass a logger as ``callback=`` to :func:`decentral.simulate` or :func:`decentral.run`, or its name in ``log=`` to
+:func:`decentral.run`. A logger writes nothing before its first record and flushes after every record.
+
+Example:
+    >>> import decentral
+    >>> from decentral.loggers import CSVLogger
+    >>> quadratic = decentral.problem.quadratic(n=4, d=2, dtype="float32")
+    >>> with CSVLogger("metrics.csv") as logger:
+    ...     result = decentral.simulate(quadratic, {"kind": "ring", "n": 4}, decentral.Gossip(), stop=5.0, callback=logger)
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import csv
+import importlib
+import io
+import os
+import time
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+
+from decentral import files
+from decentral.errors import InvalidInput, MissingExtra, check_choice
+from decentral.results.folder import LOGS, no_link
+from decentral.results.result import Evaluation
+
+__all__ = ["CSVLogger", "Logger", "TensorBoardLogger", "WandbLogger", "from_name"]
+
+_PACKAGES = {"tensorboard": "tensorboardX", "wandb": "wandb"}
+"""The package that a logger needs, by the logger's name, which is also the name of its extra."""
+_KEY_COLUMNS = ("run", "algorithm", "seed", "record")
+
+
+class Logger(abc.ABC):
+    """The base class of loggers. A logger is a callback, and a context manager that closes it."""
+
+    @abc.abstractmethod
+    def __call__(self, evaluation: Evaluation) -> None:
+        """Log the metrics of one record."""
+
+    def close(self) -> None:  # noqa: B027  A logger need not hold anything open.
+        """Release what the logger holds open. It is safe to call this more than once."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+class CSVLogger(Logger):
+    """A logger that appends one row per algorithm, seed and record to a CSV file.
+
+    The columns are ``run``, ``algorithm``, ``seed``, ``record`` and the keys of :attr:`Result.metrics
+    <decentral.Result.metrics>`, among them the simulated time ``time_s``. A metric that an algorithm does not record is empty.
+
+    The rows of an existing file are kept. Records that it already has, such as those that a resumed run repeats, are not
+    written twice. If an algorithm of the same name reports other values or other seeds, that is another run: its rows get the
+    next number in the column ``run``, which starts at 1, and a warning is issued. Only one logger at a time may use a file.
+
+    Args:
+        path: The file. Its folder is created if necessary.
+
+    Raises:
+        InvalidInput: The file exists, but was not written by this class.
+    """
+
+    def __init__(self, path: str | os.PathLike) -> None:
+        self.path = _as_path("path", path)
+        self._read()  # A foreign file is rejected before the run begins.
+        self._columns: list[str] = []
+        self._latest: dict[str, _LoggedRun] = {}
+        self._received: dict[str, list[Evaluation]] = {}
+
+    def __call__(self, evaluation: Evaluation) -> None:
+        """Append the rows of one record, unless the file has them."""
+        if not self._columns:
+            self._open()
+        name = evaluation.name
+        received = self._received.setdefault(name, [])
+        if received and evaluation.record <= received[-1].record:  # The algorithm has started again.
+            received.clear()
+        received.append(evaluation)
+        run, pending = self._latest.setdefault(name, _LoggedRun(1)), [evaluation]
+        if run.contradicts(evaluation):
+            # Two runs often agree at first, so the records that were taken for repetitions belong to the new one too.
+            run, pending = _LoggedRun(run.number + 1), received
+            self._latest[name] = run
+            warnings.warn(
+                f"{self.path} already holds another run of {name!r}. The new rows have run = {run.number}.",
+                stacklevel=2,
+            )
+        self._append([row for each in pending for row in run.add(each)])
+
+    def _read(self) -> tuple[list[str], list[dict[str, str]]]:
+        """Return the columns and the complete rows of the file. A process that was killed may have left half a line."""
+        if not self.path.exists():
+            return list(_KEY_COLUMNS), []
+        allowed, advice = "a new file, or one that CSVLogger wrote", "Choose another file."
+        text = files.read_text(self.path, "path", allowed, advice)
+        with files.blaming(self.path, "path", allowed, advice):
+            reader = csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1], newline=""))
+            columns, rows = list(reader.fieldnames or (() if text else _KEY_COLUMNS)), list(reader)
+            if tuple(columns[:4]) != _KEY_COLUMNS or not all(
+                row["run"].isdecimal() and None not in row for row in rows
+            ):
+                raise InvalidInput("path", str(self.path), allowed, advice)
+        return columns, rows
+
+    def _open(self) -> None:
+        columns, rows = self._read()
+        self._latest = {}
+        for row in rows:
+            name, number = row["algorithm"], int(row["run"])
+            if name not in self._latest or self._latest[name].number != number:
+                self._latest[name] = _LoggedRun(number)
+            self._latest[name].remember(row)
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        self._rewrite(columns, rows)
+
+    def _append(self, rows: Sequence[Mapping[str, str]]) -> None:
+        columns = list(dict.fromkeys([*self._columns, *(key for row in rows for key in row)]))
+        if columns != self._columns:
+            self._rewrite(columns, [*self._read()[1], *rows])
+        elif rows:
+            with open(self.path, "ab") as file:
+                file.write(_csv_lines(columns, rows))
+
+    def _rewrite(self, columns: list[str], rows: Sequence[Mapping[str, str]]) -> None:
+        with files.replacing(self.path) as file:
+            file.write(_csv_lines(columns, [dict(zip(columns, columns, strict=True)), *rows]))
+        self._columns = columns
+
+
+class _LoggedRun:
+    """The rows that a CSV file has of one run of one algorithm, as hashes of their metrics by seed and record."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self._hashes: dict[tuple[str, str], int] = {}
+        self._seeds: set[str] = set()
+
+    def remember(self, row: Mapping[str, str]) -> None:
+        self._hashes[row["seed"], row["record"]] = _metrics_hash(row)
+        self._seeds.add(row["seed"])
+
+    def contradicts(self, evaluation: Evaluation) -> bool:
+        if self._seeds and self._seeds != set(map(str, evaluation.seeds)):
+            return True
+        hashes = (((row["seed"], row["record"]), _metrics_hash(row)) for row in self._rows(evaluation))
+        return any(self._hashes.get(key, value) != value for key, value in hashes)
+
+    def add(self, evaluation: Evaluation) -> list[dict[str, str]]:
+        """Remember the rows of a record, and return those that are new."""
+        rows = [row for row in self._rows(evaluation) if (row["seed"], row["record"]) not in self._hashes]
+        for row in rows:
+            self.remember(row)
+        return rows
+
+    def _rows(self, evaluation: Evaluation) -> Iterator[dict[str, str]]:
+        for index, seed in enumerate(evaluation.seeds):
+            keys = map(str, (self.number, evaluation.name, seed, evaluation.record))
+            metrics = {key: repr(float(values[index])) for key, values in evaluation.metrics.items()}
+            yield dict(zip(_KEY_COLUMNS, keys, strict=True)) | metrics
+
+
+def _metrics_hash(row: Mapping[str, str]) -> int:
+    return hash(frozenset((key, value) for key, value in row.items() if value and key not in _KEY_COLUMNS))
+
+
+def _csv_lines(columns: Sequence[str], rows: Iterable[Mapping[str, str]]) -> bytes:
+    text = io.StringIO()
+    csv.DictWriter(text, columns, lineterminator="\n").writerows(rows)
+    return text.getvalue().encode()
+
+
+class TensorBoardLogger(Logger):
+    """A logger that writes TensorBoard event files, with one subdirectory per algorithm. It needs the extra ``tensorboard``.
+
+    The tag ``loss`` is the mean over the seeds. With several seeds, ``loss/seed_3`` is the value of one, and likewise for the
+    other metrics. The step is the number of the record. The wall time of each point is its *simulated* time, so TensorBoard's
+    horizontal axis "Relative" shows simulated time.
+
+    If an algorithm is resumed or restarted, a new event file begins. It tells TensorBoard to hide the earlier points from its
+    first record on, so use one directory for each run that you want to see.
+
+    Args:
+        directory: The directory to pass to ``tensorboard --logdir``.
+
+    Raises:
+        MissingExtra: tensorboardX is not installed.
+    """
+
+    def __init__(self, directory: str | os.PathLike) -> None:
+        _import("tensorboard")
+        self.directory = _as_path("directory", directory)
+        self._writers: dict[str, Any] = {}
+        self._last_record: dict[str, int] = {}
+
+    def __call__(self, evaluation: Evaluation) -> None:
+        """Write the scalars of one record."""
+        # SummaryWriter hands events to a thread, and its flush does not wait for them. RecordWriter is synchronous.
+        from tensorboardX.proto.event_pb2 import Event, SessionLog
+        from tensorboardX.proto.summary_pb2 import Summary
+        from tensorboardX.record_writer import RecordWriter
+
+        name, step, times_s, events = evaluation.name, evaluation.record, _series(evaluation, "time_s"), []
+        if name in self._writers and step <= self._last_record[name]:
+            self._writers.pop(name).close()
+        if name not in self._writers:
+            folder = no_link(self.directory / name)
+            folder.mkdir(parents=True, exist_ok=True)
+            # TensorBoard reads the files of a directory in alphabetical order.
+            seconds, nanoseconds = divmod(time.time_ns(), 10**9)
+            file = folder.absolute() / f"events.out.tfevents.{seconds}.{nanoseconds:09d}.{os.getpid()}"
+            self._writers[name] = RecordWriter(str(file))
+            events += [
+                Event(wall_time=times_s[""], file_version="brain.Event:2"),
+                Event(wall_time=times_s[""], step=step, session_log=SessionLog(status=SessionLog.START)),
+            ]
+        metrics = {key: _series(evaluation, key) for key in evaluation.metrics}
+        for suffix, time_s in times_s.items():
+            values = [
+                Summary.Value(tag=key + suffix, simple_value=series[suffix])
+                for key, series in metrics.items()
+            ]
+            events.append(Event(wall_time=time_s, step=step, summary=Summary(value=values)))
+        for event in events:
+            self._writers[name].write(event.SerializeToString())
+        self._writers[name].flush()
+        self._last_record[name] = step
+
+    def close(self) -> None:
+        """Close the event files."""
+        while self._writers:
+            self._writers.popitem()[1].close()
+
+
+class WandbLogger(Logger):
+    """A logger that sends metrics to a run of Weights & Biases. It needs the extra ``wandb``.
+
+    The key ``gossip/loss`` is the mean over the seeds of the algorithm ``gossip``. With several seeds, ``gossip/loss/seed_3``
+    is the value of one. The horizontal axis of all keys is ``time_s``, the mean simulated time of the record. Weights & Biases
+    cannot remove points, so a record that a resumed run repeats is logged again, at the same time and with the same values.
+
+    Args:
+        run: A run that ``wandb.init`` returned, which the logger leaves open. By default the logger starts its own run at the
+            first record, and finishes it in :meth:`close`.
+        **init_arguments: Arguments of ``wandb.init`` for the logger's own run, such as ``project`` or ``mode="offline"``.
+
+    Raises:
+        MissingExtra: wandb is not installed.
+        InvalidInput: ``run`` is not a run, or it is given together with ``init_arguments``.
+    """
+
+    def __init__(self, run: Any = None, **init_arguments: Any) -> None:
+        self._wandb = _import("wandb")
+        if run is not None and (init_arguments or not hasattr(run, "define_metric")):
+            raise InvalidInput("run", run, "either a run of wandb.init, or keyword arguments for wandb.init")
+        self.run, self._owns_run, self._init_arguments = run, run is None, init_arguments
+        self._defined: set[str] = set()
+
+    def __call__(self, evaluation: Evaluation) -> None:
+        """Log one record."""
+        if self.run is None:
+            # Without "create_new", wandb would return or finish a run that the user has open.
+            self.run, self._defined = (
+                self._wandb.init(**{"reinit": "create_new"} | self._init_arguments),
+                set(),
+            )
+        values = {
+            f"{evaluation.name}/{key}{suffix}": value
+            for key in evaluation.metrics
+            for suffix, value in _series(evaluation, key).items()
+        }
+        for key in sorted(values.keys() - self._defined):
+            self.run.define_metric(key, step_metric="time_s")
+            self._defined.add(key)
+        self.run.log(values | {"time_s": values[f"{evaluation.name}/time_s"]})
+
+    def close(self) -> None:
+        """Finish the run if the logger has started it."""
+        self._finish(exit_code=0)
+
+    def __exit__(self, *error: object) -> None:
+        self._finish(exit_code=int(error[0] is not None))
+
+    def _finish(self, exit_code: int) -> None:
+        if self._owns_run and self.run is not None:
+            run, self.run = self.run, None
+            run.finish(exit_code=exit_code)
+
+
+def from_name(name: str, folder: str | os.PathLike) -> Logger:
+    """Return the logger that ``decentral.run(..., log=[name])`` uses for a run folder.
+
+    Args:
+        name: ``"csv"`` writes ``folder/metrics.csv``, and ``"tensorboard"`` writes to ``folder/tensorboard/``. ``"wandb"`` keeps
+            its local files in ``folder/wandb/`` and continues the run that it finds there. It is configured by wandb's
+            environment variables, such as ``WANDB_PROJECT`` and ``WANDB_MODE``.
+        folder: The run folder.
+
+    Raises:
+        InvalidInput: The name is unknown, or something else is in the place of the log.
+        MissingExtra: The logger's package is not installed.
+    """
+    folder = _as_path("folder", folder)
+    path = no_link(folder / LOGS[check_choice("log", name, LOGS)])
+    if name == "csv":
+        return CSVLogger(path)
+    if name == "tensorboard":
+        return TensorBoardLogger(path)
+    earlier = sorted(path.glob("*run-*/run-*.wandb"))
+    continued = {"id": earlier[-1].stem.removeprefix("run-"), "resume": "allow"} if earlier else {}
+    return WandbLogger(dir=str(folder), name=folder.resolve().name, **continued)
+
+
+def check_names(log: str | Sequence[str]) -> list[str]:
+    """Return the distinct names in the argument ``log`` of a run, after checking that their packages can be imported."""
+    names = log if isinstance(log, list | tuple) else [] if log is None else [log]
+    names = list(dict.fromkeys(check_choice("log", name, LOGS) for name in names))
+    for name in _PACKAGES.keys() & names:
+        _import(name)
+    return names
+
+
+@contextlib.contextmanager
+def opened(names: Sequence[str], folder: Path) -> Iterator[list[Logger]]:
+    """Yield the loggers of a run folder, and close them afterwards."""
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(from_name(name, folder)) for name in names]
+
+
+def _series(evaluation: Evaluation, key: str) -> dict[str, float]:
+    """Return the mean of a metric and, if there are several seeds, the value of each, by the suffix of their keys."""
+    values = evaluation.metrics[key]
+    with np.errstate(all="ignore"):  # The values of a diverging run may be infinite.
+        mean = {"": float(np.mean(values))}
+    if len(values) == 1:
+        return mean
+    return mean | {
+        f"/seed_{seed}": float(value) for seed, value in zip(evaluation.seeds, values, strict=True)
+    }
+
+
+def _as_path(name: str, value: Any) -> Path:
+    if not isinstance(value, str | os.PathLike):
+        raise InvalidInput(name, value, "a path")
+    return Path(value)
+
+
+def _import(name: str) -> Any:
+    try:
+        return importlib.import_module(_PACKAGES[name])
+    except ImportError as error:
+        raise MissingExtra(f"Logging to {name}", _PACKAGES[name], name) from error

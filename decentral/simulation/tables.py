@@ -1,0 +1,112 @@
+"""Conversion of the tables of a spec into objects, for specs and for the arguments of ``simulate`` alike.
+
+Every function returns an object of the right type as it is, and raises :class:`~decentral.InvalidInput` for a value that is
+neither such an object nor a valid table.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import ChainMap
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from decentral.errors import InvalidInput, check_choice, function_of, made, split_table
+from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
+from decentral.problem import PROBLEMS, Problem
+from decentral.protocol import PROTOCOLS, Protocol
+from decentral.simulation.record import Record
+from decentral.timing.cluster import CLUSTERS, Cluster, cluster_from
+from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named, named_directed
+
+Table = Mapping[str, Any]
+ALL_TOPOLOGIES = ChainMap(TOPOLOGIES, DIRECTED)
+ALL_PROBLEMS = ChainMap(PROBLEMS, OPTICAL_PROBLEMS)
+RECORDS = {"uniform": Record}
+
+
+def all_clusters() -> ChainMap[str, Callable[..., Cluster]]:
+    """Return all kinds of clusters. This imports the cost model's configuration, and with it pydantic."""
+    from decentral.cost.cluster_config import cost_model_cluster
+
+    return ChainMap(CLUSTERS, {"cost_model": cost_model_cluster})
+
+
+def as_cluster(value: Any) -> Cluster | None:
+    """Return a cluster, or None for None."""
+    if value is None or isinstance(value, Cluster):
+        return value
+    kind, _ = split_table("cluster", value, CLUSTERS, "uniform")
+    return cluster_from(value, CLUSTERS if isinstance(kind, str) and kind in CLUSTERS else all_clusters())
+
+
+def as_protocol(value: Any) -> Protocol:
+    """Return a protocol. The default, also for None, is ``Poisson``."""
+    # Protocols are defined by their methods and need not have a common base class.
+    if hasattr(value, "environment") and not isinstance(value, type):
+        return value
+    return made("protocol", {} if value is None else value, PROTOCOLS, (), "poisson")
+
+
+def as_record(value: Any) -> Record:
+    """Return the recording options, or their defaults for None."""
+    return made("record", {} if value is None else value, RECORDS, Record, "uniform")
+
+
+def as_topology(value: Any, seed: int) -> Topology | DirectedTopology:
+    """Return a topology. A random graph whose table has no seed is drawn with ``seed``."""
+    if isinstance(value, Topology | DirectedTopology):
+        return value
+    if not isinstance(value, Mapping):
+        advice = "Topology.from_graph(graph) makes one of a networkx graph."
+        raise InvalidInput("topology", value, "a decentral.Topology, or a table with kind and n", advice)
+    kind, arguments = split_table("topology", value, ALL_TOPOLOGIES)
+    check_choice("topology.kind", kind, ALL_TOPOLOGIES)
+    if "n" not in arguments:
+        raise InvalidInput("topology.n", "nothing", "the number of workers")
+    return (named_directed if kind in DIRECTED else named)(
+        kind, **_seeded(ALL_TOPOLOGIES[kind], arguments, seed)
+    )
+
+
+def as_problem(value: Any, seed: int, n: int, name: str = "problem") -> Problem:
+    """Return a problem. A table that has no seed or no number of workers gets ``seed`` or ``n``."""
+    if isinstance(value, Problem):
+        return value
+    kind, arguments = split_table(name, value, ALL_PROBLEMS)
+    check_choice(f"{name}.kind", kind, ALL_PROBLEMS)
+    if "inner" in arguments:  # The workers are those of the inner problem.
+        arguments["inner"] = as_problem(arguments["inner"], seed, n, f"{name}.inner")
+    else:
+        arguments.setdefault("n", n)
+    arguments = _seeded(ALL_PROBLEMS[kind], arguments, seed)
+    return function_of(name, ALL_PROBLEMS, kind, arguments)(**arguments)
+
+
+def per_seed(
+    convert: Callable[[Any, int], Any],
+    values: Sequence[Any],
+    seeds: Sequence[int],
+    kinds: Mapping[str, Callable],
+) -> tuple[Any, ...]:
+    """Convert each seed's topology or problem. Seeds share one object if their table does not depend on the seed."""
+    built: dict[tuple[int, int | None], Any] = {}
+    keys = [
+        (id(value), seed if _takes_seed(value, kinds) else None)
+        for value, seed in zip(values, seeds, strict=True)
+    ]
+    for key, value, seed in zip(keys, values, seeds, strict=True):
+        if key not in built:
+            built[key] = convert(value, seed)
+    return tuple(built[key] for key in keys)
+
+
+def _takes_seed(table: Any, kinds: Mapping[str, Callable]) -> bool:
+    """Return whether a table, or the name of a kind, leaves an argument ``seed`` to the run."""
+    table = {"kind": table} if isinstance(table, str) else table
+    build = kinds.get(str(table.get("kind"))) if isinstance(table, Mapping) else None
+    return build is not None and "seed" in inspect.signature(build).parameters and "seed" not in table
+
+
+def _seeded(build: Callable, arguments: dict[str, Any], seed: int) -> dict[str, Any]:
+    return {"seed": seed} | arguments if "seed" in inspect.signature(build).parameters else arguments

@@ -1,0 +1,120 @@
+"""Constructors and ``simulate`` accept the tables of a spec."""
+
+import dataclasses
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+import decentral
+from decentral import Cluster, Gossip, InvalidInput, problem, topology
+from decentral.algorithm import ALGORITHMS, DiLoCo, Faulty, Monitored
+from decentral.config.overrides import algorithm_tables, packaged, read_tables
+from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
+from decentral.spec.spec import load_spec
+from decentral.timing.compute import Exponential
+
+EXPERIMENTS = [name for name in packaged("experiments") if "pes" not in read_tables(name)]
+TABLES = {
+    "problem": {"kind": "quadratic", "d": 2, "dtype": "float32"},
+    "topology": {"kind": "erdos_renyi", "n": 5, "p": 0.8},
+    "algorithm": {"kind": "gossip", "optimizer": {"learning_rate": 0.1}},
+    "protocol": {"kind": "rendezvous"},
+    "cluster": {"compute": {"kind": "exponential"}, "links": {"latency_s": 0.1}, "speeds": [1.0, 2.0]},
+    "stop": {"kind": "gradients", "gradients": 30},
+    "record": {"count": 3},
+    "devices": {"count": 1},
+}
+
+
+def construct(category, table):
+    """Call the constructor of a table's kind with the other keys exactly as TOML gives them."""
+    arguments = dict(table)
+    return REGISTRIES[category][arguments.pop("kind", DEFAULT_KINDS.get(category))](**arguments)
+
+
+@pytest.mark.parametrize("name", EXPERIMENTS)
+def test_constructors_build_what_the_spec_builds(name):
+    tables, spec = read_tables(name), load_spec(name)
+    for own_name, table in zip(spec.algorithm_names(), algorithm_tables(tables), strict=True):
+        arguments = {
+            key: value for key, value in table.items() if key not in ("name", "constants", "protocol")
+        }
+        assert construct("algorithm", arguments) == spec.algorithms()[own_name]
+        protocol = table.get("protocol", tables.get("protocol", {}))
+        protocol = {"kind": protocol} if isinstance(protocol, str) else protocol
+        assert construct("protocol", protocol) == spec.protocols()[own_name]
+    for category in {"cluster", "stop", "record", "devices"} & tables.keys():
+        assert construct(category, tables[category]) == getattr(spec, f"{category}_object")()
+
+
+def test_nested_tables_become_objects():
+    links = {"kind": "table", "latency_s": [[0.0, 1.0], [1.0, 0.0]]}
+    cluster = Cluster(compute={"kind": "exponential", "mean_s": 2.0}, links=links, faults={"loss": 0.1})
+    same = Cluster(
+        Exponential(2.0), decentral.timing.TableLinks(((0.0, 1.0), (1.0, 0.0))), decentral.Faults(loss=0.1)
+    )
+    assert {cluster} == {same}
+    wrapped = Faulty(inner={"kind": "monitored", "inner": "gossip"})
+    assert wrapped == Faulty(inner=Monitored(inner=Gossip()))
+    assert problem.drifting({"kind": "logistic", "n": 3, "d": 2}).n_workers == 3
+
+
+def test_simulate_with_tables_equals_the_run_of_the_spec(tmp_path):
+    result = decentral.simulate(**TABLES, seeds=2)
+    (expected,) = decentral.run({"name": "a", "seeds": 2, **TABLES}, out=tmp_path, plot=False)
+    np.testing.assert_array_equal(result.metrics["time_s"], expected.metrics["time_s"])
+    np.testing.assert_array_equal(result.metrics["loss"], expected.metrics["loss"])
+
+
+@pytest.mark.parametrize("argument", TABLES)
+@pytest.mark.parametrize(
+    "value", [[0.5], object(), Cluster, "unknown", {"kind": "unknown"}, {"kind": []}, {"unknown": 1}]
+)
+def test_simulate_rejects_what_is_neither_object_nor_table(argument, value):
+    objects = {
+        "problem": problem.quadratic(n=4, d=2),
+        "topology": topology.named("ring", n=4),
+        "algorithm": Gossip(),
+    }
+    with pytest.raises(InvalidInput) as caught:
+        decentral.simulate(**{**objects, "stop": 1.0, argument: value})
+    assert caught.value.name.split(".")[0] == argument
+
+
+@pytest.mark.parametrize(
+    ("build", "name"),
+    [
+        (lambda: Cluster(compute=1.0), "cluster.compute"),
+        (lambda: Cluster(compute=Exponential), "cluster.compute"),
+        (lambda: Cluster(compute={"kind": "constant", "mean": 1.0}), "cluster.compute.mean"),
+        (lambda: Cluster(links=None), "cluster.links"),
+        (lambda: Cluster(faults=decentral.Links()), "cluster.faults"),
+        (lambda: Gossip({"kind": 3}), "optimizer.kind"),
+        (lambda: Gossip({"learning_rate": [0.1]}), "optimizer.learning_rate"),
+        (lambda: Gossip(feedback={"kind": "unknown"}), "feedback.kind"),
+        (lambda: DiLoCo(outer_optimizer={"kind": "unknown"}), "outer_optimizer.kind"),
+        (lambda: Faulty(inner={"kind": "gossip", "unknown": 1}), "algorithm.inner.unknown"),
+        (lambda: problem.drifting({"kind": "logistic"}), "problem.inner.n"),
+    ],
+)
+def test_errors_name_the_key(build, name):
+    with pytest.raises(InvalidInput) as caught:
+        build()
+    assert caught.value.name == name
+
+
+@pytest.mark.parametrize("kind", ALGORITHMS)
+def test_every_algorithm_reads_its_optimizer_and_feedback(kind):
+    names = {field.name for field in dataclasses.fields(ALGORITHMS[kind])}
+    for name in names & {"optimizer", "outer_optimizer", "feedback", "compressor", "inner"}:
+        with pytest.raises(InvalidInput) as caught:
+            ALGORITHMS[kind](**{name: {"kind": "unknown"}})
+        assert caught.value.name.endswith(f"{name}.kind")
+
+
+@pytest.mark.slow
+def test_simulate_reads_tables_without_pydantic():
+    program = f"import sys; sys.modules['pydantic'] = None; import decentral; decentral.simulate(**{TABLES})"
+    subprocess.run([sys.executable, "-c", program], check=True)
