@@ -156,6 +156,7 @@ def test_wandb_continues_its_run_and_leaves_the_users_open(tmp_path, monkeypatch
         wandb.teardown()
 
 
+@pytest.mark.slow
 def test_logs_follow_a_run_that_is_interrupted_extended_and_overwritten(tmp_path):
     def interrupt(evaluation):
         if evaluation.record == 1:

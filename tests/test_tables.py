@@ -4,6 +4,7 @@ import dataclasses
 import subprocess
 import sys
 
+import jax
 import numpy as np
 import pytest
 
@@ -18,7 +19,7 @@ from decentral.timing.compute import Exponential
 EXPERIMENTS = [name for name in packaged("experiments") if "pes" not in read_tables(name)]
 TABLES = {
     "problem": {"kind": "quadratic", "d": 2, "dtype": "float32"},
-    "topology": {"kind": "erdos_renyi", "n": 5, "p": 0.8},
+    "topology": {"kind": "erdos_renyi", "n": 5, "probability": 0.8},
     "algorithm": {"kind": "gossip", "optimizer": {"learning_rate": 0.1}},
     "protocol": {"kind": "rendezvous"},
     "cluster": {"compute": {"kind": "exponential"}, "links": {"latency_s": 0.1}, "speeds": [1.0, 2.0]},
@@ -58,9 +59,16 @@ def test_nested_tables_become_objects():
     assert {cluster} == {same}
     wrapped = Faulty(inner={"kind": "monitored", "inner": "gossip"})
     assert wrapped == Faulty(inner=Monitored(inner=Gossip()))
-    assert problem.drifting({"kind": "logistic", "n": 3, "d": 2}).n_workers == 3
 
 
+@pytest.mark.slow
+def test_the_inner_problem_may_be_a_table():
+    given = problem.drifting({"kind": "logistic", "n": 3, "d": 2, "seed": 1})
+    expected = problem.drifting(problem.logistic(n=3, d=2, seed=1))
+    np.testing.assert_equal(jax.tree.map(np.asarray, given.shards), jax.tree.map(np.asarray, expected.shards))
+
+
+@pytest.mark.slow
 def test_simulate_with_tables_equals_the_run_of_the_spec(tmp_path):
     result = decentral.simulate(**TABLES, seeds=2)
     (expected,) = decentral.run({"name": "a", "seeds": 2, **TABLES}, out=tmp_path, plot=False)

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm.base import STEP_SIZES, Algorithm, fill, known, leafwise, nearer, pytree, static
-from decentral.errors import InvalidInput, check_choice, check_integer, check_number
+from decentral.errors import InvalidInput, as_tuples, check_choice, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
 
 Own = TypeVar("Own", bound="Accelerated")
@@ -281,6 +281,7 @@ class ADOM(Accelerated):
     chi: float | None = None
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.mixings is not None:
             check_integer("algorithm.mixings", self.mixings)
 
@@ -464,6 +465,7 @@ class DADAO(Accelerated):
     step_sizes: str = static(default="cluster", kw_only=True)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
         if self.time_unit is not None:
             check_number("algorithm.time_unit", self.time_unit, 0, math.inf, above=True)
@@ -671,14 +673,22 @@ class Continuized(Accelerated):
     gamma_tilde: float | None = None
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         for name in ("eta", "gamma", "gamma_tilde"):
             value = getattr(self, name)
-            if value is not None and np.ndim(value) not in (0, 2):
+            try:
+                is_numeric = value is None or (
+                    np.asarray(value).dtype.kind in "iuf" and np.ndim(value) in (0, 2)
+                )
+            except ValueError:  # The rows have different lengths.
+                is_numeric = False
+            if not is_numeric:
                 raise InvalidInput(
                     name, value, "a number, or numbers (n, n)" if name == "gamma" else "a number"
                 )
             if value is not None and not (np.isfinite(value).all() and np.min(value) >= 0):
                 raise InvalidInput(name, value, "finite and >= 0")
+            object.__setattr__(self, name, as_tuples(value))
 
     @property
     def oracle(self) -> str:

@@ -150,6 +150,7 @@ class DPU(Overlapping):
     first_twice: bool = static(default=False)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_flag("algorithm.released", self.released)
         check_flag("algorithm.first_twice", self.first_twice)
 

@@ -62,6 +62,7 @@ class PseudoGradients(WithOptimizer):
     local_steps: int = static(default=50, kw_only=True)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
         check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
         check_integer("algorithm.local_steps", self.local_steps)

@@ -53,6 +53,7 @@ class Averaging(WithOptimizer):
     accumulators: str = static(default="local", kw_only=True)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_choice("algorithm.rescale", self.rescale, RESCALES)
         check_choice("algorithm.accumulators", self.accumulators, ACCUMULATORS)
 

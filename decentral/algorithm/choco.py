@@ -57,6 +57,7 @@ class CHOCO(WithOptimizer):
     gamma: float | None = None
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         object.__setattr__(self, "compressor", as_compressor(self.compressor))
 
     def requirements(self, environment: Environment) -> Requirements:

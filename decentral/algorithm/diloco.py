@@ -270,6 +270,7 @@ class StreamingDiLoCo(WithOptimizer):
     compressor: Any = static(default=None)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
         check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
         check_number("algorithm.keep", self.keep, 0.0, 1.0, below=True)

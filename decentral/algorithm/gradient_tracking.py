@@ -26,8 +26,9 @@ class Corrected(Algorithm):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.learning_rate is not None and not 0 <= self.learning_rate < float("inf"):
-            raise InvalidInput("learning_rate", self.learning_rate, "a finite number >= 0")
+        rate = self.learning_rate
+        if rate is not None and (isinstance(rate, str | list | tuple | dict) or not 0 <= rate < float("inf")):
+            raise InvalidInput("learning_rate", rate, "a finite number >= 0")
 
     def resolve(self, problem: Any, environment: Environment | None) -> Any:
         """The same, if it has a step.

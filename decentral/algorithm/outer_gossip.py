@@ -130,6 +130,7 @@ class GASLoC(WithOptimizer):
     local_steps: int = static(default=8)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
         if self.gossip_step is not None:
             check_number("algorithm.gossip_step", self.gossip_step)

@@ -42,6 +42,7 @@ class StageAlgorithm(WithOptimizer):
     accumulate: int = static(default=1)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_integer("algorithm.accumulate", self.accumulate)
 
     @property

@@ -50,6 +50,7 @@ class Wrapper(Algorithm):
     inner: Any = dataclasses.field(default_factory=ADPSGD)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         inner = as_algorithm(self.inner, "algorithm.inner")
         object.__setattr__(self, "inner", inner)
         alone = self.watches_messages and type(inner).message is Algorithm.message

@@ -109,6 +109,8 @@ def cost_model_cluster(
 
 def _layout(table: dict, devices: int, batch: int) -> Layout:
     """``dp`` is by default what the other degrees leave."""
+    if not isinstance(table, dict):
+        raise InvalidInput("cluster.parallelism", table, "a table")
     layout = layout_from(table | {"global_batch": batch, "workers": 1})
     return (
         layout

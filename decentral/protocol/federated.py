@@ -298,7 +298,7 @@ class Federated(NodeProtocol):
 
     def __post_init__(self) -> None:
         for name in ("local_steps", "regions", "region_steps", "quorum"):
-            if getattr(self, name) is not None:
+            if getattr(self, name) is not None or name in ("regions", "quorum"):
                 check_integer(f"protocol.{name}", getattr(self, name), 1)
         check_choice("protocol.steps", self.steps, STEPS)
         if not isinstance(self.overlap, bool):

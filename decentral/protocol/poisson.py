@@ -94,10 +94,10 @@ class Poisson(NodeProtocol):
         if self.switch_s is not None:
             _check_rate("protocol.switch_s", self.switch_s, zero=False)
         if self.schedule is not None and (
-            self.schedule not in SCHEDULES or self.schedule in ("list", "push_sum")
+            self.schedule not in tuple(SCHEDULES) or self.schedule in ("list", "push_sum")
         ):
             raise InvalidInput(
-                "protocol.schedule", self.schedule, "a schedule", suggest(self.schedule, SCHEDULES)
+                "protocol.schedule", self.schedule, "a schedule", suggest(str(self.schedule), SCHEDULES)
             )
         takes = ("switch_s", *inspect.signature(SCHEDULES[self.schedule]).parameters) if self.schedule else ()
         for name in ("switch_s", "rounds", "radius"):

@@ -340,7 +340,7 @@ class Rendezvous(NodeProtocol):
             check_number(name, self.exchanges_per_gradient, 0, math.inf, above=True)
         for name, allowed in (("count", COUNTS), ("messages", MESSAGES), ("pairing", PAIRINGS)):
             value = getattr(self, name)
-            if value not in allowed:
+            if not isinstance(value, str) or value not in allowed:
                 raise InvalidInput(f"protocol.{name}", value, "a known kind", suggest(str(value), allowed))
         check_flag("protocol.wait", self.wait)
 

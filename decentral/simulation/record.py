@@ -10,7 +10,7 @@ import numpy as np
 from decentral.engine.metrics import require_direction, require_recorded
 from decentral.engine.stream import Marks, Stream
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, check_choice, check_integer, suggest
+from decentral.errors import InvalidInput, as_tuples, check_choice, check_integer, suggest
 from decentral.timing.compute import MOST_EVENTS
 
 SPACINGS = ("linear", "log")
@@ -78,7 +78,11 @@ class Record:
             values = getattr(self, name)
             if values is None:
                 continue
-            values = np.asarray(values, float)
+            object.__setattr__(self, name, as_tuples(values))
+            try:
+                values = np.asarray(values, float)
+            except (TypeError, ValueError):
+                raise InvalidInput(f"record.{name}", values, "a list of numbers") from None
             if (
                 values.ndim != 1
                 or not values.size

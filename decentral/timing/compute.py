@@ -8,6 +8,7 @@ a worker's speed divides them, are in seconds.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from functools import cached_property
@@ -17,7 +18,7 @@ import numpy as np
 from scipy.special import gammaincinv, ndtri
 
 from decentral import files
-from decentral.errors import InvalidInput, check_number
+from decentral.errors import InvalidInput, as_tuples, check_number
 from decentral.hardware import device
 from decentral.timing.random_streams import LONGEST_S, Purpose, uniform_runs
 
@@ -310,6 +311,9 @@ class RecordedTimes(ComputeModel):
     def __post_init__(self) -> None:
         if (self.path is None) == (self.values is None):
             raise InvalidInput("cluster.compute.path", self.path, "a file, or values: one of the two")
+        if not isinstance(self.path, str | os.PathLike | None):
+            raise InvalidInput("cluster.compute.path", self.path, "the path of a file")
+        object.__setattr__(self, "values", as_tuples(self.values))
         _ = self.log
 
     @cached_property

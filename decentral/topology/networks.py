@@ -137,6 +137,8 @@ def network_tables(name: str | os.PathLike | Mapping[str, Any]) -> Mapping[str, 
     """The tables of a network, not checked yet; arguments and errors as of :func:`load_network`."""
     if isinstance(name, Mapping):
         return name
+    if not isinstance(name, str | os.PathLike):
+        raise InvalidInput("network", name, "a name, a path or a table")
     if str(name).startswith("topohub:"):
         return _topohub(str(name).removeprefix("topohub:"))
     known = network_names()
