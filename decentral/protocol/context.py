@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from numbers import Real
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -87,8 +87,8 @@ class Handlers(Protocol):
 class ProtocolRules(Protocol):
     """What a run asks of its protocol. :class:`~decentral.NodeProtocol` implements and documents these methods."""
 
-    @property
-    def pattern(self) -> str: ...  # noqa: D102
+    pattern: ClassVar[str]
+
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Handlers]]: ...  # noqa: D102
     def server_places(self, environment: Environment) -> Sequence[int]: ...  # noqa: D102
     def links(self, environment: Environment, seed: int) -> LinkTable: ...  # noqa: D102

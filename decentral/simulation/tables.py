@@ -20,8 +20,8 @@ from decentral.timing.cluster import CLUSTERS, Cluster, cluster_from
 from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named, named_directed
 
 Table = Mapping[str, Any]
-ALL_TOPOLOGIES = ChainMap(TOPOLOGIES, DIRECTED)
-ALL_PROBLEMS = ChainMap(PROBLEMS, OPTICAL_PROBLEMS)
+ALL_TOPOLOGIES: ChainMap[str, Any] = ChainMap(TOPOLOGIES, DIRECTED)
+ALL_PROBLEMS: ChainMap[str, Any] = ChainMap(PROBLEMS, OPTICAL_PROBLEMS)
 RECORDS = {"uniform": Record}
 
 
