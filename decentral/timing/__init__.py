@@ -22,8 +22,7 @@ from decentral.timing.compute import (
 from decentral.timing.faults import Faults
 from decentral.timing.links import LINKS, GraphLinks, LinkModel, Links, NodeLinks, TableLinks
 from decentral.timing.random_streams import PoissonClocks, Purpose, poisson_ticks, uniforms
-from decentral.timing.sharing import finish_times_ns
-from decentral.timing.transport import LinkTable
+from decentral.timing.transport import LinkTable, finish_times_ns
 
 __all__ = [
     "CLUSTERS",

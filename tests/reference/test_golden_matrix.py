@@ -57,13 +57,16 @@ def test_numbers_are_those_of_before(cell, monkeypatch):
         assert (distance[:, -1] < 0.5 * distance[:, 0]).all()
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning:decentral", "ignore::decentral.RunWarning")
+@pytest.mark.filterwarnings("ignore:.* is not used", "ignore::decentral.RunWarning")
 @pytest.mark.parametrize("cell", golden.QUICK)
 def test_numbers_in_32_bit_mode(cell):
     """Users run without ``jax_enable_x64``. Their results must agree with those in float64 to single precision."""
     expected = json.loads(golden.NOISELESS.read_text())[cell]
+    # The draws of stochastic rounding depend on the precision.
+    is_rounded = cell == "a2cid2 | rendezvous"
+    tolerance = 3e-2 if is_rounded else 1e-4
     for name, values in golden.noiseless(cell, "float32").items():
-        np.testing.assert_allclose(values, expected[name], rtol=1e-4, atol=1e-4, err_msg=name)
+        np.testing.assert_allclose(values, expected[name], rtol=tolerance, atol=tolerance, err_msg=name)
 
 
 @pytest.mark.slow
