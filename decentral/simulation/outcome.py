@@ -306,7 +306,7 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     target = {"metric": metric, "target": level} | ({"direction": side} if record.target_direction else {})
     return [
         dataclasses.replace(
-            result, constants=Info(result.info, {("to_target",): partial(_to_target, result, target)})
+            result, info=Info(result.info, {("to_target",): partial(_to_target, result, target)})
         )
         for result in results
     ]
