@@ -1057,7 +1057,7 @@ result = d.simulate({problem}, ring, gossip, {rest})
 assert 0.95e6 < len(result.trace) / {millions} < 1.05e6, len(result.trace)
 """
 COMMANDS = {
-    "decentral run stragglers": (["-m", "decentral.cli", "run", "stragglers"], 0.75, 1.1),
+    "decentral run stragglers": (["-m", "decentral.cli", "run", "stragglers"], 0.5, 0.5),
     "a million events on digits, rendezvous": (
         ["-c", SIMULATE.format(
             problem="d.problem.digits(64, partition='iid', batch_size=8, dtype='float32')",
@@ -1074,18 +1074,26 @@ COMMANDS = {
 
 
 def against_baseline(table: Table, baseline: Path) -> None:
-    """Time whole commands, including imports and compilation, in this checkout and in another one."""
-    table.section(f"Whole commands, here / in {baseline}")
+    """Compare the CPU time of whole commands, including imports and compilation, in this checkout and in another one."""
+    table.section(f"CPU time of whole commands, here / in {baseline}")
     checkouts = {"here": Path(__file__).resolve().parents[1], "baseline": baseline.resolve()}
     for name, (arguments, *limits) in COMMANDS.items():
         with tempfile.TemporaryDirectory() as folder:
 
-            def run(side: str, arguments=arguments, folder=folder) -> None:
+            def run(side: str, arguments=arguments, folder=folder) -> float:
                 own = {"PYTHONPATH": str(checkouts[side]), "XDG_CACHE_HOME": f"{folder}/{side}"}
                 command = [sys.executable, *arguments]
+                before = os.times()
                 subprocess.run(command, cwd=folder, env=os.environ | own, capture_output=True, check=True)
+                after = os.times()
+                return (
+                    after.children_user
+                    + after.children_system
+                    - before.children_user
+                    - before.children_system
+                )
 
-            sides = {side: clock(lambda side=side, run=run: run(side)) for side in checkouts}
+            sides = {side: lambda side=side, run=run: run(side) for side in checkouts}
             for caches, rounds, at_most in zip(("empty", "warm"), (1, 2), limits, strict=True):
                 best = take_turns(sides, rounds)
                 what = f"{name}, {caches} caches ({best['here']:.1f} s / {best['baseline']:.1f} s)"

@@ -11,8 +11,11 @@ from pathlib import Path
 import matplotlib as mpl
 import numpy as np
 import pytest
+from matplotlib.collections import LineCollection
+from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure
 from scipy import stats
+from scipy.spatial.distance import pdist
 
 from decentral.analysis import (
     comparison_table,
@@ -282,17 +285,41 @@ def test_drawing_leaves_pyplot_jax_and_settings_alone_and_gives_the_same_bytes(t
 
 
 def test_every_algorithm_has_a_look_of_its_own():
-    """And keeps it whoever stands beside it, however it is spelled."""
+    """It does not depend on the spelling, or on the user's own algorithms in the same figure."""
     from decentral.algorithm import ALGORITHMS  # JAX, which nothing else here needs
 
     looks = styles(ALGORITHMS)
     assert len({(look["color"], str(look["linestyle"])) for look in looks.values()}) == len(ALGORITHMS)
-    for kind, look in looks.items():
+    for kind in ALGORITHMS:
         spelled = kind.replace("_", "-").upper()
-        assert styles([kind])[kind] == styles(["a", "gossip", spelled, "z"])[spelled] == look
-    assert len(set(colors(map(str, range(10))).values())) == 10
+        assert styles([kind])[kind] == styles(["a", spelled, "z"])[spelled]
     many = styles(map(str, range(40)))
     assert len({(look["color"], str(look["linestyle"])) for look in many.values()}) == 40
+
+
+def test_any_eight_names_get_clearly_different_colors():
+    from decentral.algorithm import ALGORITHMS
+
+    generator = np.random.default_rng(0)
+    pool = [*ALGORITHMS, "all-reduce", "ringmaster", "D-PSGD", "mine", "gossip, lr 0.1", "gossip, lr 0.2"]
+    for _ in range(200):
+        names = generator.choice(pool, 8, replace=False).tolist()
+        # For comparison, orange and red in petroff10 are 0.31 apart, and its khaki and silver 0.25.
+        assert pdist([to_rgb(color) for color in colors(names).values()]).min() > 0.35, names
+        assert styles(names) == styles(reversed(names))
+
+
+def test_an_overview_of_eight_methods_has_error_bars_and_no_worst_worker():
+    metrics = results()["gossip"]
+    figure = plot_metric(dict.fromkeys("abcdefgh", metrics))
+    for axes in figure.axes:
+        assert len(axes.lines) == 8
+        assert [type(drawn) for drawn in axes.collections] == [LineCollection] * 8
+    mean, half_width = mean_interval(metrics["suboptimality"])
+    bars = np.concatenate([drawn.get_segments() for drawn in figure.axes[0].collections])
+    at = np.searchsorted(metrics["time_s"][0], bars[:, 0, 0] - 1e-9)
+    assert len(set(at)) == len(at)  # No bar hides another.
+    np.testing.assert_allclose(bars[:, 1, 1], (mean + half_width)[at])
 
 
 def test_a_figure_for_a_paper_is_as_wide_as_its_column_and_has_its_letters(tmp_path):

@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -20,7 +21,8 @@ import tomli_w
 from matplotlib.figure import Figure
 
 from decentral.cli import doctor
-from decentral.cli.main import LISTED, main
+from decentral.cli.listing import LISTED
+from decentral.cli.main import main, parser
 from decentral.engine.trace import Trace
 from decentral.runner import run as running
 from decentral.topology import TOPOLOGIES, named
@@ -239,7 +241,7 @@ def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
                         if not {stubborn}:
                             raise
 
-        cli.doctor = doctor
+        cli.doctor.doctor = doctor
         sys.argv = ["decentral", "doctor"]
         sys.exit(cli.main())
     """
@@ -439,6 +441,43 @@ def test_perfetto_of_a_run(finished, decentral, tmp_path):
         decentral("trace", finished, "--perfetto", "no/x.json"),
         "--perfetto: got 'no/x.json'; allowed: a file that can",
     )
+
+
+def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(decentral):
+    algorithms = "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', protocol={kind='all_reduce'}}]"
+    cluster = "{compute={kind='log_normal', mean_s=0.5, sigma=0.3}}"
+    said = decentral(
+        "run",
+        "tiny.toml",
+        "--smoke",
+        "--out",
+        "my run",
+        "--set",
+        f"algorithm={algorithms}",
+        f"cluster={cluster}",
+    )
+    assert said.status == 0, said.err
+    assert not list(Path().rglob("gantt*"))
+    suggested = shlex.split(said.out.splitlines()[-1].partition("decentral ")[2])
+    assert decentral(*suggested).status == 0
+    assert {path.name for path in Path().glob("*.png")} == {"gantt_gossip.png", "gantt_sgd.png"}
+    # This algorithm shares its trace with gossip, so no file has its name.
+    assert decentral("trace", "my run", "--only", "a2cid2", "--gantt", "one.svg").out == "one.svg\n"
+    assert Path("one.svg").exists()
+    refused(decentral("trace", "my run", "--only", "nobody", "--gantt", "two.svg"), "--only")
+
+
+@pytest.mark.parametrize("command", ["sweep", "live", "verify", "plan"])
+def test_executor_is_a_second_spelling_of_launcher(command):
+    old, new = (parser().parse_args([command, "x", flag, "spawn:3"]) for flag in ("--executor", "--launcher"))
+    assert old.launcher == new.launcher == "spawn:3"
+
+
+@pytest.mark.parametrize("command", ["run", "live", "resume"])
+def test_log_is_repeatable_and_takes_known_names(command, decentral):
+    assert parser().parse_args([command, "x", "--log", "csv", "--log", "wandb"]).log == ["csv", "wandb"]
+    assert decentral(command, "tiny.toml", "--log", "mlflow").status == 2
+    assert not Path("runs").exists()
 
 
 def test_trace_of_a_run_without_one(decentral):

@@ -19,7 +19,7 @@ from decentral.analysis.activity import summary_of
 from decentral.analysis.fit_cluster import write_cluster
 from decentral.apps.live.wire import Wire, new_key
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import INK, SKY, save_figure
+from decentral.plotting.style import INK, SKY, save_figure
 from decentral.runner.launchers import launcher_from
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Gamma

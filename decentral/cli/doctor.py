@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 
-import numpy as np
-
-from decentral.results.folder import provenance
+from decentral.cli.arguments import Commands, add_command
 
 FAULTY = {
     "0.10.2": "returns wrong rows on CPU (jax-ml/jax #39103)",
@@ -15,8 +14,22 @@ FAULTY = {
 }
 
 
+def add_commands(commands: Commands) -> None:
+    """Add the command of this module to the parser."""
+    add_command(commands, "doctor", doctor, "print versions and devices, and check for known faults")
+
+
+def doctor(options: argparse.Namespace) -> int:
+    """Check versions, devices and known faults."""
+    report, healthy = examine()
+    print(report, end="")
+    return 0 if healthy else 1
+
+
 def examine() -> tuple[str, bool]:
-    """``(report, healthy)``."""
+    """Return a report on the installation, and whether it is free of known faults."""
+    from decentral.results.folder import provenance
+
     facts = provenance(None)
     lines = [f"{name:<12}{version or 'not installed'}" for name, version in facts["versions"].items()]
     device = facts["device"]
@@ -41,6 +54,7 @@ def _rows() -> str | None:
     """The shape jax 0.10.2 computes wrongly: vmap of a matrix-vector product, then a sum of squares."""
     import jax
     import jax.numpy as jnp
+    import numpy as np
 
     random = np.random.default_rng(0)
     matrix, rows = (

@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING
 
 from decentral.plotting.coordinate_check import plot_coordinate_check
 from decentral.plotting.cost import breakdown_figure
-from decentral.plotting.metrics import STYLE, colors, paper_style, plot_metric, save_figure, styles
+from decentral.plotting.metrics import plot_metric
+from decentral.plotting.style import STYLE, colors, paper_style, save_figure, styles
 from decentral.plotting.topology import topology_figure
 
 if TYPE_CHECKING:

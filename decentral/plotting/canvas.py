@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import mean_interval
-from decentral.plotting.metrics import STYLE
+from decentral.plotting.style import STYLE
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

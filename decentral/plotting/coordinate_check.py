@@ -12,7 +12,7 @@ import numpy as np
 
 from decentral.analysis.statistics import mean_interval, slopes
 from decentral.errors import InvalidInput
-from decentral.plotting.metrics import STYLE, save_figure
+from decentral.plotting.style import STYLE, save_figure
 
 if TYPE_CHECKING:
     from decentral.plotting.figure import ShownFigure

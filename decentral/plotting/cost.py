@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from decentral.plotting.metrics import STYLE
+from decentral.plotting.style import STYLE
 
 if TYPE_CHECKING:
     from decentral.plotting.figure import ShownFigure

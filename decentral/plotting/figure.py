@@ -7,6 +7,8 @@ import io
 import matplotlib
 from matplotlib.figure import Figure
 
+from decentral.plotting.style import STYLE
+
 PIXELS_PER_INCH = 80
 """Of a figure on a page; twice as many are drawn, for screens that have them."""
 
@@ -19,8 +21,6 @@ class ShownFigure(Figure):
 
     def _repr_png_(self) -> tuple[bytes, dict[str, int]]:
         """What Jupyter asks for: the picture, and its size on the page."""
-        from decentral.plotting.metrics import STYLE
-
         file = io.BytesIO()
         with matplotlib.rc_context(STYLE):
             self.savefig(file, format="png", dpi=2 * PIXELS_PER_INCH, metadata={"Software": None})

@@ -26,7 +26,7 @@ from decentral.analysis.pipeline import broadcasts_errors, changes_of
 from decentral.engine.ops import SERVER, UNKNOWN
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
-from decentral.plotting.metrics import BLUE, OTHERS, PURPLE, RED, STYLE
+from decentral.plotting.style import BLUE, OTHERS, PURPLE, RED, STYLE
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from decentral.analysis.link_load import MOST_LINKS, MOST_NODES, LinkLoad
-from decentral.plotting.metrics import STYLE
+from decentral.plotting.style import STYLE
 from decentral.plotting.topology import MOST_NAMES, layout
 
 if TYPE_CHECKING:

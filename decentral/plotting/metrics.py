@@ -1,31 +1,21 @@
-"""Plots of metrics against time or cost: the mean over the seeds in a band of its confidence interval.
-
-Figures are made without pyplot and without touching matplotlib's settings or backend. A file is written under a
-temporary name and renamed, and the same data give the same bytes.
-"""
+"""Plots of metrics against time or cost: the mean over the seeds with its confidence interval."""
 
 from __future__ import annotations
 
-import itertools
-import os
-import re
 import textwrap
-import zlib
-from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral import files
 from decentral.analysis.statistics import axis_name, mean_interval
 from decentral.engine.metrics import require_recorded
 from decentral.errors import InvalidInput, suggest
+from decentral.plotting.style import STYLE, paper_style, styles
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
     from decentral.plotting.figure import ShownFigure
 
@@ -59,136 +49,13 @@ METRICS = {
 }
 """Metric -> title of its panel, and what its axis shows. Another metric is drawn under its own name."""
 
-# The petroff10 cycle, told apart with any colour vision (Petroff, Accessible color sequences for data visualization,
-# arXiv 2107.02270), the stronger colours first.
-BLUE, RED, PURPLE = "#3f90da", "#bd1f01", "#832db6"
-ORANGE, YELLOW, GREY, BROWN, SKY, KHAKI, SILVER = OTHERS = (
-    "#e76300", "#ffa90e", "#717581", "#a96b59", "#92dadd", "#b9ac70", "#94a4a2"
-)  # fmt: skip
-GREEN, INK = "#1f7a5c", "#404040"  # of what is no algorithm
-_LINES = ("-", (0, (4, 1.5)), (0, (1, 1.2)), (0, (5, 1.2, 1, 1.2)))
-"""Solid, dashed, dotted, dash-dotted: ten colours are not enough."""
-_FIXED = {
-    name: (colour, line)
-    for line, names in zip(
-        _LINES,
-        (
-            "gossip a2cid2 dadao adpsgd dpsgd sgd localsgd sgp choco diloco",
-            "continuized eventtriggered noloco msda adom gradienttracking extra gasloc d2 ringleader",
-            "dpu petra wp acco dfa demo asynclocalsgd monitored faulty streamingdiloco",
-            "halos decoupleddiloco sparseloco fedbuff momentumlookahead annealed - - - -",
-        ),
-        strict=False,
-    )
-    for colour, name in zip((BLUE, RED, PURPLE, *OTHERS), names.split(), strict=True)
-}
-"""Colour and line of the shipped algorithms, by their names without what is neither a letter nor a digit."""
-
-STYLE: dict[Any, Any] = {
-    "font.family": ["DejaVu Sans"],
-    "mathtext.fontset": "dejavusans",
-    "text.usetex": False,
-    "font.size": 9,
-    "text.color": "#262626",
-    "axes.labelcolor": "#262626",
-    "axes.edgecolor": "#8c8c8c",
-    "axes.titlesize": 10,
-    "axes.titleweight": "bold",
-    "axes.titlelocation": "left",
-    "axes.titlepad": 9,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "axes.axisbelow": True,
-    "axes.grid": True,
-    "axes.xmargin": 0.01,
-    "grid.color": "#e8e8e8",
-    "ytick.minor.size": 1.5,
-    "xtick.color": "#8c8c8c",
-    "ytick.color": "#8c8c8c",
-    "xtick.labelcolor": "#404040",
-    "ytick.labelcolor": "#404040",
-    "lines.linewidth": 1.8,
-    "legend.frameon": False,
-    "svg.hashsalt": "decentral",
-    # TrueType: conferences refuse Type 3 fonts.
-    "pdf.fonttype": 42,
-    "ps.fonttype": 42,
-}
-"""What all figures of the package look like: matplotlib's settings, for ``matplotlib.rc_context``."""
-
-WIDTHS_IN = {"icml": 3.25, "neurips": 5.5, "iclr": 5.5, "jmlr": 6.0, "ieee": 3.5}
-"""Venue -> inches of a column (recalled from the venues' LaTeX styles)."""
-
 _THIN = 0.8
 MOST_NAMES = 24
 """Names in a legend at most."""
-_METADATA = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"Date": None}}
-
-
-def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
-    """A colour and a line per algorithm, the same in every figure: ``{"color": ..., "linestyle": ...}`` for matplotlib.
-
-    The shipped ones have theirs, however they are spelled (``"d-psgd"`` is ``"dpsgd"``). Another name has a colour of its
-    own, solid, as long as there is one; two of them may want the same, and then the second one in alphabetical order takes
-    the next free one. With more than ten, colours come again with another line.
-
-    Args:
-        names: the algorithms of one figure.
-    """
-    names = sorted(set(names))
-    taken: dict[str, tuple[str, Any]] = {}
-    for name in names:
-        wanted = _FIXED.get(re.sub("[^a-z0-9]", "", name.lower()))
-        if wanted and wanted not in taken.values():
-            taken[name] = wanted
-    for name in names:
-        if name in taken:
-            continue
-        start = zlib.crc32(name.encode()) % len(OTHERS)
-        wheel = (*OTHERS[start:], *OTHERS[:start], BLUE, RED, PURPLE)
-        looks = [(colour, line) for line in _LINES for colour in wheel]
-        fresh = (look for look in looks if look[0] not in {colour for colour, _ in taken.values()})
-        free = (look for look in looks if look not in taken.values())
-        taken[name] = next(itertools.chain(fresh, free), looks[0])
-    return {name: dict(zip(("color", "linestyle"), taken[name], strict=True)) for name in names}
-
-
-def colors(names: Iterable[str]) -> dict[str, str]:
-    """The colours of :func:`styles`: with more than ten algorithms some repeat."""
-    return {name: look["color"] for name, look in styles(names).items()}
-
-
-def paper_style(venue: str, *, height: float = 0.62) -> tuple[tuple[float, float], dict[Any, Any]]:
-    """Size and settings of a figure that goes into a paper without being scaled.
-
-    Args:
-        venue: a key of :data:`WIDTHS_IN`.
-        height: as a share of the width.
-
-    Returns:
-        ``(figsize, settings)``: inches, and :data:`STYLE` with letters of 7 to 9 points, for ``matplotlib.rc_context``.
-
-    Example:
-        >>> figsize, settings = paper_style("icml")
-        >>> figsize
-        (3.25, 2.015)
-    """
-    if venue not in WIDTHS_IN:
-        raise InvalidInput("venue", venue, "a venue", suggest(venue, WIDTHS_IN))
-    width = WIDTHS_IN[venue]
-    settings = STYLE | {
-        "font.size": 8,
-        "axes.titlesize": 9,
-        "axes.labelsize": 8,
-        "axes.titlepad": 5,
-        "xtick.labelsize": 7,
-        "ytick.labelsize": 7,
-        "legend.fontsize": 7,
-        "legend.title_fontsize": 8,
-        "lines.linewidth": 1.3,
-        "lines.markersize": 4,
-    }
-    return (width, width * height), settings
+MOST_WITH_BANDS = 3
+"""With more algorithms than this, bands and worst-worker lines would hide the curves, so they are not drawn."""
+_ERROR_BARS = 3
+"""The number of error bars on a curve that has no band."""
 
 
 def plot_metric(
@@ -207,6 +74,8 @@ def plot_metric(
     of the averaged model and of the worst worker, or else the distance to the optimum. Where no algorithm has more than one
     copy of the parameters there is no consensus to show: the loss stands against samples and against updates too.
 
+    With more than three algorithms, a few error bars replace each band, and the overview omits the worst worker.
+
     Args:
         results: algorithm -> metric -> array ``(seeds, records)``; one without this metric is left out.
         metric: the metric to draw; None: an overview.
@@ -214,10 +83,11 @@ def plot_metric(
         title: of the figure.
         log: a logarithmic axis for the metric; None: where values differ by more than a factor of ten.
         names: what algorithms are called in the legend instead; colours stay those of the algorithms.
-        venue: a key of :data:`WIDTHS_IN`: in the size of its columns, without titles and notes, which are for the caption.
+        venue: A key of :data:`~decentral.plotting.style.WIDTHS_IN`. The figure then has the width of that venue's
+            columns, and no titles or notes.
 
     Returns:
-        A figure that a notebook shows and pyplot does not know; :func:`save_figure` writes it.
+        A figure that a notebook shows and pyplot does not know; :func:`~decentral.plotting.save_figure` writes it.
 
     Raises:
         InvalidInput: a metric that was not recorded, or an axis that is none; an overview for a venue.
@@ -294,7 +164,8 @@ def _seeds_in_words(results: Results) -> str:
     if counts == {1}:
         return "One seed: no interval."
     number = " to ".join(map(str, sorted({min(counts), max(counts)})))
-    return f"Mean of {number} seeds; band: 95 % interval of the mean (Student's t)."
+    shape = "band" if len(results) <= MOST_WITH_BANDS else "error bars"
+    return f"Mean of {number} seeds; {shape}: 95 % interval of the mean (Student's t)."
 
 
 def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
@@ -310,6 +181,8 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
         there -= {"consensus_distance", "test_accuracy_worst"}
         if x == "time_s":
             choices = [(x, quality), ("samples", quality), ("updates", quality), (x, accuracy)]
+    if len(results) > MOST_WITH_BANDS:
+        there -= {"test_accuracy_worst"}
     if "squared_gradient_norm" in there:
         choices = [(x, [["squared_gradient_norm"]]), *choices[:2], choices[-1]]
     return [
@@ -317,24 +190,6 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
         for against, choice in choices
         if (found := next((metrics for metrics in choice if metrics[0] in there), None))
     ]
-
-
-def save_figure(figure: Figure, path: str | os.PathLike[str]) -> Path:
-    """Write a figure as PNG, PDF or SVG, under a temporary name first; the same figure gives the same bytes.
-
-    Args:
-        figure: what to write.
-        path: the file; one that exists is replaced.
-    """
-    import matplotlib
-
-    path = Path(path)
-    kind = path.suffix.lstrip(".").lower()
-    if kind not in _METADATA:
-        raise InvalidInput("path", str(path), "a name ending in .png, .pdf or .svg")
-    with files.replacing(path) as file, matplotlib.rc_context(STYLE):
-        figure.savefig(file, format=kind, dpi=200, metadata=_METADATA[kind])
-    return path
 
 
 def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
@@ -396,21 +251,27 @@ def _panel(
         floor = least * (least / positive.max()) ** 0.05
         if positive.size < values.size:
             notes["Values that are zero or negative are not on a log axis."] = None
-    for metric, look, horizontal, mean, half_width in curves:
-        lower = mean - half_width
-        if (lower < floor).any():
-            notes["A band that reaches below a log axis is cut there."] = None
+    has_bands = len(results) <= MOST_WITH_BANDS
+    for number, (metric, look, horizontal, mean, half_width) in enumerate(curves):
         second = metric != metrics[0]
-        width: dict[str, Any] = {"linewidth": _THIN} if second else {}
+        width: dict[str, Any] = {"linewidth": _THIN} if second else {} if has_bands else {"linewidth": 1.4}
         axes.plot(
             horizontal, np.where(mean > 0, mean, np.nan) if log else mean,
             marker="o" if mean.size == 1 else None, **look, **width,
         )  # fmt: skip
-        if not np.isnan(half_width).all():
-            axes.fill_between(
-                horizontal, np.maximum(lower, floor), np.maximum(mean + half_width, floor),
-                color=look["color"], alpha=0.1 if second else 0.2, linewidth=0,
-            )  # fmt: skip
+        if np.isnan(half_width).all():
+            continue
+        # The error bars of different curves are staggered so that they do not overlap.
+        shares = (np.arange(_ERROR_BARS) + (number + 1) / len(curves)) / _ERROR_BARS
+        at = slice(None) if has_bands else np.unique(np.round(shares * (mean.size - 1)).astype(int))
+        lower, upper = (mean - half_width)[at], (mean + half_width)[at]
+        if (lower < floor).any():
+            notes["An interval that reaches below a log axis is cut there."] = None
+        interval = horizontal[at], np.maximum(lower, floor), np.maximum(upper, floor)
+        if has_bands:
+            axes.fill_between(*interval, color=look["color"], alpha=0.08 if second else 0.15, linewidth=0)
+        else:
+            axes.vlines(*interval, color=look["color"], linewidth=_THIN)
     if log:
         axes.set_ylim(bottom=floor)
         bottom, top = axes.get_ylim()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from decentral.errors import InvalidInput
-from decentral.plotting.metrics import STYLE
+from decentral.plotting.style import STYLE
 
 if TYPE_CHECKING:
     import networkx as nx

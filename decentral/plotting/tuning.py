@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentral.plotting.metrics import STYLE, save_figure, styles
+from decentral.plotting.style import STYLE, save_figure, styles
 
 if TYPE_CHECKING:
     pass

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from decentral.plotting.metrics import save_figure
+from decentral.plotting.style import save_figure
 from decentral.plotting.tuning import plot_tuning
 from decentral.results.comparison import Comparison
 from decentral.results.result import RunFolder

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from decentral.config.plugins import make_importable
 from decentral.errors import InvalidInput, suggest
-from decentral.plotting.metrics import save_figure
+from decentral.plotting.style import save_figure
 from decentral.results import folder as folders
 from decentral.runner.interrupt import interruptible
 from decentral.runner.launchers import launcher_from, run_tasks

@@ -12,7 +12,8 @@ from decentral.analysis.statistics import time_to_target
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace
 from decentral.plotting.canvas import curve
-from decentral.plotting.metrics import AXES, INK, styles
+from decentral.plotting.metrics import AXES
+from decentral.plotting.style import INK, styles
 from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, Stop
 from decentral.results.result import RunFolder
 from decentral.timing import Cluster

@@ -3,7 +3,7 @@
 import numpy as np
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY
+from decentral.plotting.style import BLUE, GREY
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.runs import Experiment
 

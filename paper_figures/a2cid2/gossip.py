@@ -8,7 +8,7 @@ from decentral import A2CiD2, Environment, Gossip
 from decentral.algorithm.moments import second_moment_decay
 from decentral.analysis.statistics import decay_rate
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, RED, styles
+from decentral.plotting.style import BLUE, GREY, RED, styles
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, seeds, ticks

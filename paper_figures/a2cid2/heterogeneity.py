@@ -8,7 +8,7 @@ from decentral import A2CiD2, Environment, Gossip
 from decentral.algorithm.moments import stationary_consensus
 from decentral.analysis.statistics import paired
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import styles
+from decentral.plotting.style import styles
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import ticks

@@ -3,7 +3,7 @@
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import ORANGE, RED
+from decentral.plotting.style import ORANGE, RED
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, final, seeds, series
 from paper_figures._lib.runs import Experiment

@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.statistics import mean_interval
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import styles
+from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import final
 from paper_figures._lib.runs import Experiment

@@ -3,7 +3,7 @@
 import math
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, RED
+from decentral.plotting.style import BLUE, GREY, RED
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import ticks

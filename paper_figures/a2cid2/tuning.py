@@ -11,7 +11,7 @@ import decentral
 from decentral import A2CiD2, Environment, Poisson, Record
 from decentral.algorithm.moments import second_moment_decay
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, INK, RED
+from decentral.plotting.style import BLUE, INK, RED
 from decentral.problem import quadratic
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, ORANGE
+from decentral.plotting.style import BLUE, GREY, ORANGE
 from decentral.protocol import AllReduce, Overlapped, StopAtGradients
 from decentral.timing import Cluster
 from paper_figures._lib.claims import Claims, near

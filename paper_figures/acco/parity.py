@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.statistics import mean_interval
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, PURPLE, SKY
+from decentral.plotting.style import BLUE, GREY, INK, ORANGE, PURPLE, SKY
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import above, bars, final, legend_above, seeds, ticks
 from paper_figures._lib.runs import Experiment

@@ -10,7 +10,7 @@ import numpy as np
 
 from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, RunWarning, simulate
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, PURPLE
+from decentral.plotting.style import BLUE, GREY, INK, ORANGE, PURPLE
 from decentral.problem import Quadratic
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near

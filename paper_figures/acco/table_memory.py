@@ -9,7 +9,7 @@ from decentral.cost.step_time.layout import Layout
 from decentral.cost.step_time.workload import Measured
 from decentral.hardware import device
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, BROWN, GREY, INK, ORANGE, PURPLE, SKY
+from decentral.plotting.style import BLUE, BROWN, GREY, INK, ORANGE, PURPLE, SKY
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, bars, ticks
 

@@ -13,7 +13,7 @@ from decentral.cost.optical import RandomProjection, Rivals, crossover, dense, f
 from decentral.cost.step_time.cluster import of_device
 from decentral.hardware import device, optical_unit
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE
+from decentral.plotting.style import BLUE, GREY, ORANGE, PURPLE
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import legend_above, series
 

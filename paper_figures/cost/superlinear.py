@@ -7,7 +7,7 @@ import numpy as np
 
 from decentral.analysis.statistics import slopes
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, PURPLE, SKY, YELLOW
+from decentral.plotting.style import BLUE, GREY, INK, ORANGE, PURPLE, SKY, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import series
 

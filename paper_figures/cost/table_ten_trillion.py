@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.cost.scaling import PF_DAY
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, SILVER, YELLOW
+from decentral.plotting.style import BLUE, SILVER, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE
 

@@ -2,7 +2,7 @@
 
 from decentral.analysis.statistics import decay_rate, paired
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import PURPLE, YELLOW
+from decentral.plotting.style import PURPLE, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, relative
 from paper_figures._lib.runs import Experiment

@@ -8,7 +8,7 @@ from scipy.optimize import brentq
 from decentral import DADAO, Environment
 from decentral.algorithm.moments import second_moment_decay
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, INK, PURPLE, RED, YELLOW
+from decentral.plotting.style import BLUE, INK, PURPLE, RED, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, relative, series

@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.statistics import paired
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import styles
+from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims, over_seeds
 from paper_figures._lib.helpers import legend_above
 from paper_figures._lib.runs import Experiment

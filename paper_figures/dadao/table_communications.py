@@ -7,7 +7,7 @@ from decentral import Environment
 from decentral.algorithm import ADOM, MSDA
 from decentral.analysis.statistics import slopes
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import ORANGE, PURPLE, YELLOW
+from decentral.plotting.style import ORANGE, PURPLE, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import legend_above, ticks

@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.statistics import slopes
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, PURPLE, RED, YELLOW, styles
+from decentral.plotting.style import BLUE, PURPLE, RED, YELLOW, styles
 from paper_figures._lib.claims import Claims, near, ratio_over_seeds
 from paper_figures._lib.helpers import GUIDE, legend_above, ticks, to_target
 from paper_figures._lib.runs import Experiment

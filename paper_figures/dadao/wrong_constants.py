@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.statistics import paired
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE, RED
+from decentral.plotting.style import BLUE, GREY, ORANGE, PURPLE, RED
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, curves, relative, seeds, series, ticks, to_target
 from paper_figures._lib.runs import Experiment

@@ -10,7 +10,7 @@ import numpy as np
 from matplotlib.axes import Axes
 
 from decentral.errors import InvalidInput
-from decentral.plotting.metrics import INK
+from decentral.plotting.style import INK
 from decentral.problem import Problem
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.protocol import Environment

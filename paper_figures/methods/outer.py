@@ -2,7 +2,7 @@
 
 from decentral.analysis.statistics import paired
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED, YELLOW
+from decentral.plotting.style import BLUE, GREY, PURPLE, RED, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, edge_of_tuning, final, seeds, series, ticks
 from paper_figures._lib.runs import Experiment

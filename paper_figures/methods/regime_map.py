@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, paired, time_to_target
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import INK, colors
+from decentral.plotting.style import INK, colors
 from decentral.timing.cluster import on_network
 from decentral.timing.transport import LinkTable
 from decentral.topology import load_network

@@ -2,7 +2,7 @@
 
 from decentral.analysis.statistics import paired
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import styles
+from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, curves, edge_of_tuning, ticks
 from paper_figures._lib.runs import Experiment

@@ -7,7 +7,7 @@ import numpy as np
 
 from decentral.analysis.statistics import paired, time_to_target
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import styles
+from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, curves, edge_of_tuning, final, legend_above, seeds, ticks
 from paper_figures._lib.runs import Experiment

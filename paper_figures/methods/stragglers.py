@@ -6,7 +6,7 @@ Two figures: 64 workers, and the 37 sites of a European network. Where a synchro
 import numpy as np
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import colors
+from decentral.plotting.style import colors
 from paper_figures._lib.helpers import GUIDE, bars, curves, legend_above, seeds
 from paper_figures._lib.runs import Experiment
 

@@ -1,7 +1,7 @@
 """MuLO (µLO) as the local optimizer of gossip, local SGD and ACCO, beside tuned Adam and µAdam: losses by samples and seconds."""
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, PURPLE, RED, SILVER
+from decentral.plotting.style import BLUE, GREY, INK, ORANGE, PURPLE, RED, SILVER
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import above, curves, dots, final, seeds, series
 from paper_figures._lib.runs import Experiment

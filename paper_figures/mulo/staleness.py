@@ -3,7 +3,7 @@
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, INK, PURPLE, RED
+from decentral.plotting.style import BLUE, GREY, INK, PURPLE, RED
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import above, curves, legend_above, seeds, series
 from paper_figures._lib.runs import Experiment

@@ -3,7 +3,7 @@
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, RED
+from decentral.plotting.style import BLUE, RED
 from paper_figures._lib.claims import Claims, ratio_over_seeds
 from paper_figures._lib.helpers import legend_above, seeds, ticks
 from paper_figures._lib.runs import Experiment

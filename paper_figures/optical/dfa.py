@@ -5,7 +5,7 @@ from functools import partial
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, RED
+from decentral.plotting.style import BLUE, GREY, INK, ORANGE, RED
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import above, dots, final, seeds, series, ticks
 from paper_figures._lib.runs import Experiment

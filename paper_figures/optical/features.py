@@ -16,7 +16,7 @@ from decentral.optical.camera import IDEAL, Camera
 from decentral.optical.encoders import Thermometer
 from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE, RED, SILVER, YELLOW
+from decentral.plotting.style import BLUE, GREY, ORANGE, PURPLE, RED, SILVER, YELLOW
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, series, ticks
 from paper_figures.optical import _kernels as kernels

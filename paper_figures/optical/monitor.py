@@ -12,7 +12,7 @@ from decentral import ADPSGD, Poisson, Record, StopAtTime
 from decentral.algorithm import Faulty, Monitored
 from decentral.optical.newma import Newma
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, ORANGE, RED, SILVER
+from decentral.plotting.style import BLUE, ORANGE, RED, SILVER
 from decentral.problem import digits, drifting
 from decentral.topology import named
 from paper_figures._lib.claims import Claims

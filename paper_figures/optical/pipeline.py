@@ -12,7 +12,7 @@ from decentral.analysis.pipeline import batch_ends_s
 from decentral.cost.step_time.pipeline import bubble_s, dfa_times
 from decentral.hardware import optical_unit
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, INK, PURPLE, RED
+from decentral.plotting.style import BLUE, GREY, INK, PURPLE, RED
 from decentral.protocol import Pipeline, StopAtGradients, StopAtTime
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks

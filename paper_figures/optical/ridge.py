@@ -8,7 +8,7 @@ from functools import cache
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, INK, RED
+from decentral.plotting.style import BLUE, GREY, INK, RED
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import final, seeds, series, ticks
 from paper_figures._lib.runs import Experiment

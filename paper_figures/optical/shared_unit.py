@@ -8,7 +8,7 @@ import numpy as np
 from decentral.analysis.activity import throughput
 from decentral.cost.optical import RandomProjection
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, ORANGE, PURPLE
+from decentral.plotting.style import BLUE, GREY, ORANGE, PURPLE
 from decentral.protocol import Mailbox, Requirements, StopAtTime
 from decentral.protocol.service import Service, gradient_rate, turn_of
 from decentral.timing import Cluster

@@ -4,7 +4,7 @@ import numpy as np
 
 from decentral.analysis.statistics import time_to_target
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, INK, ORANGE, PURPLE, RED
+from decentral.plotting.style import BLUE, GREY, INK, ORANGE, PURPLE, RED
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, dots, final, legend_above, seeds, series, ticks
 from paper_figures._lib.runs import Experiment

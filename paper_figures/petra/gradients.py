@@ -9,7 +9,7 @@ import numpy as np
 import decentral
 from decentral.algorithm import PETRA
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, PURPLE, RED, YELLOW
+from decentral.plotting.style import BLUE, PURPLE, RED, YELLOW
 from decentral.problem import StagedProblem, mlp
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near

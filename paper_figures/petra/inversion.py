@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED
+from decentral.plotting.style import BLUE, GREY, PURPLE, RED
 from decentral.problem import residual
 from decentral.problem.neural.layers import dense, layers
 from paper_figures._lib.claims import Claims, near

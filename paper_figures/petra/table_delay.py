@@ -6,7 +6,7 @@ import numpy as np
 
 from decentral.analysis import pipeline
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, PURPLE, RED, SILVER, YELLOW
+from decentral.plotting.style import BLUE, GREY, PURPLE, RED, SILVER, YELLOW
 from decentral.protocol import Pipeline, StopAtGradients, StopAtTime
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import LOCKSTEP, pipeline_trace, ticks

@@ -7,7 +7,7 @@ import numpy as np
 
 from decentral.analysis import pipeline
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, GREY, INK, RED, SILVER, YELLOW
+from decentral.plotting.style import BLUE, GREY, INK, RED, SILVER, YELLOW
 from decentral.protocol import StopAtTime
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import LOCKSTEP, bars, pipeline_trace

@@ -6,7 +6,7 @@ import numpy as np
 
 from decentral.analysis.activity import throughput
 from decentral.plotting.canvas import canvas
-from decentral.plotting.metrics import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
+from decentral.plotting.style import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
 from decentral.protocol import Pipeline, StopAtGradients
 from decentral.timing import Cluster, Links
 from paper_figures._lib.claims import Claims, near

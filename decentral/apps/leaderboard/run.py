@@ -22,7 +22,7 @@ from decentral.config.grid import points
 from decentral.config.overrides import algorithm_names, algorithm_tables, changed, flat, read_tables
 from decentral.config.plugins import registered
 from decentral.errors import DivergenceWarning, GridEdgeWarning, InvalidInput, check_choice
-from decentral.plotting.metrics import save_figure
+from decentral.plotting.style import save_figure
 from decentral.protocol import Environment
 from decentral.results import folder as folders
 from decentral.results.result import RunFolder

@@ -13,7 +13,7 @@ import scipy  # loads its parts when they are first used
 
 from decentral.analysis.statistics import mean_interval, paired
 from decentral.analysis.tables import comparison_table
-from decentral.plotting.metrics import BLUE, OTHERS, RED, STYLE
+from decentral.plotting.style import BLUE, OTHERS, RED, STYLE
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.plotting.metrics import STYLE, save_figure, styles
+from decentral.plotting.style import STYLE, save_figure, styles
 
 WINDOW = 20
 """Outer steps that a line is the mean over; episodes begin and end, and a single step's loss says little."""

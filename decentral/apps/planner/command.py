@@ -15,7 +15,7 @@ from decentral.apps.planner.question import ask
 from decentral.apps.planner.race import Race
 from decentral.apps.planner.report import WHY_NOT, Recommendation, first_answer, setting
 from decentral.errors import InvalidInput, check_number
-from decentral.plotting.metrics import save_figure
+from decentral.plotting.style import save_figure
 from decentral.progress import say
 from decentral.results import folder as folders
 from decentral.runner.launchers import Launcher, launcher_from

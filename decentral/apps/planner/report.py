@@ -17,7 +17,7 @@ from decentral.apps.planner.question import PROXY_FEWEST_STEPS, Question
 from decentral.apps.planner.race import Finalist, WhatIf, leaders
 from decentral.apps.planner.trials import Trial
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.metrics import BLUE, GREEN, INK, ORANGE, PURPLE, RED
+from decentral.plotting.style import BLUE, GREEN, INK, ORANGE, PURPLE, RED
 
 __all__ = ["Recommendation"]
 

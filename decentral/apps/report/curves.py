@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.apps.report.page import numbers
-from decentral.plotting.metrics import METRICS, log_axis, overview_panels, styles
+from decentral.plotting.metrics import METRICS, log_axis, overview_panels
+from decentral.plotting.style import styles
 
 
 class Curve(NamedTuple):

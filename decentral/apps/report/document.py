@@ -20,7 +20,8 @@ from decentral.analysis.tables import comparison_table
 from decentral.apps.report.curves import Curve, curves_of
 from decentral.apps.report.page import page, table_markup
 from decentral.errors import InvalidInput
-from decentral.plotting.metrics import AXES, STYLE
+from decentral.plotting.metrics import AXES
+from decentral.plotting.style import STYLE
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison, load
 from decentral.results.result import Result, RunFolder, how_it_ran

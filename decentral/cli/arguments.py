@@ -1,0 +1,71 @@
+"""Arguments that several commands share."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from typing import Any
+
+from decentral.errors import InvalidInput
+
+Commands = argparse._SubParsersAction
+
+
+def add_command(
+    commands: Commands, name: str, function: Callable, summary: str, description: str = ""
+) -> argparse.ArgumentParser:
+    """Add a command and return its parser. ``function`` takes the parsed options and returns an exit status, or None for 0."""
+    parser = commands.add_parser(name, help=summary, description=description or summary)
+    parser.set_defaults(function=function)
+    return parser
+
+
+def add_spec(parser: argparse.ArgumentParser, category: str = "experiments") -> None:
+    """Add the positional argument ``SPEC``. ``category`` names the packaged specs that the command accepts."""
+    parser.add_argument(
+        "spec",
+        metavar="SPEC",
+        help=f"a TOML file, or the name of a packaged one (see: decentral list {category})",
+    )
+
+
+def add_overrides(parser: argparse.ArgumentParser, example: str) -> None:
+    """Add ``--set``."""
+    parser.add_argument(
+        "--set",
+        metavar="KEY=VALUE",
+        nargs="+",
+        action="extend",
+        default=[],
+        help=f"override dotted keys with TOML values, e.g. {example}",
+    )
+
+
+def add_imports(parser: argparse.ArgumentParser) -> None:
+    """Add ``--import``."""
+    parser.add_argument(
+        "--import",
+        dest="imports",
+        metavar="MODULE",
+        action="append",
+        help="import a module by name or path, so that specs can use what it registers (repeatable)",
+    )
+
+
+def add_launcher(parser: argparse.ArgumentParser, default: str | None, help: str) -> None:
+    """Add ``--launcher``. Scripts outside the repository rely on its second spelling, ``--executor``."""
+    parser.add_argument("--launcher", "--executor", metavar="LAUNCHER", default=default, help=help)
+
+
+def save_requested_figure(option: str, target: str, figure: Any) -> str:
+    """Write a figure to the file that ``option`` names, and return the file name. An error names the option."""
+    from decentral.plotting.style import save_figure
+
+    try:
+        save_figure(figure, target)
+    except (InvalidInput, OSError) as error:
+        allowed = "a file that can be written, its name ending in .png, .pdf or .svg"
+        raise InvalidInput(
+            option, target, allowed, "" if isinstance(error, InvalidInput) else f"{error}."
+        ) from None
+    return target

@@ -1,0 +1,246 @@
+"""Commands that answer questions about a cluster: ``topology``, ``cost`` and ``plan``."""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import json
+import math
+import os
+import sys
+from typing import Any
+
+from decentral.cli.arguments import (
+    Commands,
+    add_command,
+    add_launcher,
+    add_overrides,
+    add_spec,
+    save_requested_figure,
+)
+from decentral.errors import InvalidInput, suggest
+
+
+def add_commands(commands: Commands) -> None:
+    """Add the commands of this module to the parser."""
+    parser = add_command(
+        commands, "topology", topology, "print the constants of a graph: chi_1, chi_2, spectral gap, ..."
+    )
+    parser.add_argument(
+        "name", metavar="NAME|SPEC", help="a named graph (see: decentral list topologies), or a spec file"
+    )
+    parser.add_argument("--n", type=int, help="the number of workers")
+    parser.add_argument("--rate", type=float, help="exchanges per worker and unit of time (default: 1)")
+    parser.add_argument(
+        "--rates",
+        metavar="RULE",
+        help="how the edges share that rate: uniform, degree, or optimal (minimizes chi_1 chi_2)",
+    )
+    add_overrides(parser, "degree=6 (with a spec: topology.degree=6)")
+    parser.add_argument("--json", action="store_true", help="print JSON")
+
+    parser = add_command(
+        commands,
+        "cost",
+        estimate_cost,
+        "estimate the cost of training a model on a real cluster: time, MFU, memory, energy, money",
+    )
+    parser.set_defaults(compiles=False)
+    add_spec(parser, "cost_scenarios")
+    add_overrides(parser, "cluster.devices=512 parallelism.dp=64")
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument(
+        "--why", action="store_true", help="break down the time of a step and its effect on MFU"
+    )
+    parser.add_argument(
+        "--search",
+        action="store_true",
+        help="try all valid parallel layouts and list the Pareto-optimal ones",
+    )
+    parser.add_argument(
+        "--against",
+        metavar="KEY=VALUE",
+        nargs="+",
+        action="extend",
+        default=[],
+        help="compare with a changed scenario, e.g. parallelism.precision=fp8 model.window=4096",
+    )
+    parser.add_argument(
+        "--most", metavar="KEY", help="find the largest value of a key that fits, e.g. model.moe.experts"
+    )
+    parser.add_argument(
+        "--sensitivity", action="store_true", help="show how the result depends on each hardware parameter"
+    )
+    parser.add_argument("--plot", metavar="FILE", help="draw the breakdown of the time (PNG, PDF, SVG)")
+
+    parser = add_command(
+        commands,
+        "plan",
+        plan,
+        "find the method that trains a model to a given loss fastest on a cluster (takes some minutes)",
+    )
+    parser.add_argument(
+        "cluster",
+        metavar="CLUSTER",
+        help="a file like those in topologies/, or its name (see: decentral list networks)",
+    )
+    parser.add_argument(
+        "--model", help="a size such as 1b, a name such as llama3_8b, or a TOML file with a [model] table"
+    )
+    parser.add_argument(
+        "--target",
+        metavar="TOKENS",
+        help="reach the loss of ordinary training after this many tokens, e.g. 50b (default: 20 per parameter)",
+    )
+    parser.add_argument(
+        "--budget",
+        metavar="TIME",
+        help="the available time, e.g. 3h or 2d; without --target, the target is what the devices could compute in it",
+    )
+    parser.add_argument(
+        "--only",
+        metavar="M1,M2",
+        default=(),
+        help="select methods, optionally with local steps or a graph, e.g. diloco:100,a2cid2:ring,all_reduce",
+    )
+    parser.add_argument(
+        "--batch",
+        metavar="N",
+        type=int,
+        help="the global batch size in sequences (default: four sizes are tried)",
+    )
+    parser.add_argument("--price", type=float, help="the price of one device hour")
+    add_overrides(parser, "network.graph.n=64 network.hardware.device=A100-SXM4-80GB workers=4")
+    add_launcher(parser, "spawn", "where to run, as for a sweep (default: spawn, one process per core)")
+    parser.add_argument(
+        "--out", metavar="DIR", help="a new output folder (default: runs/plan-001, or the next free number)"
+    )
+
+
+def topology(options: argparse.Namespace) -> None:
+    """Print the constants of a graph."""
+    from decentral.config.overrides import packaged, parse_override, read_tables
+    from decentral.topology import DIRECTED, TOPOLOGIES, load_network, named, named_directed, network_names
+
+    graphs, networks = TOPOLOGIES | DIRECTED, network_names()
+    if options.name in graphs or options.name in networks:
+        given = dict(map(parse_override, options.set))
+        arguments = {key.removeprefix("topology."): value for key, value in given.items()}
+        arguments["kind"] = options.name
+        if options.name in networks:
+            arguments |= {"kind": "network", "name": options.name, "n": load_network(options.name).n}
+    elif os.path.exists(options.name) or options.name in packaged("experiments"):
+        tables = read_tables(options.name, overrides=options.set)
+        arguments = tables.get("topology")
+        if not isinstance(arguments, dict) or "kind" not in arguments:
+            raise InvalidInput("topology", options.name, "a spec with a table [topology] and its kind")
+        graph = graphs.get(str(arguments["kind"]))
+        if graph and "seed" in inspect.signature(graph).parameters:
+            arguments = {"seed": tables.get("seed", 0)} | arguments
+    else:
+        known = [*graphs, *networks, *packaged("experiments")]
+        allowed = "a named graph or network, or a spec"
+        raise InvalidInput("topology", options.name, allowed, suggest(options.name, known))
+    if options.n is not None:
+        arguments["n"] = options.n
+    if options.rates is not None:
+        arguments["rates"] = options.rates
+    if "n" not in arguments:
+        raise InvalidInput("topology.n", "nothing", "a whole number, at least 1", "How many workers? --n 16")
+    if "rate" in arguments:
+        raise InvalidInput("--set rate", arguments["rate"], "arguments of the graph", "Use --rate.")
+    if arguments["kind"] in DIRECTED:  # messages, not exchanges: no rates
+        summary = named_directed(**arguments).summary()
+    else:
+        chosen = named(**arguments, rate=options.rate)
+        summary = chosen.summary()
+        if arguments.get("rates", "uniform") != "uniform":
+            arguments["rates"] = "uniform"
+            uniform = named(**arguments, rate=options.rate)
+            summary |= {"uniform_chi_1": uniform.chi_1, "uniform_chi_2": uniform.chi_2}
+            for key, graph in (("", chosen), ("uniform_", uniform)):
+                summary[f"{key}sqrt_chi_1_chi_2"] = math.sqrt(graph.chi_1 * graph.chi_2)
+    if options.json:
+        print(json.dumps(summary, indent=2))
+        return
+    width = max(map(len, summary))
+    for key, value in summary.items():
+        if key == "optical_units":
+            for unit in value:
+                link = f"{unit['latency_s']:g} s, {unit['bandwidth_bytes_per_s']:g} bytes/s one way"
+                print(
+                    f"{unit['name']:<{width}}  {unit['device']}, serves {len(unit['serves'])} workers; link: {link}"
+                )
+            continue
+        words = f"{value:.6g}" if isinstance(value, float) else "none" if value is None else str(value)
+        print(f"{key:<{width}}  {', '.join(value) if isinstance(value, list) else words}")
+
+
+def estimate_cost(options: argparse.Namespace) -> None:
+    """Print what a model would cost on a cluster, or answer one question about it."""
+    from decentral.cost import report as cost_report
+    from decentral.cost.config import load_scenario
+
+    def load(*changes: str) -> Any:
+        return load_scenario(options.spec, overrides=[*(options.set or ()), *changes], measure=_measure)
+
+    if options.most or options.against:
+        alone = "--most" if options.most else "--against"
+        for other in ("json", "plot", "why", "search", "sensitivity", *(["against"] if options.most else [])):
+            if getattr(options, other):
+                raise InvalidInput(alone, f"with --{other}", "a question of its own")
+        if options.most:
+            print(cost_report.most(load, options.most), end="")
+            return
+    scenario = load()
+    done = cost_report.evaluate_scenario(scenario, searched=options.search, sensitive=options.sensitivity)
+    if options.json:
+        said = json.dumps(cost_report.data(done), indent=2, allow_nan=False) + "\n"
+    elif options.against:
+        changed = cost_report.evaluate_scenario(load(*options.against))
+        said = cost_report.against(done, changed, " ".join(options.against))
+    else:
+        asked = {
+            cost_report.why: options.why,
+            cost_report.layouts: options.search,
+            cost_report.sensitivities: options.sensitivity,
+        }
+        said = "\n".join(answer(done) for answer in asked if asked[answer]) or cost_report.text(done)
+    print(said, end="")
+    if options.plot:
+        from decentral.plotting import breakdown_figure
+
+        parts = {one.algorithm.label: one.parts for one in done.estimates}
+        drawn = save_requested_figure(
+            "--plot", options.plot, breakdown_figure(scenario.name, parts, cost_report.WORDS)
+        )
+        print(drawn, file=sys.stderr if options.json else sys.stdout)
+
+
+def _measure(table: Any, notes: list[str]) -> Any:
+    from decentral.spec.build import measured_workload  # Only this part of the command needs JAX.
+
+    return measured_workload(table, notes)
+
+
+def plan(options: argparse.Namespace) -> None:
+    """Print which method trains a model fastest on a cluster."""
+    from decentral.apps.planner.command import plan as planned
+    from decentral.config.overrides import parse_override
+
+    if options.model is None:
+        raise InvalidInput("--model", "nothing", "a size, a name or a file", "For example: --model 1b")
+    given = {
+        name: getattr(options, name)
+        for name in ("budget", "target", "only", "batch", "price", "out", "launcher")
+    }
+    found = planned(
+        options.cluster,
+        options.model,
+        settings=dict(map(parse_override, options.set)),
+        progress=True,
+        **given,
+    )
+    print(
+        f"\n{found}\n\nfigure    {found.folder / 'plan.png'}\nnumber 1  decentral run {found.folder / 'winner.toml'}"
+    )

@@ -1,0 +1,82 @@
+"""The command ``list``."""
+
+from __future__ import annotations
+
+import argparse
+
+from decentral.cli.arguments import Commands, add_command, add_imports
+
+LISTED = (
+    "algorithms",
+    "optimizers",
+    "meta_parameters",
+    "topologies",
+    "networks",
+    "problems",
+    "protocols",
+    "hardware",
+    "experiments",
+    "cost_scenarios",
+    "meta_trainings",
+)
+
+
+def add_commands(commands: Commands) -> None:
+    """Add the command of this module to the parser."""
+    parser = add_command(commands, "list", list_names, "list the names that a spec can use")
+    parser.set_defaults(compiles=False)
+    parser.add_argument("what", nargs="?", choices=LISTED, help="the category to list (default: all)")
+    add_imports(parser)
+
+
+def list_names(options: argparse.Namespace) -> None:
+    """Print the names in one category or in all, each with a one-line description."""
+    categories = [options.what] if options.what else LISTED
+    for category in categories:
+        if len(categories) > 1:
+            print(f"{category}:")
+        entries = _entries(category)
+        width = max(map(len, entries), default=0)
+        for name, line in entries.items():
+            print(f"  {name:<{width}}  {line}")
+
+
+def _entries(category: str) -> dict[str, str]:
+    """Return the names in a category, each with a one-line description."""
+    if category in ("experiments", "cost_scenarios", "meta_trainings"):
+        from decentral.config.overrides import packaged
+
+        texts = {name: path.read_text() for name, path in packaged(category).items()}
+        return {name: text.partition("\n")[0].lstrip("# ") for name, text in texts.items()}
+    if category == "networks":
+        from decentral.topology import load_network, network_names
+
+        return {name: load_network(path).description for name, path in network_names().items()}
+    if category == "hardware":
+        from decentral.hardware import DEVICES, OPTICAL_UNITS
+
+        lines = {name: f"{d.vendor}, {d.memory_bytes / 1e9:.0f} GB ({d.tag})" for name, d in DEVICES.items()}
+        for name, unit in OPTICAL_UNITS.items():
+            lines[name] = (
+                f"optical unit, {unit.max_inputs:,} mirrors, {unit.max_outputs:,} pixels ({unit.tag})"
+            )
+        return lines
+    if category == "meta_parameters":
+        from decentral.learned.meta_parameters import SHIPPED, provenance
+
+        origins = {name: provenance(name) for name in SHIPPED}
+        trained = "{by} {name}: {outer_steps} outer steps, meta-loss {meta_loss:.3g}"
+        return {name: one.get("source") or trained.format(**one) for name, one in origins.items()}
+    if category == "topologies":
+        from decentral.topology import DIRECTED, TOPOLOGIES
+
+        registry = TOPOLOGIES | DIRECTED
+    elif category == "optimizers":
+        from decentral.algorithm.optimizer import optimizers
+
+        registry = optimizers()
+    else:
+        from decentral.spec.registry import REGISTRIES
+
+        registry = REGISTRIES[category.removesuffix("s")]
+    return {name: (entry.__doc__ or "").strip().partition("\n")[0] for name, entry in registry.items()}

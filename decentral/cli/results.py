@@ -1,0 +1,170 @@
+"""Commands that read finished runs: ``compare``, ``report`` and ``trace``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from decentral.cli.arguments import Commands, add_command, add_imports, save_requested_figure
+from decentral.errors import InvalidInput, suggest
+
+
+def add_commands(commands: Commands) -> None:
+    """Add the commands of this module to the parser."""
+    parser = add_command(commands, "compare", compare, "print a table that compares finished runs")
+    parser.add_argument("dir", metavar="DIR", nargs="+", help="run folders and sweep folders")
+    parser.add_argument(
+        "--columns",
+        metavar="C1,C2",
+        help="the columns, in order, e.g. loss,seconds (default: up to six that differ)",
+    )
+    parser.add_argument("--only", metavar="A1,A2", help="select algorithms, in order, e.g. gossip,a2cid2")
+    parser.add_argument(
+        "--names",
+        metavar="OLD=NEW",
+        nargs="+",
+        action="extend",
+        default=[],
+        help='rename algorithms and columns, e.g. gossip="Gossip SGD"',
+    )
+    parser.add_argument(
+        "--hours", action="store_true", help="add the wall time in hours (CSV and JSON always have it)"
+    )
+    parser.add_argument(
+        "--format", choices=("text", "latex", "csv", "json"), default="text", help="the format of the table"
+    )
+    add_imports(parser)
+
+    parser = add_command(
+        commands,
+        "report",
+        report,
+        "write DIR/report.html, a single file with the tables, plots and timelines of a run",
+    )
+    parser.add_argument("dir", metavar="DIR", help="a run folder or a sweep folder")
+    parser.add_argument("--open", action="store_true", help="open the report in the browser")
+
+    parser = add_command(
+        commands,
+        "trace",
+        trace,
+        "summarize the events of a run (counts, rates, utilization, staleness), or draw Gantt charts",
+    )
+    parser.add_argument(
+        "dir",
+        metavar="DIR|FILE",
+        help="a run folder, a trace file (npz, CSV), or logs of the PyTorch profiler",
+    )
+    parser.add_argument(
+        "--only", metavar="A1,A2", help="select the traces of some algorithms, e.g. gossip,all-reduce"
+    )
+    parser.add_argument(
+        "--gantt",
+        metavar="FILE",
+        help="draw a Gantt chart (PNG, PDF, SVG); for several traces, gantt.png becomes one gantt_NAME.png per trace",
+    )
+    parser.add_argument(
+        "--perfetto", metavar="FILE", help="write the events as Chrome trace JSON for ui.perfetto.dev"
+    )
+    parser.add_argument(
+        "--cluster",
+        metavar="FILE",
+        help="write the compute and message times as a cluster file (TOML), to simulate these machines",
+    )
+
+
+def compare(options: argparse.Namespace) -> None:
+    """Print a table of finished runs."""
+    from decentral.results.comparison import load
+
+    names = {}
+    for text in options.names:
+        old, equals, new = text.partition("=")
+        if not (old and equals and new):
+            raise InvalidInput("--names", text, 'OLD=NEW, e.g. gossip="Gossip SGD"')
+        names[old] = new
+    runs = load(*options.dir)
+    runs = runs.only(*options.only.split(",")) if options.only else runs
+    print(runs.table(options.columns, names, options.format, hours=options.hours), end="")
+
+
+def report(options: argparse.Namespace) -> None:
+    """Write an HTML file about a folder, and open it if asked."""
+    from decentral.apps.report.document import report as write
+
+    path = write(options.dir)
+    print(path)
+    if options.open:
+        import webbrowser
+
+        if not webbrowser.open(path.resolve().as_uri()):
+            print("decentral: warning: no browser was found here; open the file yourself", file=sys.stderr)
+
+
+def trace(options: argparse.Namespace) -> None:
+    """Print a summary of the events of a run, export them, or draw them."""
+    from decentral.analysis.activity import trace_table
+    from decentral.analysis.perfetto import write_perfetto
+    from decentral.engine.torch_profiler import profile_files
+    from decentral.engine.trace import Trace
+    from decentral.files import blaming
+    from decentral.protocol import Recorded
+    from decentral.results.folder import read_manifest, require_run
+
+    trace_of: dict[str, str] = {}
+    if os.path.isfile(options.dir) or profile_files(Path(options.dir)):
+        traces = {Path(options.dir).stem.removeprefix("trace_"): Recorded(options.dir).trace}
+    else:
+        folder = require_run(options.dir)
+        traces = {
+            path.stem.removeprefix("trace_"): Trace.load(path) for path in sorted(folder.glob("trace_*.npz"))
+        }
+        if not traces:
+            advice = "This one ran with record.trace = false."
+            raise InvalidInput("DIR", str(folder), "a run that kept its trace", advice)
+        trace_of = read_manifest(folder).get("trace", {})
+    if options.only is not None:
+        traces, trace_of = _selected(traces, trace_of, options.only.split(",")), {}
+    shared = "".join(f"{name}: the events of {trace}\n" for name, trace in trace_of.items() if name != trace)
+    with blaming(options.dir, "DIR", "events that fit together", "Its trace is damaged ({error})."):
+        if not (options.perfetto or options.gantt or options.cluster):
+            print(trace_table(traces) + shared, end="")
+        if options.perfetto:
+            try:
+                write_perfetto(traces, options.perfetto)
+            except OSError as error:
+                allowed = "a file that can be written"
+                raise InvalidInput("--perfetto", options.perfetto, allowed, f"{error}.") from None
+            print(f"{options.perfetto}: open it at ui.perfetto.dev or chrome://tracing")
+        if options.cluster:
+            from decentral.analysis.fit_cluster import write_cluster
+
+            name = next(iter(traces))
+            print(f"From the events of {name}:\n{write_cluster(traces[name], options.cluster)}")
+            print(f"To simulate these machines: decentral run SPEC --cluster {options.cluster}")
+        if options.gantt:
+            _draw_gantt_charts(traces, options.gantt)
+            print(shared, end="")
+
+
+def _selected(traces: Mapping[str, Any], trace_of: Mapping[str, str], names: list[str]) -> dict[str, Any]:
+    """Return the traces of the named algorithms. ``trace_of`` maps an algorithm to the trace that it shares with others."""
+    known = {name: traces[own] for name, own in trace_of.items() if own in traces} | dict(traces)
+    for name in names:
+        if name not in known:
+            raise InvalidInput("--only", name, "an algorithm of this run", suggest(name, known))
+    return {name: known[name] for name in names}
+
+
+def _draw_gantt_charts(traces: Mapping[str, Any], target: str) -> None:
+    """Write one chart per trace and print its path. With several traces, each name is added to the file name."""
+    from decentral.plotting.gantt import gantt_figure
+
+    stem, suffix = os.path.splitext(target)
+    for name, events in traces.items():
+        path = target if len(traces) == 1 else f"{stem}_{name}{suffix}"
+        print(save_requested_figure("--gantt", path, gantt_figure(events, title=name)), flush=True)

@@ -1,0 +1,223 @@
+"""Commands that run one spec: ``run``, ``live``, ``resume`` and ``verify``."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shlex
+import sys
+from typing import Any
+
+from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_overrides, add_spec
+from decentral.cli.meta_training import print_meta_training
+from decentral.errors import InvalidInput
+
+
+def add_commands(commands: Commands) -> None:
+    """Add the commands of this module to the parser."""
+    _add_run_arguments(add_command(commands, "run", run, "run a spec and write a run folder"))
+
+    parser = add_command(
+        commands,
+        "live",
+        live,
+        "run a spec with one real process per worker and write a run folder",
+        "Run a spec with one real process per worker. The times in the spec are wall-clock times. With a [cluster] table, "
+        "compute and network delays are emulated with sleeps. Without one, the run is as fast as the machines.",
+    )
+    _add_run_arguments(parser)
+    add_launcher(
+        parser,
+        None,
+        "how to start the workers: spawn (the default), dask:tcp://HOST:8786, submitit?timeout_min=60",
+    )
+    parser.add_argument(
+        "--listen",
+        metavar="HOST[:PORT]",
+        help="the address at which the workers reach this machine (default: 127.0.0.1, local workers only)",
+    )
+    parser.add_argument(
+        "--wait",
+        metavar="SECONDS",
+        type=float,
+        help="how long to wait for all workers to start (default: 300)",
+    )
+    parser.add_argument(
+        "--clock-error",
+        metavar="FRACTION",
+        type=float,
+        help="make clocks run fast or slow by this fraction, e.g. 0.01",
+    )
+
+    parser = add_command(
+        commands,
+        "verify",
+        verify,
+        "replay a live run, check that its states are complete and bit-equal, and check its metrics",
+    )
+    parser.add_argument("dir", metavar="DIR", help="the run folder")
+    add_launcher(parser, "spawn", "where to replay, if the run was on other machines (default: spawn)")
+    add_imports(parser)
+
+    parser = add_command(
+        commands,
+        "resume",
+        resume,
+        "finish an interrupted run or meta-training from its last checkpoint, or extend a finished run",
+    )
+    parser.add_argument("dir", metavar="DIR", help="the run folder")
+    parser.add_argument(
+        "--stop",
+        type=float,
+        help="extend a finished run to this stop, in the unit of its spec (simulated seconds or gradients)",
+    )
+    _add_log(parser)
+    add_imports(parser)
+
+
+def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
+    add_spec(parser)
+    add_overrides(parser, "topology.n=64 algorithm.a2cid2.eta=0.1")
+    parser.add_argument(
+        "--out", metavar="DIR", help="the run folder (default: runs/NAME-001, or the next free number)"
+    )
+    parser.add_argument("--seeds", metavar="N", type=int, help="the number of seeds")
+    parser.add_argument(
+        "--smoke", action="store_true", help="run the small version of the spec, which takes seconds"
+    )
+    parser.add_argument(
+        "--cluster",
+        metavar="FILE",
+        help="replace the spec's cluster with one that decentral trace --cluster has measured",
+    )
+    parser.add_argument("--overwrite", action="store_true", help="replace the folder if it exists")
+    _add_log(parser)
+    add_imports(parser)
+
+
+def _add_log(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--log",
+        choices=("csv", "tensorboard", "wandb"),
+        action="append",
+        default=[],
+        help="log metrics as they are recorded: to DIR/metrics.csv, to DIR/tensorboard/, or to Weights & Biases (repeatable)",
+    )
+
+
+def _loggers(options: argparse.Namespace) -> dict[str, Any]:
+    return {"log": options.log} if options.log else {}
+
+
+def run(options: argparse.Namespace, processes: Any = None) -> None:
+    """Run a spec, and print its results and the paths of its files."""
+    from decentral.runner.run import run as run_spec
+    from decentral.spec.spec import load_spec
+
+    cluster = (
+        [f'cluster={{kind="file", path={json.dumps(os.path.abspath(options.cluster))}}}']
+        if options.cluster
+        else []
+    )
+    spec = load_spec(
+        options.spec, overrides=[*cluster, *options.set], seeds=options.seeds, smoke=options.smoke
+    )
+    finished = run_spec(
+        spec,
+        out=options.out,
+        overwrite=options.overwrite,
+        live=processes,
+        progress=sys.stderr.isatty(),
+        command_line=options.command_line,
+        plot=False,
+        **_loggers(options),
+    )
+    _print_results(finished)
+    if processes is not None:
+        imports = "".join(f" --import {words}" for words in options.imports or ())
+        print(f"check it    decentral verify {finished.folder}{imports}")
+
+
+def live(options: argparse.Namespace) -> None:
+    """Run a spec with real processes."""
+    from decentral.apps.live.api import Processes
+
+    given = {
+        "launcher": options.launcher,
+        "listen": options.listen,
+        "wait_s": options.wait,
+        "clock_error": options.clock_error,
+    }
+    run(options, Processes(**{name: value for name, value in given.items() if value is not None}))
+
+
+def verify(options: argparse.Namespace) -> int:
+    """Replay a live run and compare the states. Return 1 if they differ."""
+    from decentral.apps.live.verification import verify as compared
+
+    found = compared(options.dir, launcher=options.launcher)
+    print(found)
+    if not found:
+        print(
+            "Are the files as they were written? Bits also depend on the processor, versions and XLA_FLAGS: see manifest.json."
+        )
+    return 0 if found else 1
+
+
+def resume(options: argparse.Namespace) -> None:
+    """Finish an interrupted run or meta-training, or extend a finished run."""
+    from decentral.results.folder import META_TRAINING
+    from decentral.results.result import RunFolder
+    from decentral.results.sweep import is_sweep
+
+    folder = None if is_sweep(options.dir) else RunFolder(options.dir)
+    if folder and folder.manifest.get("kind") == META_TRAINING and options.stop is None:
+        from decentral.apps.meta_training.run import resume_meta_training
+
+        if options.log:
+            raise InvalidInput(
+                "--log", options.log, "no logger for a meta-training", "Its losses are in history.npz."
+            )
+        print_meta_training(resume_meta_training(options.dir, progress=sys.stderr.isatty()))
+        return
+    from decentral.protocol import StopAtGradients
+    from decentral.runner.resume import resume as resume_run
+
+    stop = options.stop
+    if stop is not None and folder and "gradients" in folder.spec.get("stop", {}):
+        stop = StopAtGradients(int(stop) if stop.is_integer() else stop)
+    _print_results(
+        resume_run(options.dir, stop=stop, progress=sys.stderr.isatty(), plot=False, **_loggers(options))
+    )
+
+
+def _print_results(finished) -> None:
+    """Print the results of a run, and only then draw its figures."""
+    from decentral.runner.output import write_figures
+
+    print(finished.table(), end="")
+    for name, result in finished.results.items():
+        if cost := result.info.get("optimizer"):
+            share, meeting_s = cost["share_of_gradient"], cost["after_meeting_s"]
+            print(
+                f"{name}: its learned optimizer adds {share:.2g} of each gradient's time, {meeting_s:.2g} s to a meeting"
+            )
+        if cost := result.info.get("cost"):
+            energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"
+            print(
+                f"{name}: {cost['tokens']:.3g} tokens at {cost['mfu']:.0%} MFU, {cost['device_hours']:.3g} device hours{energy}"
+            )
+        for unit in next(iter(result.optical_units), ()):
+            print(f"{name}: {unit.words}" + " (first seed)" * (len(result.optical_units) > 1))
+    print(f"\nrun folder  {finished.folder}", flush=True)
+    overview, *tuning = write_figures(finished)
+    print(f"plot        {overview}")
+    for path in tuning:
+        print(f"tuning      {path} (the values chosen are in spec.toml)")
+    # Only a run whose events take time has anything to show in a Gantt chart.
+    timed = any(
+        result.info.get("timeline", {}).get("idle_mean") is not None for result in finished.results.values()
+    )
+    if timed:
+        print(f"timelines   decentral trace {shlex.quote(str(finished.folder))} --gantt gantt.png")

@@ -1,0 +1,194 @@
+"""Commands that run many specs: ``sweep``, ``leaderboard`` and ``figures``."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Container
+
+from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_spec
+from decentral.errors import InvalidInput, check_integer
+
+TABLE_RUNS = 32
+"""The largest number of finished runs for which a sweep prints its table."""
+MOST_LISTED = 5
+"""The largest number of failed runs, diverged runs or optima on the edge of the grid that a sweep lists."""
+
+
+def add_commands(commands: Commands) -> None:
+    """Add the commands of this module to the parser."""
+    parser = add_command(
+        commands,
+        "sweep",
+        sweep,
+        "run a spec with many settings, skipping the runs that already exist",
+        "Run a spec on a grid of values, a list of points, or random draws. Runs are identified by their settings, so a "
+        "repeated sweep computes only the missing runs, and a larger sweep adds to the existing ones.",
+    )
+    parser.set_defaults(single_threaded=True)
+    add_spec(parser)
+    parser.add_argument(
+        "--set",
+        metavar="KEY=V1,V2",
+        nargs="+",
+        action="extend",
+        default=[],
+        help="comma-separated values of dotted keys, e.g. topology.n=16,64 algorithm.lr=0.1,0.3; "
+        "with --random also ranges: KEY=1e-3..1e-1:log",
+    )
+    parser.add_argument(
+        "--list", metavar="FILE", help="run the points in a CSV file with one column per dotted key"
+    )
+    parser.add_argument(
+        "--random",
+        metavar="N",
+        type=int,
+        help="draw N points from the values and ranges, using the spec's seed",
+    )
+    parser.add_argument("--seeds", metavar="N", type=int, help="the number of seeds of each run")
+    add_launcher(
+        parser,
+        "inline",
+        "where to run: inline (the default), spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60",
+    )
+    parser.add_argument("--out", metavar="DIR", help="the sweep folder (default: runs/NAME-sweep)")
+    parser.add_argument(
+        "--dry-run", action="store_true", help="list the runs and their sizes, and write nothing"
+    )
+    parser.add_argument("--smoke", action="store_true", help="run the small version of the spec")
+    parser.add_argument("--retry", action="store_true", help="repeat the runs that failed")
+    add_imports(parser)
+
+    parser = add_command(
+        commands,
+        "leaderboard",
+        leaderboard,
+        "compare all methods on three clusters with the same tuning budget; add your own with --import",
+    )
+    parser.set_defaults(single_threaded=True)
+    parser.add_argument("--spec", default="leaderboard", help="another spec with a [leaderboard] table")
+    parser.add_argument(
+        "--only", metavar="A1,A2", help="select algorithms, settings or both, e.g. diloco,halos,mlp,wan"
+    )
+    add_launcher(parser, "spawn", "where to run, as for a sweep (default: spawn, one process per core)")
+    parser.add_argument(
+        "--out",
+        metavar="DIR",
+        help="the output folder, whose finished runs are reused (default: runs/leaderboard)",
+    )
+    parser.add_argument(
+        "--smoke", action="store_true", help="run the small version, which takes minutes instead of hours"
+    )
+    parser.add_argument("--retry", action="store_true", help="repeat the runs that failed")
+    add_imports(parser)
+
+    parser = add_command(
+        commands,
+        "figures",
+        figures,
+        "run the missing experiments, draw the papers' figures and check their claims (needs a checkout)",
+    )
+    parser.set_defaults(single_threaded=True)
+    parser.add_argument(
+        "--paper", metavar="NAME", help="select one paper (dadao, a2cid2, ...) or one script (dadao/rate)"
+    )
+    parser.add_argument(
+        "--runs", metavar="DIR", help="the folder that holds the runs (default: runs/figures)"
+    )
+    parser.add_argument("--out", metavar="DIR", help="the folder for the figures (default: next to the runs)")
+    parser.add_argument(
+        "--jobs", metavar="N", type=int, help="the number of processes (default: one per core)"
+    )
+    parser.add_argument(
+        "--smoke", action="store_true", help="run the small versions, which take minutes, and check no claim"
+    )
+
+
+def sweep(options: argparse.Namespace) -> int:
+    """Run a spec with many settings, or list the runs. Return 1 if no run finished."""
+    from decentral.config.grid import parse_axes, read_points
+    from decentral.runner.sweep import plan_sweep, run_plan
+
+    plan = plan_sweep(
+        options.spec,
+        parse_axes(options.set),
+        points=None if options.list is None else read_points(options.list),
+        draws=options.random,
+        seeds=options.seeds,
+        smoke=options.smoke,
+        out=options.out,
+        retry=options.retry,
+        command_line=options.command_line,
+    )
+    if options.dry_run:
+        print(plan.table(), end="")
+        return 0
+    found = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
+    return _print_sweep(found, plan.specs)
+
+
+def leaderboard(options: argparse.Namespace) -> int:
+    """Compute the missing runs of a leaderboard and print its table. Return 1 if no run finished."""
+    from decentral.apps.leaderboard.run import leaderboard as run_leaderboard
+
+    found, figure = run_leaderboard(
+        options.spec,
+        only=options.only.split(",") if options.only else (),
+        smoke=options.smoke,
+        out=options.out,
+        launcher=options.launcher,
+        retry=options.retry,
+        progress=sys.stderr.isatty(),
+    )
+    print(f"{found.table()}\nfigure     {figure}\nintervals  {figure.with_suffix('.csv')}")
+    return 0 if any(score for row in found.scores.values() for score in row.values()) else 1
+
+
+def figures(options: argparse.Namespace) -> int:
+    """Run the experiments that are missing, draw all figures and write the table of claims."""
+    import importlib
+    from pathlib import Path
+
+    import decentral
+    from decentral.config.plugins import make_importable
+
+    check_integer("--jobs", 1 if options.jobs is None else options.jobs)
+    root = Path(decentral.__file__).resolve().parents[1]
+    if not (root / "paper_figures" / "_lib" / "build.py").is_file():
+        advice = "The figure scripts are not installed with the package. Clone the repository and run `pip install -e .` in it."
+        raise InvalidInput("decentral figures", f"no paper_figures/ in {root}", "a checkout", advice)
+    make_importable("paper_figures", str(root))
+    build = importlib.import_module("paper_figures._lib.build")
+    runs, out = Path(options.runs or build.RUNS), Path(options.out) if options.out else None
+    failed = build.make_figures(
+        paper=options.paper, smoke=options.smoke, runs=runs, out=out, jobs=options.jobs
+    )
+    return 1 if failed else 0
+
+
+def _print_sweep(found, asked: Container[str]) -> int:
+    """Print the table of a small sweep, its failures and its folder. Return the exit status."""
+    from decentral.results.comparison import load
+
+    mine = [run for run in found.runs if run.id in asked]
+    failed = [run for run in mine if run.status == "failed"]
+    finished = len(mine) - len(failed)
+    if finished and len(found.having("finished")) <= TABLE_RUNS:
+        print(load(found.folder).table())
+    print(f"{finished} of {len(mine)} runs finished, {len(failed)} failed")
+    diverged = [run for run in found.diverged() if run.id in asked]
+    for run in diverged[:MOST_LISTED]:
+        print(f"diverged      {run.id}  {run.label}")
+    if len(diverged) > MOST_LISTED:
+        print(f"              and {len(diverged) - MOST_LISTED} more")
+    for run in failed[:MOST_LISTED]:
+        print(f"failed        {run.id}  {run.label}\n              {run.failure['message']}")
+    if len(failed) > MOST_LISTED:
+        print(f"              and {len(failed) - MOST_LISTED} more")
+    if found.search != "random":
+        for words in [words for best in found.best() for words in best.edges][:MOST_LISTED]:
+            print(f"edge          {words}: try values beyond it")
+    print(f"sweep folder  {found.folder}")
+    if finished and len(found.having("finished")) > TABLE_RUNS:
+        print(f"table         decentral compare {found.folder}")
+    return 0 if finished else 1

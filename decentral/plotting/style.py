@@ -1,0 +1,180 @@
+"""The colors, line styles and settings that all figures share, and the function that saves a figure.
+
+Figures are made without pyplot and without changing matplotlib's settings or backend. A file is written under a
+temporary name and then renamed, and the same data give the same bytes.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from decentral import files
+from decentral.errors import InvalidInput, suggest
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+# The petroff10 cycle (Petroff, Accessible color sequences for data visualization, arXiv 2107.02270).
+BLUE, RED, PURPLE = "#3f90da", "#bd1f01", "#832db6"
+ORANGE, YELLOW, GREY, BROWN, SKY, KHAKI, SILVER = OTHERS = (
+    "#e76300", "#ffa90e", "#717581", "#a96b59", "#92dadd", "#b9ac70", "#94a4a2"
+)  # fmt: skip
+GREEN, INK = "#1f7a5c", "#404040"  # These are for annotations, such as bounds and targets.
+
+_PALETTE = (BLUE, RED, PURPLE, "#009e60", YELLOW, "#1a1a1a", "#45d6d6", "#f781bf")
+"""The colors of algorithms. Thin lines need more contrast than petroff10 has, so these are black and seven different hues."""
+_LINES = ("-", (0, (4, 1.5)), (0, (1, 1.2)), (0, (5, 1.2, 1, 1.2)), (0, (5, 1.2, 1, 1.2, 1, 1.2)))
+"""Solid, dashed, dotted, dash-dotted and dash-dot-dotted."""
+_PREFERRED = {
+    name: (color, line)
+    for line, names in zip(
+        _LINES,
+        (
+            "gossip a2cid2 dadao adpsgd dpsgd sgd localsgd diloco",
+            "continuized eventtriggered noloco msda adom gradienttracking sgp choco",
+            "dpu petra wp acco dfa demo asynclocalsgd streamingdiloco",
+            "halos decoupleddiloco sparseloco fedbuff momentumlookahead ringleader extra d2",
+            "gasloc monitored faulty annealed",
+        ),
+        strict=True,
+    )
+    for color, name in zip(_PALETTE, names.split(), strict=False)
+}
+"""The color and line style of each built-in algorithm, by its name without punctuation."""
+_MOST_SOLID = 4
+"""In a figure with more algorithms than this, those that are not built in also differ in line style."""
+
+STYLE: dict[Any, Any] = {
+    "font.family": ["DejaVu Sans"],
+    "mathtext.fontset": "dejavusans",
+    "text.usetex": False,
+    "font.size": 9,
+    "text.color": "#262626",
+    "axes.labelcolor": "#262626",
+    "axes.edgecolor": "#8c8c8c",
+    "axes.titlesize": 10,
+    "axes.titleweight": "bold",
+    "axes.titlelocation": "left",
+    "axes.titlepad": 9,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.axisbelow": True,
+    "axes.grid": True,
+    "axes.xmargin": 0.01,
+    "grid.color": "#e8e8e8",
+    "ytick.minor.size": 1.5,
+    "xtick.color": "#8c8c8c",
+    "ytick.color": "#8c8c8c",
+    "xtick.labelcolor": "#404040",
+    "ytick.labelcolor": "#404040",
+    "lines.linewidth": 1.8,
+    "legend.frameon": False,
+    "svg.hashsalt": "decentral",
+    # TrueType: conferences refuse Type 3 fonts.
+    "pdf.fonttype": 42,
+    "ps.fonttype": 42,
+}
+"""What all figures of the package look like: matplotlib's settings, for ``matplotlib.rc_context``."""
+
+WIDTHS_IN = {"icml": 3.25, "neurips": 5.5, "iclr": 5.5, "jmlr": 6.0, "ieee": 3.5}
+"""Venue -> inches of a column (recalled from the venues' LaTeX styles)."""
+
+_METADATA = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"Date": None}}
+
+
+def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Choose a color and a line style for each algorithm of a figure.
+
+    Up to eight algorithms get eight clearly different colors, and up to 40 get different pairs of color and line style.
+    The order of the names does not matter. A built-in algorithm, however it is spelled (``"d-psgd"`` or ``"dpsgd"``),
+    keeps its color and line style from figure to figure, unless another built-in one in the figure has the same color.
+
+    Args:
+        names: The names of all algorithms in the figure.
+
+    Returns:
+        For each name, the keyword arguments ``color`` and ``linestyle`` of matplotlib's ``plot``.
+    """
+    names = sorted(set(names))
+    keys = {name: re.sub("[^a-z0-9]", "", name.lower()) for name in names}
+    preferred = {name: look for key, look in _PREFERRED.items() for name in names if keys[name] == key}
+    chosen: dict[str, tuple[str, Any]] = {}
+    for name, look in preferred.items():
+        if all(look[0] != color for color, _ in chosen.values()):
+            chosen[name] = look
+    for name in [*preferred, *names]:
+        if name in chosen:
+            continue
+        # Starting from a hash of the name makes it likely that the name has the same color in other figures.
+        start = zlib.crc32(name.encode()) % len(_PALETTE)
+        looks = [(color, line) for line in _LINES for color in _PALETTE[start:] + _PALETTE[:start]]
+        uses = Counter(part for look in chosen.values() for part in (look, *look))
+        if name in preferred:
+            line_costs = {line: int(line != preferred[name][1]) for line in _LINES}
+        else:
+            line_costs = {line: uses[line] if len(names) > _MOST_SOLID else 0 for line in _LINES}
+        costs = {look: (uses[look], uses[look[0]], line_costs[look[1]]) for look in looks}
+        chosen[name] = min(looks, key=costs.__getitem__)
+    return {name: {"color": chosen[name][0], "linestyle": chosen[name][1]} for name in names}
+
+
+def colors(names: Iterable[str]) -> dict[str, str]:
+    """Return the color that :func:`styles` gives to each name. With more than eight names, colors repeat."""
+    return {name: look["color"] for name, look in styles(names).items()}
+
+
+def paper_style(venue: str, *, height: float = 0.62) -> tuple[tuple[float, float], dict[Any, Any]]:
+    """Size and settings of a figure that goes into a paper without being scaled.
+
+    Args:
+        venue: a key of :data:`WIDTHS_IN`.
+        height: as a share of the width.
+
+    Returns:
+        ``(figsize, settings)``: inches, and :data:`STYLE` with letters of 7 to 9 points, for ``matplotlib.rc_context``.
+
+    Example:
+        >>> figsize, settings = paper_style("icml")
+        >>> figsize
+        (3.25, 2.015)
+    """
+    if venue not in WIDTHS_IN:
+        raise InvalidInput("venue", venue, "a venue", suggest(venue, WIDTHS_IN))
+    width = WIDTHS_IN[venue]
+    settings = STYLE | {
+        "font.size": 8,
+        "axes.titlesize": 9,
+        "axes.labelsize": 8,
+        "axes.titlepad": 5,
+        "xtick.labelsize": 7,
+        "ytick.labelsize": 7,
+        "legend.fontsize": 7,
+        "legend.title_fontsize": 8,
+        "lines.linewidth": 1.3,
+        "lines.markersize": 4,
+    }
+    return (width, width * height), settings
+
+
+def save_figure(figure: Figure, path: str | os.PathLike[str]) -> Path:
+    """Write a figure as PNG, PDF or SVG, under a temporary name first; the same figure gives the same bytes.
+
+    Args:
+        figure: what to write.
+        path: the file; one that exists is replaced.
+    """
+    import matplotlib
+
+    path = Path(path)
+    kind = path.suffix.lstrip(".").lower()
+    if kind not in _METADATA:
+        raise InvalidInput("path", str(path), "a name ending in .png, .pdf or .svg")
+    with files.replacing(path) as file, matplotlib.rc_context(STYLE):
+        figure.savefig(file, format=kind, dpi=200, metadata=_METADATA[kind])
+    return path
