@@ -7,6 +7,7 @@ The exit status is 0 for success, 1 for a failed run, 2 for invalid input (nothi
 from __future__ import annotations
 
 import argparse
+import atexit
 import contextlib
 import gc
 import os
@@ -57,6 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if arguments is None:
             # Imports and traced programs make many objects that stay: to look through them every 700 took a tenth of a short run.
             gc.set_threshold(100_000)
+            atexit.register(gc.freeze)  # This spares the interpreter its full collections at exit.
         try:
             return _run_command(sys.argv[1:] if arguments is None else list(arguments))
         except BrokenPipeError:

@@ -15,7 +15,7 @@ from decentral.errors import InvalidInput, check_choice, check_integer, check_nu
 from decentral.problem.base import WEIGHTS, Problem, PyTree, pad, take
 from decentral.problem.checks import check_dtype
 from decentral.problem.neural.parametrization import Role
-from decentral.problem.optimum import LARGEST, minimum
+from decentral.problem.optimum import LARGEST, Minimizer
 from decentral.problem.sampling import SAMPLINGS, batch_rows
 
 AT_ONCE = 256
@@ -196,15 +196,27 @@ class FiniteSum(Problem):
         return None if found is None else found[0]
 
     def _minimum(self, rates: np.ndarray) -> tuple[PyTree, float] | None:
+        if self._minimizer is None:
+            return None
+        # Other rates move the minimiser a little: from there it is a short way.
+        near = None if np.ptp(rates) == 0 else self.optimum
+        if near is None:
+            zeros = jax.tree.map(np.zeros_like, self.start(jax.random.key(0)))
+            return self._minimizer.minimum(zeros, self._row_weights(rates))
+        # The faster method is exact in float32, but not to the last digits of float64. It needs a unique minimizer, which
+        # remains if no worker drops out or if every f_i is strongly convex.
+        is_fast = self.dtype == np.float32 and (np.min(rates) > 0 or bool(self.mu))
+        near_weights = self._row_weights(np.ones(self.n_workers)) if is_fast else None
+        return self._minimizer.minimum(near, self._row_weights(rates), near_weights)
+
+    @cached_property
+    def _minimizer(self) -> Minimizer | None:
         if not self.convex:
             return None
         params = self.start(jax.random.key(0))
         if sum(leaf.size for leaf in jax.tree.leaves(params)) > LARGEST:
             return None
-        # Other rates move the minimiser a little: from there it is a short way.
-        near = None if np.ptp(rates) == 0 else self.optimum
-        start = jax.tree.map(np.zeros_like, params) if near is None else near
-        return minimum(self.loss, start, self.shards, self._row_weights(rates))
+        return Minimizer(self.loss, params, self.shards)
 
     @cached_property
     def optimal_value(self) -> float | None:

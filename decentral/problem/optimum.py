@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,36 +20,104 @@ LARGEST = 2000  # coordinates; the Hessian is dense
 ITERATIONS = 100
 
 
-def minimum(
-    loss: Callable[[PyTree, PyTree], jax.Array], start: PyTree, shards: PyTree, weights: np.ndarray
-) -> tuple[PyTree, float] | None:
-    """The only minimiser of f(x) = mean_i w_i loss(x, shards_i), and f there; kept for the next run.
+class Minimizer:
+    """Minimizes f(x) = mean_i w_i loss(x, shards_i) for any weights w, and caches the results for later runs.
+
+    A run on unequal workers asks for one minimum per seed and algorithm. They all share the compiled derivatives.
 
     Args:
         loss: f_i(params, shard), convex and twice differentiable.
-        start: parameters where to begin.
-        shards: pytree, leading axis = workers.
-        weights: (workers,), not negative.
-
-    Returns:
-        NumPy float64 parameters and a number; None if no minimum is attained or it is not unique (on the way the
-        Hessian's smallest eigenvalue falls below 1e-12 of its largest at the start).
+        like: Parameters of the right structure and shapes.
+        shards: A pytree whose leaves have the workers as their first axis.
     """
-    with jax.enable_x64(True):
-        flat, unravel = ravel_pytree(to_float64(start))
-        shards = to_float64(shards)
-        mean = _mean(lambda x, shard: loss(unravel(x), shard))
-        program = jax.jit(lambda *arguments: mean(*arguments, order=0)).lower(flat, shards, weights).as_text()
+
+    def __init__(self, loss: Callable[[PyTree, PyTree], jax.Array], like: PyTree, shards: PyTree) -> None:
+        self._shards, self._factors = shards, {}
+        with jax.enable_x64(True):
+            flat, unravel = ravel_pytree(to_float64(like))
+            self._unravel = unravel
+            self._mean = jax.jit(_mean(lambda x, shard: loss(unravel(x), shard)), static_argnames="order")
+            shards = to_float64(shards)
+            leaves = jax.tree.leaves(shards)
+            program = self._mean.lower(flat, shards, np.ones(len(leaves[0])), order=0).as_text()
         digest = hashlib.sha256(Path(__file__).read_bytes() + program.encode())
-        for array in (flat, weights, *jax.tree.leaves(shards)):
-            digest.update(np.asarray(array).tobytes())
-        found = kept(digest.hexdigest(), lambda: _newton(mean, np.asarray(flat), shards, weights))
-        if not found.size:
+        for leaf in leaves:
+            digest.update(leaf.tobytes())
+        self._key = digest.hexdigest()
+
+    def minimum(
+        self, start: PyTree, weights: np.ndarray, start_weights: np.ndarray | None = None
+    ) -> tuple[PyTree, float] | None:
+        """Return the unique minimizer of f, and the value of f there.
+
+        Args:
+            start: The parameters to start from.
+            weights: Nonnegative weights ``(workers,)``.
+            start_weights: The weights for which ``start`` is the minimizer. With them a much faster method is tried first. It
+                is accurate to about 13 digits instead of to rounding, and it assumes that the minimizer is unique.
+
+        Returns:
+            NumPy float64 parameters and a number. None if no minimum is attained or if it is not unique, which means
+            that the Hessian's smallest eigenvalue falls below 1e-12 of its largest one at the start.
+        """
+        with jax.enable_x64(True):
+            x = np.asarray(ravel_pytree(to_float64(start))[0])
+
+            def solve() -> np.ndarray:
+                mean = partial(self._mean, shards=jax.device_put(to_float64(self._shards)))
+                if start_weights is not None:
+                    found = _bfgs(
+                        partial(mean, weights=weights, order=1), x, self._factor(mean, x, start_weights)
+                    )
+                    if found is not None:
+                        return found
+                return _newton(partial(mean, weights=weights), x)
+
+            arguments = [array.tobytes().hex() for array in (x, weights, start_weights) if array is not None]
+            found = kept(" ".join([self._key, *arguments]), solve)
+            if not found.size:
+                return None
+            return jax.tree.map(np.asarray, self._unravel(jnp.asarray(found[1:]))), float(found[0])
+
+    def _factor(self, mean: Callable, x: np.ndarray, weights: np.ndarray) -> tuple[np.ndarray, bool]:
+        """Return the Cholesky factor of the Hessian at ``x``. The latest one is kept."""
+        import scipy.linalg
+
+        key = x.tobytes(), weights.tobytes()
+        if key not in self._factors:
+            self._factors = {key: scipy.linalg.cho_factor(np.asarray(mean(x, weights=weights, order=2)[2]))}
+        return self._factors[key]
+
+
+def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) -> np.ndarray | None:
+    """Return f and x at the minimum in one array, or None if full BFGS steps do not converge from ``x``.
+
+    ``factor`` is the Cholesky factor of the initial Hessian (Nocedal and Wright, Numerical Optimization, algorithm 7.4).
+    There is no line search, because differences of f are lost in rounding long before x is accurate.
+    """
+    import scipy.linalg
+
+    value, gradient = map(np.asarray, evaluate(x))
+    history = []
+    for _ in range(ITERATIONS):
+        step, coefficients = -gradient, []
+        for s, y in reversed(history):
+            coefficients.append(s @ step / (s @ y))
+            step = step - coefficients[-1] * y
+        step = scipy.linalg.cho_solve(factor, step, check_finite=False)
+        for (s, y), coefficient in zip(history, reversed(coefficients), strict=True):
+            step = step + (coefficient - y @ step / (s @ y)) * s
+        if np.linalg.norm(step) <= 1e-14 * np.linalg.norm(x):
+            return np.append(value, x)
+        x, previous = x + step, gradient
+        value, gradient = map(np.asarray, evaluate(x))
+        if not (np.isfinite(value) and np.isfinite(gradient).all() and step @ (gradient - previous) > 0):
             return None
-        return jax.tree.map(np.asarray, unravel(jnp.asarray(found[1:]))), float(found[0])
+        history.append((step, gradient - previous))
+    return None
 
 
-def _newton(mean: Callable, x: np.ndarray, shards: PyTree, weights: np.ndarray) -> np.ndarray:
+def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
     """f(x) and x at the minimum, one after the other; empty if there is none.
 
     L-BFGS, then Newton's method with step halving (Boyd and Vandenberghe, Convex Optimization, 9.5.2), until rounding stops the
@@ -57,11 +126,10 @@ def _newton(mean: Callable, x: np.ndarray, shards: PyTree, weights: np.ndarray) 
     import scipy.linalg  # slow to import, and not needed where the minimum is known
     import scipy.optimize
 
-    compiled = jax.jit(mean, static_argnames="order")
     nowhere = np.empty(0)
 
     def evaluate(x: np.ndarray, order: int = 2) -> tuple[Any, ...]:
-        value, *derivatives = compiled(x, shards, weights, order=order)
+        value, *derivatives = mean(x, order=order)
         return float(value), *map(np.asarray, derivatives)
 
     value, gradient, hessian = evaluate(x)

@@ -80,6 +80,7 @@ class RunWriter:
 
     def __init__(self, path: Path, manifest: dict[str, Any]) -> None:
         self.path, self.manifest = path, manifest
+        self._metrics: dict[str, np.ndarray] | None = None
 
     @classmethod
     @contextlib.contextmanager
@@ -134,7 +135,9 @@ class RunWriter:
     def write_metrics(self, name: str, metrics: Mapping[str, np.ndarray]) -> None:
         """Update one algorithm in ``metrics.npz``. Records that an earlier start made beyond these are kept."""
         file = self.path / "metrics.npz"
-        arrays = folders.read_metrics(self.path) if file.exists() else {}
+        if self._metrics is None:  # The caller holds the lock, so the file needs to be read only once.
+            self._metrics = folders.read_metrics(self.path) if file.exists() else {}
+        arrays = self._metrics
         for key, values in metrics.items():
             before = arrays.get(f"{name}/{key}")
             if values.size and (before is None or before.shape[1] <= values.shape[1]):

@@ -109,7 +109,8 @@ def on_host(problems: Sequence[Any]) -> tuple[Any, ...]:
     for problem in problems:
         if id(problem) not in found:
             found[id(problem)] = clone = copy.copy(problem)
-            vars(clone).pop("_compiled", None)  # functions that hold the problem they were made for
+            for name in ("_compiled", "_minimizer"):  # These hold the problem that they were made for.
+                vars(clone).pop(name, None)
             # a copy: on a CPU an array made of another's memory would keep that
             object.__setattr__(clone, "shards", jax.tree.map(np.array, problem.shards))
     return tuple(found[id(problem)] for problem in problems)
