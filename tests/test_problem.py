@@ -470,6 +470,24 @@ def test_newton_halves_steps_that_are_too_long():
     assert problem.optimum == pytest.approx(2.0, rel=1e-12)
 
 
+@pytest.mark.parametrize("rates", [(0.25, 1.25, 1.25, 1.25), (0.0, 0.0, 1.0, 3.0), (1e-4, 1e-4, 1e-4, 400.0)])
+def test_a_weighted_optimum_of_float32_data_is_as_exact_as_that_of_float64_data(rates):
+    random = np.random.default_rng(0)
+    features = random.normal(size=(4, 9, 3)).astype(np.float32)
+    labels = np.sign(random.normal(size=(4, 9)))
+    single, double = (
+        logistic_from_arrays(features, labels, l2=2**-7, dtype=dtype).weighted_optimum(np.array(rates))
+        for dtype in ("float32", "float64")
+    )
+    np.testing.assert_allclose(single, double, rtol=1e-11)
+
+
+def test_a_weighted_optimum_is_not_reported_if_the_remaining_workers_do_not_determine_it():
+    problem = least_squares_from_arrays(np.eye(2)[:, None], np.ones((2, 1)), dtype="float32")
+    np.testing.assert_allclose(problem.weighted_optimum(np.array([0.5, 1.5])), [1.0, 1.0])
+    assert problem.weighted_optimum(np.array([0.0, 2.0])) is None
+
+
 def test_recorded_constants_and_minimisers(recorded_dir):
     runs = json.loads((recorded_dir / "runs.json").read_text())["runs"]
     seen = 0

@@ -412,17 +412,20 @@ class Executor:
         """
 
         def run(banks, rows, groups, ends, n_groups, n_rows, context):
-            def section(k, state):
-                first = jnp.where(k > 0, ends[k - 1], 0)
-                state = self._rows(state, rows, first, ends[k], context)
+            def group_ops(k, state):
                 group = jax.tree.map(
                     lambda column: lax.dynamic_index_in_dim(column, k, keepdims=False), groups
                 )
                 return group_step(self.program, state, group, context)
 
-            banks = lax.fori_loop(0, n_groups, section, banks)
-            first = jnp.where(n_groups > 0, ends[n_groups - 1], 0)
-            return self._rows(banks, rows, first, n_rows, context)
+            def section(k, state):
+                first = jnp.where(k > 0, ends[k - 1], 0)
+                state = self._rows(state, rows, first, jnp.where(k < n_groups, ends[k], n_rows), context)
+                # This loop runs once, or not at all after the last rows. Unlike lax.cond, it updates the banks in place.
+                return lax.fori_loop(k, jnp.minimum(k + 1, n_groups), group_ops, state)
+
+            # The last rows form one more section, so that the loop over rows is compiled only once.
+            return lax.fori_loop(0, n_groups + 1, section, banks)
 
         return jax.jit(run, donate_argnums=0)
 

@@ -197,6 +197,12 @@ def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
     named_one = record.target_metric or (tune and tune.metric)
     if named_one is None or spec.devices is not None or problem.workers_per_model > 1:
         return
+    if (
+        tune is None
+        and record.evaluate
+        and (named_one == "loss" or (named_one == "suboptimality" and problem.optimal_value is not None))
+    ):
+        return  # The usual targets are certain to be recorded, and a trial simulation takes a second or two.
     unequal = environment.cluster is not None and environment.cluster.unequal
 
     def names() -> tuple[str, ...]:
