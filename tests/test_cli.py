@@ -24,6 +24,7 @@ from decentral.cli import doctor
 from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
 from decentral.engine.trace import Trace
+from decentral.results.folder import provenance
 from decentral.runner import run as running
 from decentral.topology import TOPOLOGIES, named
 
@@ -444,7 +445,7 @@ def test_perfetto_of_a_run(finished, decentral, tmp_path):
 
 
 def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(decentral):
-    algorithms = "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', protocol={kind='all_reduce'}}]"
+    algorithms = "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', optimizer={learning_rate=0.1}, protocol={kind='all_reduce'}}]"
     cluster = "{compute={kind='log_normal', mean_s=0.5, sigma=0.3}}"
     said = decentral(
         "run",
@@ -591,9 +592,9 @@ def test_doctor_of_a_sound_installation(decentral):
 
 @pytest.mark.parametrize("version", doctor.FAULTY)
 def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch):
-    real = doctor.provenance(None)
+    real = provenance(None)
     real["versions"] |= {"jaxlib": version}
-    monkeypatch.setattr(doctor, "provenance", lambda command: real)
+    monkeypatch.setattr("decentral.results.folder.provenance", lambda command: real)
     said = decentral("doctor")
     assert said.status == 1
     assert f"FAULT: {version} {doctor.FAULTY[version]}" in said.out

@@ -27,8 +27,8 @@ ORANGE, YELLOW, GREY, BROWN, SKY, KHAKI, SILVER = OTHERS = (
 )  # fmt: skip
 GREEN, INK = "#1f7a5c", "#404040"  # These are for annotations, such as bounds and targets.
 
-_PALETTE = (BLUE, RED, PURPLE, "#009e60", YELLOW, "#1a1a1a", "#45d6d6", "#f781bf")
-"""The colors of algorithms. Thin lines need more contrast than petroff10 has, so these are black and seven different hues."""
+_PALETTE = (BLUE, RED, PURPLE, "#009e60", YELLOW, "#4d4d4d", "#6be0dc", "#f781bf")
+"""The colors of algorithms. Thin lines need more contrast than petroff10 has, so these are dark gray and seven hues."""
 _LINES = ("-", (0, (4, 1.5)), (0, (1, 1.2)), (0, (5, 1.2, 1, 1.2)), (0, (5, 1.2, 1, 1.2, 1, 1.2)))
 """Solid, dashed, dotted, dash-dotted and dash-dot-dotted."""
 _PREFERRED = {

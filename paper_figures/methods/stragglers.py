@@ -55,13 +55,13 @@ def compare(runs, name: str):
         partition: runs[e] for partition, e in CASES[name].items() if not runs.smoke or partition == "label"
     }
     note = (
-        f"Averaged model; mean of {seeds(cases['label'])} seeds; bands: all of them; bars: 95 % intervals. "
+        f"Averaged model; mean of {seeds(cases['label'])} seeds; bars: 95 % intervals. "
         "One learning rate per method, the same in both rows. All run on one cluster with the same compute times, gradient by "
         "gradient."
     )
     with canvas("", rows=len(cases), columns=2, panel=(4.7, 3.4), note=note) as (figure, grid):
         for (left, right), (partition, run) in zip(grid, cases.items(), strict=True):
-            curves(left, run, "suboptimality")
+            curves(left, run, "suboptimality", band=None)
             left.axhline(target(run), **GUIDE)
             left.set(title=f"Digits {PARTITIONS[partition]}", yscale="log", ylabel=r"$f(\bar{x}) - f(x^{*})$")
             times_to_target(right, run)
