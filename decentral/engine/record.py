@@ -148,7 +148,8 @@ def _of_models(problem: Any, per_problem: bool, norm: bool = False):
         # are whole vectors of the processor, 17 cost a third more.
         # Deep models one by one: their activations do not fold.
         every = jax.lax.map if problem.is_deep else lambda function, models: jax.vmap(function)(models)
-        of_workers = every(lambda model: measured(model, True), models.recorded)
+        any_recorded = len(jax.tree.leaves(models.recorded)[0]) > 0
+        of_workers = every(lambda model: measured(model, True), models.recorded) if any_recorded else {}
         metrics = {}
         for name, value in measured(models.mean, False).items():
             metrics[name] = value
@@ -204,7 +205,7 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         units = context.feedback_keys.reshape(len(targets.recorded), -1)
 
         def of_replica(mean, shards, units, recorded):
-            chosen = units[recorded] if feedback.units == "private" else units[:1]
+            chosen = units[recorded] if feedback.units == "private" and len(recorded) else units[:1]
             x, labels = _first_samples(problem.measured(shards)["samples"])
             of_unit = lambda unit: feedback.alignment(problem.stages, mean, x, labels, unit)  # noqa: E731
             return jax.lax.map(of_unit, chosen).mean(0)

@@ -38,7 +38,7 @@ class Record:
         gradient_norm: also record ``squared_gradient_norm``, the squared norm of the full gradient at the averaged model.
             It requires ``evaluate``.
         workers: how many, chosen at random, have their own model evaluated (``loss_workers``, ``loss_worst``, ...). Each costs as
-            much as the averaged model does: 1 makes records cheap where only that counts.
+            much as the averaged model does: with 0 these metrics are not recorded.
         final: What a run folder stores of the final state. ``"checkpoint"`` stores the models and everything that is needed
             to extend the run, ``"model"`` stores only the models, and ``"none"`` stores neither.
     """
@@ -59,7 +59,7 @@ class Record:
 
     def __post_init__(self) -> None:
         check_integer("record.count", self.count, 1, MOST_EVENTS)
-        check_integer("record.workers", self.workers)
+        check_integer("record.workers", self.workers, 0)
         check_choice("record.final", self.final, ("checkpoint", "model", "none"))
         if self.spacing not in SPACINGS:
             raise InvalidInput(

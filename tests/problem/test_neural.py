@@ -400,7 +400,10 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     assert one["loss_workers"][0, -1] == one["loss_worst"][0, -1]
     assert every["loss_workers"][0, -1] < every["loss_worst"][0, -1]
     with pytest.raises(InvalidInput, match=r"record\.workers"):
-        Record(workers=0)
+        Record(workers=-1)
+    none = decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=0)).metrics
+    assert set(every) - set(none) == {"loss_workers", "loss_worst"}
+    np.testing.assert_allclose(none["loss"], every["loss"], rtol=1e-6)
 
 
 def test_single_deep_models_are_recorded_on_held_out_data():
