@@ -97,16 +97,31 @@ def described(error: BaseException) -> str:
     return f"{words} ({frames[-1].filename}, line {frames[-1].lineno})"
 
 
+_KEY_OF_PROBLEM = re.compile(r"(?:.*?: (?=[^:]*: got ))?(.+?): ")
+
+
 class InvalidInputs(InvalidInput):
-    """Several problems found in one reading; ``problems`` holds a message for each."""
+    """One or more problems that were found in the same input.
+
+    Args:
+        where: The file, spec or table that was read. It becomes ``name``.
+        problems: One message per problem. Each starts with the dotted key that it concerns and a colon, possibly after
+            a context such as ``"algorithm gossip: "``.
+    """
 
     def __init__(self, where: str, problems: Iterable[str]) -> None:
-        self.problems = tuple(problems)
+        self.name, self.problems = where, tuple(problems)
         if len(self.problems) == 1:
             message = f"{where}: {self.problems[0]}"
         else:
             message = "\n- ".join([f"{where}: {len(self.problems)} problems", *self.problems])
         DecentralError.__init__(self, message)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The dotted key of each problem, in the order of ``problems``; ``name`` for a problem of the whole input."""
+        keys = (_KEY_OF_PROBLEM.match(problem) for problem in self.problems)
+        return tuple(key[1] if key else self.name for key in keys)
 
 
 def attempt(build: Callable[[], Any], problems: list[str], called: Callable[[str], str] = str) -> Any:
@@ -129,9 +144,16 @@ def attempt(build: Callable[[], Any], problems: list[str], called: Callable[[str
 
 
 class MissingExtra(InvalidInput):
-    """An optional package is needed and not installed."""
+    """An optional package is needed and not installed.
+
+    Args:
+        what: The feature that needs the package.
+        package: The name of the package on PyPI. It also becomes ``name``.
+        extra: The extra of decentral that installs it.
+    """
 
     def __init__(self, what: str, package: str, extra: str) -> None:
+        self.name, self.package, self.extra = package, package, extra
         DecentralError.__init__(
             self,
             f"{what} needs the package {package}, which is not installed. Run: pip install 'decentral[{extra}]'",

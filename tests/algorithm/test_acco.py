@@ -9,14 +9,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import decentral
-from decentral import ACCO, DPU, SGD, WP, AllReduce, InvalidInput, Overlapped, Record, replay, simulate
-from decentral.errors import RunFailed
+from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, replay, simulate
+from decentral.errors import DivergenceWarning, RunFailed
 from decentral.problem import Quadratic
 from decentral.protocol import Requirements, StopAtGradients, StopAtTime, rounds_of_counts
 from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import named
 from tests.helpers.cases import durations_ns, unfolded
+from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
@@ -103,7 +104,7 @@ def test_imposed_counts():
     assert trace.operands[events(trace, "load"), 2].tolist() == [0, 1, 2, 3]
     assert len(rounds_of_counts(np.ones((0, 3), int))) == 1
     for bad in ([[1, 0], [1, 1]], [1, 1], [[1.0, 1.0]], [[1], [1]]):
-        with pytest.raises(InvalidInput, match="counts"):
+        with raises_invalid("counts"):
             rounds_of_counts(bad)
 
 
@@ -157,7 +158,7 @@ def growth(algorithm, curvatures, updates):
 def test_stability_limits(algorithm, limit):
     """learning rate x curvature up to which gradient descent converges, within 1 %: a fine grid around it at once."""
     curvatures = limit * np.linspace(0.98, 1.02, 41)
-    with pytest.warns(UserWarning, match="the run diverged"):
+    with pytest.warns(DivergenceWarning):
         grows = growth(algorithm, curvatures, 1600) > 1
     found = curvatures[grows.argmax()]
     assert grows[-1]
@@ -375,7 +376,7 @@ def test_partitions():
     trace = run(Overlapped(), Cluster(faults=Faults(partitions=((0.5, 3.25, 1),))), 3, 6.0)
     assert trace.time_s[events(trace, "reduce")].tolist() == [3.25, 4.0, 5.0, 6.0]
     assert counts_of(trace)[1].tolist() == [3, 3, 3]  # everyone went on computing
-    with pytest.raises(RunFailed, match=r"workers below 1 wait"):
+    with raises_with(RunFailed, "all-reduce", 1):
         run(Overlapped(), Cluster(faults=Faults(partitions=((0.5, float("inf"), 1),))), 3)
 
 
@@ -411,29 +412,29 @@ def test_a_transformer_learns_under_acco():
 
 
 @pytest.mark.parametrize(
-    ("protocol", "message"),
+    ("protocol", "rejected"),
     [
-        (lambda: Overlapped(group=0), "protocol.group"),
-        (lambda: Overlapped(warm_up=-1), "protocol.warm_up"),
-        (lambda: Overlapped(collective="star"), "protocol.collective"),
-        (lambda: Overlapped(collective_s=-1.0), "protocol.collective_s"),
-        (lambda: Overlapped(optimizer_s=float("nan")), "protocol.optimizer_s"),
+        (lambda: Overlapped(group=0), raises_invalid("protocol.group")),
+        (lambda: Overlapped(warm_up=-1), raises_invalid("protocol.warm_up")),
+        (lambda: Overlapped(collective="star"), raises_invalid("protocol.collective")),
+        (lambda: Overlapped(collective_s=-1.0), raises_invalid("protocol.collective_s")),
+        (lambda: Overlapped(optimizer_s=float("nan")), raises_invalid("protocol.optimizer_s")),
     ],
 )
-def test_bad_arguments_are_refused(protocol, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_bad_arguments_are_refused(protocol, rejected):
+    with rejected:
         protocol()
 
 
 def test_what_does_not_fit_is_refused():
-    with pytest.raises(InvalidInput, match=r"stop.gradients: got 7.*at least 8, the number of workers"):
+    with raises_invalid("stop.gradients", 8, got=7):
         run(Overlapped(), stop=StopAtGradients(7))
     assert run(Overlapped(), stop=StopAtGradients(8)).gradients_of_events.sum() == 8
-    with pytest.raises(InvalidInput, match="meet as the algorithm needs"):
+    with raises_invalid("protocol", got="overlapped"):
         Overlapped().environment(named("complete", n=4), GRADIENT)
-    with pytest.raises(InvalidInput, match="meet as the algorithm needs"):
+    with raises_invalid("protocol", "Overlapped", got="all_reduce"):
         AllReduce().environment(named("complete", n=4), BATCHES)
-    with pytest.raises(InvalidInput, match=r"optimizer.learning_rate"):
+    with raises_invalid("optimizer.learning_rate", got=None):
         ACCO().resolve(None, None)
 
 

@@ -24,12 +24,12 @@ from decentral import (
     Record,
     Rounds,
 )
-from decentral.errors import InvalidInput
 from decentral.problem import least_squares, logistic, quadratic
 from decentral.protocol import Environment
 from decentral.simulation.environment import environment_of
 from decentral.timing import Cluster, Links
 from decentral.topology import SCHEDULES, named
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -255,23 +255,23 @@ def test_wrong_constants_of_dadao(objective):
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "protocol", "words"),
+    ("algorithm", "protocol", "rejected"),
     [
-        (EXTRA(), Rounds(local_steps=2), "local_steps"),
-        (MSDA(), Rounds(round_s=3.0), "round_s"),
-        (D2(), Rounds(overlap=True), "overlap"),
-        (D2(), Rounds(mixing="metropolis"), "eigenvalue"),
-        (MSDA(), Rounds(mixing="matchings"), "one matrix for every round"),
-        (ADOM(), Rounds(mixing="matchings"), "connected in every round"),
-        (GradientTracking(), Rounds(), "learning_rate"),
-        (Continuized(), decentral.Rendezvous(), "a gradient that it takes at that instant"),
-        (EXTRA(), Poisson(), "all neighbours at once"),
+        (EXTRA(), Rounds(local_steps=2), raises_invalid("protocol.local_steps", got=2)),
+        (MSDA(), Rounds(round_s=3.0), raises_invalid("protocol.round_s", got=3.0)),
+        (D2(), Rounds(overlap=True), raises_invalid("protocol.overlap", got=True)),
+        (D2(), Rounds(mixing="metropolis"), raises_invalid("protocol.mixing", "-0.333")),
+        (MSDA(), Rounds(mixing="matchings"), raises_invalid("protocol.mixing", "matchings", 2)),
+        (ADOM(), Rounds(mixing="matchings"), raises_invalid("protocol.mixing", "matchings", 0)),
+        (GradientTracking(), Rounds(), raises_invalid("learning_rate", got=None)),
+        (Continuized(), decentral.Rendezvous(), raises_invalid("protocol", "Poisson()", got="rendezvous")),
+        (EXTRA(), Poisson(), raises_invalid("protocol", "poisson", "Rounds()")),
     ],
 )
-def test_what_cannot_be_run_is_refused(algorithm, protocol, words):
+def test_what_cannot_be_run_is_refused(algorithm, protocol, rejected):
     objective = quadratic(N, d=2, condition_number=2.0)
     topology = named("ring", n=N)
-    with pytest.raises(InvalidInput, match=words):
+    with rejected:
         decentral.simulate(objective, topology, algorithm, protocol, stop=5.0)
 
 
@@ -279,7 +279,7 @@ def test_what_cannot_be_run_is_refused(algorithm, protocol, words):
 def test_dual_methods_refuse_problems_without_a_dual_oracle(algorithm):
     objective = logistic(N, samples_per_worker=20)
     protocol = Rounds() if isinstance(algorithm, MSDA) else Poisson()
-    with pytest.raises(InvalidInput, match="dual oracle"):
+    with raises_invalid("problem.kind", got="logistic"):
         decentral.simulate(objective, named("ring", n=N), algorithm, protocol, stop=5.0)
 
 
@@ -297,7 +297,7 @@ def test_the_dual_gradient_inverts_the_gradient(objective):
 def test_lost_messages_are_refused(algorithm):
     """Their recursions would go to a wrong point without a word."""
     objective, cluster = quadratic(N, d=2), Cluster(faults=decentral.Faults(loss=0.1))
-    with pytest.raises(InvalidInput, match="every worker and every message"):
+    with raises_invalid("cluster.faults", "dpsgd"):
         decentral.simulate(objective, named("ring", n=N), algorithm, Rounds(), cluster=cluster, stop=5.0)
 
 
@@ -313,16 +313,16 @@ def test_adom_knows_what_a_few_mixing_steps_leave(objective):
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "words"),
+    ("name", "value", "rejected"),
     [
-        ("eta", -0.1, "eta: got -0.1; allowed: finite and >= 0"),
-        ("eta", np.nan, "eta: got nan"),
-        ("gamma", np.array([[0.0, -1.0], [-1.0, 0.0]]), "gamma: got .*-1"),
-        ("gamma_tilde", [0.1, 0.2], "gamma_tilde: got .* a number"),
+        ("eta", -0.1, raises_invalid("eta", got=-0.1)),
+        ("eta", np.nan, raises_invalid("eta", got=float("nan"))),
+        ("gamma", np.array([[0.0, -1.0], [-1.0, 0.0]]), raises_invalid("gamma", "-1")),
+        ("gamma_tilde", [0.1, 0.2], raises_invalid("gamma_tilde", got=[0.1, 0.2])),
     ],
 )
-def test_continuized_refuses_constants_it_cannot_have(name, value, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_continuized_refuses_constants_it_cannot_have(name, value, rejected):
+    with rejected:
         Continuized(**{name: value})
 
 

@@ -5,14 +5,16 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from decentral import InvalidInput, Record, StopAtGradients, Trace, replay, simulate
+from decentral import Record, StopAtGradients, Trace, replay, simulate
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
 from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
+from decentral.errors import DivergenceWarning
 from decentral.optical import NotCalibrated
 from decentral.problem import Quadratic
 from decentral.protocol import Rounds
 from decentral.simulation.shapes import shapes_of, size_of
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid, raises_with
 
 pytestmark = pytest.mark.slow
 
@@ -180,20 +182,20 @@ def test_compressed_exchanges_conserve_the_sum(kind, cls):
 
 
 @pytest.mark.parametrize(
-    ("value", "message"),
+    ("value", "rejected"),
     [
-        ("zip", "compressor.kind: got 'zip'.*Allowed: block_top_k, int8, random_k, sign, sketch, top_k"),
-        ({"fraction": 0.1}, "compressor: got .*a table with kind"),
-        (3, "compressor: got 3.*a table with kind"),
-        ({"kind": "top_k", "share": 0.1}, "compressor.share: got 0.1.*fraction"),
-        ({"kind": "int8", "fraction": 0.1}, "compressor.fraction"),
-        ({"kind": "top_k", "fraction": 0.0}, "compressor.fraction: got 0.0"),
-        ({"kind": "random_k", "fraction": 1.1}, "compressor.fraction: got 1.1"),
-        ({"kind": "random_k", "fraction": "all"}, "compressor.fraction: got 'all'"),
+        ("zip", raises_invalid("compressor.kind", "block_top_k", "int8", "random_k", "top_k", got="zip")),
+        ({"fraction": 0.1}, raises_invalid("compressor", got={"fraction": 0.1})),
+        (3, raises_invalid("compressor", got=3)),
+        ({"kind": "top_k", "share": 0.1}, raises_invalid("compressor.share", got=0.1)),
+        ({"kind": "int8", "fraction": 0.1}, raises_invalid("compressor.fraction", got=0.1)),
+        ({"kind": "top_k", "fraction": 0.0}, raises_invalid("compressor.fraction", got=0.0)),
+        ({"kind": "random_k", "fraction": 1.1}, raises_invalid("compressor.fraction", got=1.1)),
+        ({"kind": "random_k", "fraction": "all"}, raises_invalid("compressor.fraction", got="all")),
     ],
 )
-def test_bad_compressors_are_refused(value, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_bad_compressors_are_refused(value, rejected):
+    with rejected:
         Gossip(compressor=value)
 
 
@@ -263,23 +265,23 @@ def test_another_matrix_at_the_receiver_makes_it_worse():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "error", "message"),
+    ("arguments", "rejected"),
     [
-        ({"refresh": "none"}, InvalidInput, "only its row space ever moves: a share 1 - fraction"),
-        ({**LIGHT, "refresh": "none"}, InvalidInput, "row space"),
-        ({**LIGHT, "refresh": "round"}, InvalidInput, "compressor.refresh: got 'round'"),
-        ({"projector": "optical", "refresh": "signs"}, NotCalibrated, "compressor.calibrated.*stored"),
-        ({"projector": "fourier"}, InvalidInput, "compressor.projector: got 'fourier'"),
-        ({"projector": "hadamard", "refresh": "region"}, InvalidInput, "compressor.refresh: got 'region'"),
-        ({"refresh": "sometimes"}, InvalidInput, "compressor.refresh: got 'sometimes'"),
-        ({"fraction": 0}, InvalidInput, "compressor.fraction: got 0"),
-        ({"fraction": 1.5}, InvalidInput, "compressor.fraction: got 1.5"),
-        ({"rows": 0}, InvalidInput, "compressor.rows: got 0"),
-        ({"matched": 1}, InvalidInput, "compressor.matched: got 1"),
+        ({"refresh": "none"}, raises_invalid("compressor.refresh", "fraction", got="none")),
+        ({**LIGHT, "refresh": "none"}, raises_invalid("compressor.refresh", got="none")),
+        ({**LIGHT, "refresh": "round"}, raises_invalid("compressor.refresh", got="round")),
+        ({"projector": "optical", "refresh": "signs"}, raises_with(NotCalibrated, "compressor.calibrated")),
+        ({"projector": "fourier"}, raises_invalid("compressor.projector", got="fourier")),
+        ({"projector": "hadamard", "refresh": "region"}, raises_invalid("compressor.refresh", got="region")),
+        ({"refresh": "sometimes"}, raises_invalid("compressor.refresh", got="sometimes")),
+        ({"fraction": 0}, raises_invalid("compressor.fraction", got=0)),
+        ({"fraction": 1.5}, raises_invalid("compressor.fraction", got=1.5)),
+        ({"rows": 0}, raises_invalid("compressor.rows", got=0)),
+        ({"matched": 1}, raises_invalid("compressor.matched", got=1)),
     ],
 )
-def test_bad_sketches_are_refused(arguments, error, message):
-    with pytest.raises(error, match=message):
+def test_bad_sketches_are_refused(arguments, rejected):
+    with rejected:
         CHOCO(compressor={"kind": "sketch", **arguments})
 
 
@@ -301,7 +303,7 @@ def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
 
     assert left(refresh="none") == pytest.approx(0.5, abs=0.15)
     assert left(refresh="signs") < 1e-3
-    with pytest.warns(UserWarning, match="the run diverged"):
+    with pytest.warns(DivergenceWarning):
         assert left(refresh="none", matched=False) > 1e3
 
 

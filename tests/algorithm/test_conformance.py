@@ -6,6 +6,7 @@ import decentral
 from decentral.algorithm import DPSGD
 from decentral.testing import AlgorithmCheckFailed, check_algorithm
 from tests.helpers import golden
+from tests.helpers.errors import raises_with
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +19,7 @@ def test_battery(kind):
 
 
 def test_a_meeting_the_algorithm_does_not_name_is_refused():
-    with pytest.raises(AlgorithmCheckFailed, match=r"cannot meet by 'push'.*'mix'"):
+    with raises_with(AlgorithmCheckFailed, "'push'", "'mix'"):
         check_algorithm(DPSGD(optimizer=MOMENTUM), pattern="push")
 
 
@@ -30,7 +31,7 @@ class Leaks(DPSGD):
 
 
 def test_what_a_mixing_matrix_does_not_conserve_is_found():
-    with pytest.raises(AlgorithmCheckFailed, match="a mixing matrix changes the sum"):
+    with raises_with(AlgorithmCheckFailed, "conserved"):
         check_algorithm(Leaks(optimizer=MOMENTUM))
 
 
@@ -42,5 +43,5 @@ class Answers(decentral.AsyncLocalSGD):
 
 
 def test_a_server_that_becomes_another_is_found():
-    with pytest.raises(AlgorithmCheckFailed, match=r"serve \(the server after it\): .version is float"):
+    with raises_with(AlgorithmCheckFailed, "serve", ".version"):
         check_algorithm(Answers(optimizer=MOMENTUM))

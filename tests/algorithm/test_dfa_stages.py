@@ -8,7 +8,6 @@ import pytest
 import decentral
 from decentral import DFA, PETRA, Pipeline, Record, problem, replay, simulate, topology
 from decentral.algorithm.optimizer import as_optimizer
-from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback
 from decentral.problem import Stage, from_stages
 from decentral.protocol import StopAtGradients, StopAtTime
@@ -18,6 +17,7 @@ from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster, Links
 from decentral.timing.compute import LogNormal
 from tests.helpers.chains import model, reversible_mlp
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -226,9 +226,9 @@ def test_it_learns_what_the_shallow_control_does_not():
 
 
 def test_bad_arguments():
-    with pytest.raises(InvalidInput, match=r"algorithm\.accumulate: got 0"):
+    with raises_invalid("algorithm.accumulate", got=0):
         DFA(optimizer=SGD, accumulate=0)
-    with pytest.raises(InvalidInput, match=r"algorithm\.keep_weights: got 1"):
+    with raises_invalid("algorithm.keep_weights", got=1):
         DFA(optimizer=SGD, keep_weights=1)
 
 
@@ -236,30 +236,29 @@ def test_what_does_not_fit_together():
     task, on, algorithm = layered(), graph(), DFA(optimizer=SGD)
     broadcast = Pipeline(schedule="dfa")
 
-    def refused(words, task=task, on=on, algorithm=algorithm, protocol=broadcast):
-        with pytest.raises(InvalidInput, match=words):
+    def refused(rejected, task=task, on=on, algorithm=algorithm, protocol=broadcast):
+        with rejected:
             simulate(task, on, algorithm, protocol, stop=20.0)
 
-    refused("a model made of stages", task=problem.quadratic(n=4, d=2))
-    refused(r"protocol: got 'pipeline'; .*schedule 'dfa'", protocol=Pipeline())
-    refused("protocol: got 'pipeline, schedule dfa'", algorithm=PETRA(optimizer=SGD))
+    refused(raises_invalid("problem.kind", got="quadratic"), task=problem.quadratic(n=4, d=2))
+    refused(raises_invalid("protocol", "'dfa'", got="pipeline"), protocol=Pipeline())
+    refused(raises_invalid("protocol", "dfa", "Pipeline"), algorithm=PETRA(optimizer=SGD))
     gossip, down = decentral.Gossip(optimizer=SGD), PETRA(optimizer=SGD, feedback=Feedback())
-    refused("protocol: got 'pipeline, schedule dfa'", algorithm=gossip, task=layered(4, pipeline=False))
-    refused("broadcast = true", on=topology.named("path", n=4))
-    refused(r"micro_batches: got 4; allowed: 1, .*accumulate", protocol=Pipeline("dfa", micro_batches=4))
+    refused(raises_invalid("protocol", "dfa", "Poisson()"), algorithm=gossip, task=layered(4, pipeline=False))
+    refused(raises_invalid("topology", 0, 3, "broadcast = true"), on=topology.named("path", n=4))
+    refused(raises_invalid("protocol.micro_batches", 1, got=4), protocol=Pipeline("dfa", micro_batches=4))
     refused(
-        r"feedback: got 'backprop'.*petra", algorithm=DFA(optimizer=SGD, feedback=Feedback(kind="backprop"))
+        raises_invalid("algorithm.feedback", got="backprop"),
+        algorithm=DFA(optimizer=SGD, feedback=Feedback(kind="backprop")),
     )
-    refused("feedback: got 'dfa'; allowed: none for PETRA", algorithm=down, protocol=Pipeline())
-    refused("learning_rate", algorithm=DFA())
-    refused("problem.pipeline: got False", task=layered(4, pipeline=False))
+    refused(raises_invalid("feedback", "PETRA", got="dfa"), algorithm=down, protocol=Pipeline())
+    refused(raises_invalid("optimizer.learning_rate", got=None), algorithm=DFA())
+    refused(raises_invalid("problem.pipeline", got=False), task=layered(4, pipeline=False))
     up = timeline(task, broadcast, StopAtGradients(4), algorithm)
     down = timeline(task, Pipeline(), StopAtGradients(4), PETRA(optimizer=SGD))
-    with pytest.raises(
-        InvalidInput, match="algorithm: got 'PETRA'; allowed: one for pipelines, with an error"
-    ):
+    with raises_invalid("algorithm", got="PETRA"):
         replay(up, task, PETRA(optimizer=SGD))
-    with pytest.raises(InvalidInput, match=r"algorithm: got .DFA.; allowed: one for pipelines, e\.g\. PETRA"):
+    with raises_invalid("algorithm", "e.g", "PETRA", got="DFA"):
         replay(down, task, algorithm)
-    with pytest.raises(InvalidInput, match=r"trace: got .a trace of forward:stem"):
+    with raises_invalid("trace", 4):
         replay(up, reversible_mlp(4, stages=4, hidden=4, batch_size=8), algorithm)

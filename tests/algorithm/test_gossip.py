@@ -18,7 +18,6 @@ from decentral import (
     Algorithm,
     Environment,
     Gossip,
-    InvalidInput,
     Optimizer,
     Poisson,
     Record,
@@ -30,6 +29,7 @@ from decentral.problem import Quadratic, quadratic
 from decentral.simulation.api import replay
 from decentral.testing import AlgorithmCheckFailed, check_algorithm
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid, raises_with, warns_with
 
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
@@ -230,29 +230,29 @@ class HalvesItsStep(Plain):
 @pytest.mark.parametrize(
     ("algorithm", "check", "message"),
     [
-        (EulerFlow(), "flow (float64)", r"not a semigroup: .* by \d"),
-        (DriftingFlow(), "flow (float64)", r"flow\(s, 0\) differs from s by"),
-        (LosesMass(), "conserved (float64)", r"an exchange changes the sum .* by \d"),
-        (PromisesTooMuch(order="released"), "conserved (float64)", "an exchange changes the sum"),
-        (Float64Constant(), "shapes (float32)", r"update: .*float64\[3, 2\] where float32\[3, 2\]"),
-        (WideMessage(), "shapes (float32)", "message: .*float64 where the parameters are float32"),
+        (EulerFlow(), "flow (float64)", "semigroup"),
+        (DriftingFlow(), "flow (float64)", r"flow\(s, 0\)"),
+        (LosesMass(), "conserved (float64)", r"exchange.*\d"),
+        (PromisesTooMuch(order="released"), "conserved (float64)", "exchange"),
+        (Float64Constant(), "shapes (float32)", r"update: .*float64\[3, 2\].*float32\[3, 2\]"),
+        (WideMessage(), "shapes (float32)", "message: .*float64.*float32"),
         (ForgetsACopy(), "shapes (float32)", "receive: structure"),
-        (KeepsAList(), "pure (float32)", "update gives another value for the same arguments"),
+        (KeepsAList(), "pure (float32)", "update"),
         (KeepsTracers(), "vmap (float32)", "UnexpectedTracerError"),
-        (RollsDice(), "pure (float64)", "update gives another value"),
-        (ChangesItsArgument(), "pure (float32)", "update changes its arguments in place"),
-        (GrowingMessage(), "shapes (float32)", r"a second one.*\[2, 3, 2\] where float32\[1, 3, 2\]"),
+        (RollsDice(), "pure (float64)", "update"),
+        (ChangesItsArgument(), "pure (float32)", "update"),
+        (GrowingMessage(), "shapes (float32)", r"\[2, 3, 2\].*float32\[1, 3, 2\]"),
         (SparseMessage(), "traced (float32)", "message: NonConcreteBooleanIndexError"),
         (BranchesOnANumber(), "traced (float64)", "update: TracerBoolConversionError"),
-        (NameAmongTheNumbers(), "pytree", r"\.mode = 'fast' is no number: .*static"),
-        (NoPytree(), "pytree", "decorate the class"),
-        (HalvesItsStep(), "resolve", "resolving again changes it"),
+        (NameAmongTheNumbers(), "pytree", r"\.mode = 'fast'.*static"),
+        (NoPytree(), "pytree", "decentral.pytree"),
+        (HalvesItsStep(), "resolve", "resolv"),
         (Gossip(optimizer=optax.sgd), "resolve", "InvalidInput: optimizer"),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Algorithm) else None,
 )
 def test_the_battery_fails_what_is_wrong(algorithm, check, message):
-    with pytest.raises(AssertionError, match=f"{type(algorithm).__name__} fails") as caught:
+    with raises_with(AssertionError, type(algorithm).__name__) as caught:
         check_algorithm(algorithm)
     assert isinstance(caught.value, AlgorithmCheckFailed)
     assert check in caught.value.failures
@@ -264,9 +264,9 @@ def test_the_battery_fails_what_is_wrong(algorithm, check, message):
 
 
 def test_what_is_no_algorithm_is_refused():
-    with pytest.raises(InvalidInput, match=r"algorithm: got .*Gossip.*an instance"):
+    with raises_invalid("algorithm", "Gossip", "decentral.Algorithm"):
         check_algorithm(Gossip)
-    with pytest.raises(InvalidInput, match=r"topology.n: got 5"):
+    with raises_invalid("topology.n", got=5):
         check_algorithm(Gossip(), problem=quadratic(4, d=2), topology=named("ring", n=5))
 
 
@@ -338,9 +338,7 @@ def test_dadao_warns_of_rates_too_low():
     clocks = Poisson(exchanges_per_time_unit=0.5).environment(
         topology, DADAO().requirements(Environment(topology))
     )
-    with pytest.warns(
-        UserWarning, match=r"chi_1 chi_2 <= 1/2; these rates give .* Raise protocol.exchanges_per_time_unit"
-    ):
+    with warns_with(UserWarning, "chi_1 chi_2 <= 1/2", "protocol.exchanges_per_time_unit"):
         DADAO().resolve(quadratic(10, d=2), clocks)
 
 
@@ -349,39 +347,48 @@ class Unknown:
 
 
 @pytest.mark.parametrize(
-    ("resolve", "message"),
+    ("resolve", "rejected"),
     [
         (
             lambda: Gossip().resolve(Unknown(), environment()),
-            "problem.L: got None.*or set optimizer.learning_rate",
+            raises_invalid("problem.L", "optimizer.learning_rate", got=None),
         ),
-        (lambda: Gossip().resolve(quadratic(4), None), "chi: got None.*or set optimizer.learning_rate"),
-        (lambda: A2CiD2().resolve(quadratic(4), None), "chi_1: got None.*eta, alpha_tilde and optimizer"),
-        (lambda: A2CiD2(eta=1.0, alpha_tilde=1.0).resolve(Unknown(), environment()), "problem.L: got None"),
-        (lambda: DADAO().resolve(Unknown(), environment()), "mu: got None.*strongly convex"),
-        (lambda: DADAO(mu=0.0).resolve(quadratic(4), environment()), "mu: got 0.0.*> 0"),
-        (lambda: DADAO(mu=1.0).resolve(Unknown(), environment()), "L: got None.*smooth"),
-        (lambda: DADAO(mu=1.0, L=2.0).resolve(Unknown(), None), "chi_1: got None.*topology"),
-        (lambda: DADAO(mu=2.0, L=1.0, chi_1=1.0).resolve(None, None), "mu: got 2.0; allowed: at most L"),
+        (
+            lambda: Gossip().resolve(quadratic(4), None),
+            raises_invalid("chi", "optimizer.learning_rate", got=None),
+        ),
+        (lambda: A2CiD2().resolve(quadratic(4), None), raises_invalid("chi_1", "alpha_tilde", got=None)),
+        (
+            lambda: A2CiD2(eta=1.0, alpha_tilde=1.0).resolve(Unknown(), environment()),
+            raises_invalid("problem.L", got=None),
+        ),
+        (lambda: DADAO().resolve(Unknown(), environment()), raises_invalid("mu", got=None)),
+        (lambda: DADAO(mu=0.0).resolve(quadratic(4), environment()), raises_invalid("mu", got=0.0)),
+        (lambda: DADAO(mu=1.0).resolve(Unknown(), environment()), raises_invalid("L", got=None)),
+        (lambda: DADAO(mu=1.0, L=2.0).resolve(Unknown(), None), raises_invalid("chi_1", got=None)),
+        (lambda: DADAO(mu=2.0, L=1.0, chi_1=1.0).resolve(None, None), raises_invalid("mu", got=2.0)),
         (
             lambda: DADAO().resolve(quadratic(4), Environment(named("ring", n=4), 2.0)),
-            "protocol.gradients_per_s: got 2.0; allowed: 1.0 for DADAO",
+            raises_invalid("protocol.gradients_per_s", "1.0", "DADAO", got=2.0),
         ),
-        (lambda: known("mu", float("nan"), "x"), "mu: got nan"),
-        (lambda: known("mu", float("inf"), "x"), "mu: got inf"),
-        (lambda: A2CiD2(order="sed"), "algorithm.order: got 'sed'.*Did you mean 'sde'"),
-        (lambda: Optimizer("sgdd"), "optimizer.kind: got 'sgdd'.*Did you mean 'sgd'"),
-        (lambda: Optimizer("apply_updates"), "optimizer.kind: got 'apply_updates'"),
-        (lambda: Optimizer("lbfgs"), "optimizer.kind: got 'lbfgs'"),
-        (lambda: Optimizer("sgd", momentun=0.9), "optimizer.momentun: got 0.9.*Did you mean 'momentum'"),
-        (lambda: Optimizer("sgd", learning_rate=-1.0), "optimizer.learning_rate: got -1.0"),
-        (lambda: Optimizer("sgd", learning_rate=float("nan")), "optimizer.learning_rate: got nan"),
-        (lambda: Optimizer(optax.sgd(0.1), momentum=0.9), "optimizer: got .'momentum'"),
-        (lambda: as_optimizer(0.1), "optimizer: got 0.1"),
+        (lambda: known("mu", float("nan"), "x"), raises_invalid("mu", got=float("nan"))),
+        (lambda: known("mu", float("inf"), "x"), raises_invalid("mu", got=float("inf"))),
+        (lambda: A2CiD2(order="sed"), raises_invalid("algorithm.order", "'sde'", got="sed")),
+        (lambda: Optimizer("sgdd"), raises_invalid("optimizer.kind", "'sgd'", got="sgdd")),
+        (lambda: Optimizer("apply_updates"), raises_invalid("optimizer.kind", got="apply_updates")),
+        (lambda: Optimizer("lbfgs"), raises_invalid("optimizer.kind", got="lbfgs")),
+        (lambda: Optimizer("sgd", momentun=0.9), raises_invalid("optimizer.momentun", "'momentum'", got=0.9)),
+        (lambda: Optimizer("sgd", learning_rate=-1.0), raises_invalid("optimizer.learning_rate", got=-1.0)),
+        (
+            lambda: Optimizer("sgd", learning_rate=float("nan")),
+            raises_invalid("optimizer.learning_rate", got=float("nan")),
+        ),
+        (lambda: Optimizer(optax.sgd(0.1), momentum=0.9), raises_invalid("optimizer", got=["momentum"])),
+        (lambda: as_optimizer(0.1), raises_invalid("optimizer", got=0.1)),
     ],
 )
-def test_what_is_missing_or_wrong_is_named(resolve, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_what_is_missing_or_wrong_is_named(resolve, rejected):
+    with rejected:
         resolve()
 
 
@@ -395,7 +402,7 @@ def test_functions_a_subclass_forgets_are_named():
         "eval_params": lambda a: a.eval_params(state),
     }
     for name, call in calls.items():
-        with pytest.raises(NotImplementedError, match=f"NoPytree must define {name}"):
+        with raises_with(NotImplementedError, "NoPytree", name):
             call(NoPytree())
 
 

@@ -8,7 +8,7 @@ import optax
 import pytest
 import scipy
 
-from decentral import Environment, InvalidInput, Record, Trace, replay, simulate
+from decentral import Environment, Record, Trace, replay, simulate
 from decentral.algorithm import (
     ADPSGD,
     ALGORITHMS,
@@ -35,6 +35,7 @@ from decentral.protocol import Mailbox, Rendezvous, Requirements, Rounds
 from decentral.timing import Cluster, Faults, Links
 from decentral.topology import named
 from decentral.topology.directed import named_directed
+from tests.helpers.errors import raises_invalid, warns_with
 
 pytestmark = pytest.mark.slow
 
@@ -601,13 +602,13 @@ def test_the_theorys_consensus_step():
     for cls in (CHOCO, EventTriggered):
         algorithm = cls(sgd(), {"kind": "top_k", "fraction": 0.2})
         assert algorithm.resolve(problem, environment).gamma == pytest.approx(gamma, rel=1e-12)
-        with pytest.raises(InvalidInput, match="gamma: got None"):
+        with raises_invalid("gamma", got=None):
             algorithm.resolve(None, None)
 
 
 def test_symmetric_weights_need_an_undirected_graph():
     for cls in (CHOCO, EventTriggered):
-        with pytest.raises(InvalidInput, match=r"topology: .*an undirected graph.*sgp"):
+        with raises_invalid("topology", "sgp", got="directed_ring"):
             cls(sgd(), None, 0.1).resolve(quadratic(4)[0], Environment(named_directed("directed_ring", n=4)))
 
 
@@ -665,39 +666,42 @@ THEORY = {"gossip", "a2cid2", "dadao", "msda", "adom", "continuized", "extra", "
 @pytest.mark.parametrize("kind", sorted(set(ALGORITHMS) - THEORY))
 def test_a_learning_rate_without_a_theory_is_asked_for(kind):
     algorithm = ALGORITHMS[kind](**({"gamma": 0.1} if kind in ("choco", "event_triggered") else {}))
-    with pytest.raises(InvalidInput, match=r"optimizer.learning_rate: got None.*set one"):
+    with raises_invalid("optimizer.learning_rate", got=None):
         algorithm.resolve(quadratic(4)[0], Environment(named("ring", n=4)))
 
 
 @pytest.mark.parametrize(
-    ("build", "message"),
+    ("build", "rejected"),
     [
-        (lambda: Gossip(rescale="yes"), "algorithm.rescale: got 'yes'"),
-        (lambda: ADPSGD(rescale=None), "algorithm.rescale"),
-        (lambda: LocalSGD(local_steps=0), "algorithm.local_steps: got 0"),
-        (lambda: DiLoCo(local_steps=2.5), "algorithm.local_steps: got 2.5"),
-        (lambda: DiLoCo(outer_momentum=1.0), "algorithm.outer_momentum: got 1.0"),
+        (lambda: Gossip(rescale="yes"), raises_invalid("algorithm.rescale", got="yes")),
+        (lambda: ADPSGD(rescale=None), raises_invalid("algorithm.rescale")),
+        (lambda: LocalSGD(local_steps=0), raises_invalid("algorithm.local_steps", got=0)),
+        (lambda: DiLoCo(local_steps=2.5), raises_invalid("algorithm.local_steps", got=2.5)),
+        (lambda: DiLoCo(outer_momentum=1.0), raises_invalid("algorithm.outer_momentum", got=1.0)),
         (
             lambda: DiLoCo(outer_momentum=0.5, outer_optimizer={"kind": "adam"}),
-            "algorithm.outer_momentum: got 0.5; allowed: nothing with outer_optimizer",
+            raises_invalid("algorithm.outer_momentum", "outer_optimizer", got=0.5),
         ),
         (
             lambda: DiLoCo(sgd(), outer_optimizer={"kind": "adam"}).resolve(None, None),
-            "outer_optimizer.learning_rate: got None",
+            raises_invalid("outer_optimizer.learning_rate", got=None),
         ),
-        (lambda: LocalSGD(accumulators="mean"), "algorithm.accumulators: got 'mean'"),
-        (lambda: DPSGD(accumulators=True), "algorithm.accumulators: got True"),
-        (lambda: Gossip(accumulators="average", alpha=1.5), "algorithm.alpha: got 1.5"),
-        (lambda: Gossip(accumulators="average", compressor="int8"), "nothing with accumulators = 'average'"),
-        (lambda: NoLoCo(coupling=-1.0), "algorithm.coupling: got -1.0"),
-        (lambda: SGP(share=0.0), "algorithm.share: got 0.0"),
-        (lambda: SGP(share=1.5), "algorithm.share: got 1.5"),
-        (lambda: CHOCO(compressor="zip"), "compressor.kind: got 'zip'.*top_k"),
-        (lambda: EventTriggered(threshold=-1.0), "algorithm.threshold: got -1.0"),
+        (lambda: LocalSGD(accumulators="mean"), raises_invalid("algorithm.accumulators", got="mean")),
+        (lambda: DPSGD(accumulators=True), raises_invalid("algorithm.accumulators", got=True)),
+        (lambda: Gossip(accumulators="average", alpha=1.5), raises_invalid("algorithm.alpha", got=1.5)),
+        (
+            lambda: Gossip(accumulators="average", compressor="int8"),
+            raises_invalid("algorithm.compressor", "'average'"),
+        ),
+        (lambda: NoLoCo(coupling=-1.0), raises_invalid("algorithm.coupling", got=-1.0)),
+        (lambda: SGP(share=0.0), raises_invalid("algorithm.share", got=0.0)),
+        (lambda: SGP(share=1.5), raises_invalid("algorithm.share", got=1.5)),
+        (lambda: CHOCO(compressor="zip"), raises_invalid("compressor.kind", "top_k", got="zip")),
+        (lambda: EventTriggered(threshold=-1.0), raises_invalid("algorithm.threshold", got=-1.0)),
     ],
 )
-def test_bad_arguments_are_refused(build, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_bad_arguments_are_refused(build, rejected):
+    with rejected:
         build()
 
 
@@ -741,7 +745,7 @@ def test_diloco_heals_whoever_missed_outer_steps(on_return):
         change = anchor - np.delete(x, missing.get(number, [])).mean()
         momentum = 0.9 * momentum + change
         anchor -= 0.7 * (change + 0.9 * momentum)
-    no_effect = pytest.warns(UserWarning, match="on_return.*take the state of the others")
+    no_effect = warns_with(UserWarning, "on_return")
     with contextlib.nullcontext() if on_return == "keep" else no_effect:
         result = simulate(
             Quadratic.of(np.ones(3), centre[:, None]), named("complete", n=3), DiLoCo(sgd(rate), local_steps=2), Rounds(),
@@ -767,20 +771,24 @@ def test_the_weights_of_push_sum_do_not_dwindle():
 
 
 @pytest.mark.parametrize(
-    ("protocol", "faults", "message"),
+    ("protocol", "faults", "rejected"),
     [
-        (Mailbox(), {}, "protocol: got 'mailbox'.*Use Poisson"),
-        (Rendezvous(messages="stale"), {}, "messages = 'stale'"),
-        (Rounds(), {"loss": 0.1}, "rounds of 'mix' with lost messages"),
+        (Mailbox(), {}, raises_invalid("protocol", "Poisson()", got="mailbox")),
+        (Rendezvous(messages="stale"), {}, raises_invalid("protocol", "'stale'")),
+        (Rounds(), {"loss": 0.1}, raises_invalid("protocol", "'mix'")),
         (
             Rendezvous(),
             {"down": ((0, 1.0, 2.0),), "on_return": "copy"},
-            "on_return: got 'copy'; allowed: 'keep'",
+            raises_invalid("cluster.faults.on_return", "'keep'", got="copy"),
         ),
-        (Rounds(), {"crash_every_s": 9.0, "on_return": "reset"}, "on_return: got 'reset'; allowed: 'keep'"),
+        (
+            Rounds(),
+            {"crash_every_s": 9.0, "on_return": "reset"},
+            raises_invalid("cluster.faults.on_return", "'keep'", got="reset"),
+        ),
     ],
 )
-def test_dadao_refuses_what_would_change_its_sum_for_ever(protocol, faults, message):
+def test_dadao_refuses_what_would_change_its_sum_for_ever(protocol, faults, rejected):
     requirements, ring = DADAO().requirements(Environment(named("ring", n=4))), named("ring", n=4)
-    with pytest.raises(InvalidInput, match=message):
+    with rejected:
         protocol.environment(ring, requirements, Cluster(faults=Faults(**faults)))

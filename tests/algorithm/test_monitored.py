@@ -8,7 +8,6 @@ import pytest
 import decentral
 from decentral import ADPSGD, DPSGD, Poisson, Record, StopAtTime
 from decentral.algorithm import PETRA, SGD, Faulty, Monitored
-from decentral.errors import InvalidInput, InvalidInputs
 from decentral.optical.maps import Direction, Features, as_features, median_distance
 from decentral.optical.newma import Newma
 from decentral.problem import (
@@ -23,6 +22,7 @@ from decentral.problem import (
 from decentral.spec.spec import load_spec
 from decentral.topology import named
 from tests.helpers.chains import reversible_mlp
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -324,55 +324,57 @@ def test_such_a_spec_runs_and_its_folder_has_one_like_it(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "words"),
+    ("old", "new", "rejected"),
     [
-        ("adpsgd", "adpsgt", r"algorithm.faulty.inner.inner.kind: got 'adpsgt'. Did you mean 'adpsgd'"),
-        ("learning_rate = 0.1", "rate = 0.1", "rate"),
-        ("logistic", "logistik", r"problem.inner.kind: got 'logistik'. Did you mean 'logistic'"),
-        ("samples_per_worker", "samples", "problem.inner.samples: unknown key"),
-        ("window = 10", "window = 1", "at least 2"),
-        ("levels = 2", "levels = 0", "at least 1 with optical features"),
-        ("newma", "newmo", "Did you mean 'newma'"),
+        ("adpsgd", "adpsgt", raises_invalid("algorithm.faulty.inner.inner.kind", "'adpsgd'", got="adpsgt")),
+        ("learning_rate = 0.1", "rate = 0.1", raises_invalid("algorithm.faulty.inner.inner.optimizer.rate")),
+        ("logistic", "logistik", raises_invalid("problem.inner.kind", "'logistic'", got="logistik")),
+        ("samples_per_worker", "samples", raises_invalid("problem.inner.samples")),
+        ("window = 10", "window = 1", raises_invalid("algorithm.faulty.detector.window", got=1)),
+        ("levels = 2", "levels = 0", raises_invalid("algorithm.faulty.direction.levels", got=0)),
+        ("newma", "newmo", raises_invalid("algorithm.faulty.detector.kind", "'newma'", got="newmo")),
         ("inner = { kind = \"logistic\", d = 5, samples_per_worker = 20, batch_size = 4, dtype = \"float32\" }", "",
-         "problem.inner: missing"),
+         raises_invalid("problem.inner")),
     ],
 )  # fmt: skip
-def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, words):
+def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, rejected):
     path = tmp_path / "watch.toml"
     path.write_text(SPEC.replace(old, new))
-    with pytest.raises((InvalidInput, InvalidInputs), match=words):
+    with rejected:
         load_spec(path)
 
 
 @pytest.mark.parametrize(
-    ("build", "words"),
+    ("build", "rejected"),
     [
-        (lambda: Monitored(3), "algorithm.inner.*an algorithm"),
-        (lambda: Monitored(SGD()), "SGD, which sends no messages"),
-        (lambda: Monitored(PETRA()), "PETRA"),
-        (lambda: Monitored(Faulty(ADPSGD())), r"Faulty\(inner=Monitored"),
-        (lambda: Monitored(stream="gradients"), "Did you mean 'gradient'"),
-        (lambda: Monitored(features="optical", code=Direction()), "at least 1 with optical features"),
-        (lambda: Monitored(features="opticle"), "Did you mean 'optical'"),
-        (lambda: Monitored(code={"sise": 3}), "Did you mean 'size'"),
-        (lambda: Faulty(fault="zero"), "Did you mean 'zeros'"),
-        (lambda: Faulty(worker=9).resolve(quadratic(4), None), "one of 0 ... 3"),
-        (lambda: Direction(0), "code.size"),
-        (lambda: Features("fourier", 0), "features.rows"),
-        (lambda: Features("fourier", scale=0.0), "features.scale"),
-        (lambda: Features("fourier", 4)(jnp.zeros(3)), "median_distance"),
-        (lambda: as_features(Direction()), "features"),
-        (lambda: median_distance(np.ones((5, 2))), "or more that differ"),
-        (lambda: median_distance(np.ones(5)), "two samples or more"),
-        (lambda: drifting(quadratic(4)), "a problem of samples"),
-        (lambda: drifting(drifting(logistic(3, d=2, samples_per_worker=4))), "drifts already"),
-        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), worker=3), "one of 0 ... 2"),
-        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change="label"), "Did you mean 'labels'"),
-        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change=lambda s, rng: s["target"]), "the shapes"),
+        (lambda: Monitored(3), raises_invalid("algorithm.inner", got=3)),
+        (lambda: Monitored(SGD()), raises_invalid("algorithm.inner", "SGD")),
+        (lambda: Monitored(PETRA()), raises_invalid("algorithm.inner", "PETRA")),
+        (lambda: Monitored(Faulty(ADPSGD())), raises_invalid("algorithm.inner", "inner=Monitored", got="Faulty")),
+        (lambda: Monitored(stream="gradients"), raises_invalid("algorithm.stream", "'gradient'")),
+        (lambda: Monitored(features="optical", code=Direction()), raises_invalid("algorithm.code.levels", 1)),
+        (lambda: Monitored(features="opticle"), raises_invalid("features.kind", "'optical'")),
+        (lambda: Monitored(code={"sise": 3}), raises_invalid("code.sise", "'size'")),
+        (lambda: Faulty(fault="zero"), raises_invalid("algorithm.fault", "'zeros'")),
+        (lambda: Faulty(worker=9).resolve(quadratic(4), None), raises_invalid("algorithm.worker", 0, 3)),
+        (lambda: Direction(0), raises_invalid("code.size")),
+        (lambda: Features("fourier", 0), raises_invalid("features.rows")),
+        (lambda: Features("fourier", scale=0.0), raises_invalid("features.scale", got=0.0)),
+        (lambda: Features("fourier", 4)(jnp.zeros(3)), raises_invalid("features.scale", "median_distance", got=None)),
+        (lambda: as_features(Direction()), raises_invalid("features", "Direction")),
+        (lambda: median_distance(np.ones((5, 2))), raises_invalid("samples")),
+        (lambda: median_distance(np.ones(5)), raises_invalid("samples")),
+        (lambda: drifting(quadratic(4)), raises_invalid("problem.inner", got="Quadratic")),
+        (lambda: drifting(drifting(logistic(3, d=2, samples_per_worker=4))), raises_invalid("problem.inner")),
+        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), worker=3), raises_invalid("problem.worker", 0, 2)),
+        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change="label"),
+         raises_invalid("problem.change", "'labels'", got="label")),
+        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change=lambda s, rng: s["target"]),
+         raises_invalid("problem.change", got=(4,))),
     ],
 )  # fmt: skip
-def test_what_makes_no_sense_is_refused_in_words(build, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_what_makes_no_sense_is_refused_in_words(build, rejected):
+    with rejected:
         build()
 
 

@@ -16,11 +16,11 @@ from decentral import A2CiD2, Gossip, Record, Trace, problem, replay, simulate
 from decentral.algorithm import DiLoCo
 from decentral.algorithm.optimizer import LearningRateSchedule, Optimizer, as_optimizer, optimizers
 from decentral.engine.trace import merge
-from decentral.errors import InvalidInput
 from decentral.problem import moe
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -201,45 +201,59 @@ def test_flattening_gives_back_what_was_there():
 
 
 @pytest.mark.parametrize(
-    ("table", "words"),
+    ("table", "rejected"),
     [
         (
             {"schedule": {"kind": "goyl", "warmup_steps": 1}},
-            ["optimizer.schedule.kind", "Did you mean 'goyal'?"],
+            raises_invalid("optimizer.schedule.kind", "'goyal'"),
         ),
-        ({"schedule": {}}, ["optimizer.schedule.kind", "None"]),
-        ({"schedule": "goyal"}, ["optimizer.schedule", "a table with kind"]),
-        ({"schedule": GOYAL | {"warmup": 3}}, ["optimizer.schedule.warmup", "Did you mean 'warmup_steps'?"]),
-        ({"schedule": {"kind": "step"}}, ["optimizer.schedule.milestones", "needs it"]),
+        ({"schedule": {}}, raises_invalid("optimizer.schedule.kind", got=None)),
+        ({"schedule": "goyal"}, raises_invalid("optimizer.schedule")),
+        ({"schedule": GOYAL | {"warmup": 3}}, raises_invalid("optimizer.schedule.warmup", "'warmup_steps'")),
+        ({"schedule": {"kind": "step"}}, raises_invalid("optimizer.schedule.milestones")),
         (
             {"schedule": GOYAL | {"milestones": [30, 20]}},
-            ["milestones", "[30, 20]", "larger than the one before"],
+            raises_invalid("optimizer.schedule.milestones", got=[30, 20]),
         ),
-        ({"schedule": GOYAL | {"milestones": [5]}}, ["milestones", "after the warm-up of 10"]),
-        ({"schedule": GOYAL | {"milestones": 30}}, ["milestones", "30"]),
-        ({"schedule": GOYAL | {"milestones": [-1, 20]}}, ["milestones", "above 0"]),
-        ({"schedule": GOYAL | {"warmup_steps": -1}}, ["warmup_steps", "-1", "at least 0"]),
-        ({"schedule": GOYAL | {"factor": -1.0}}, ["optimizer.schedule.factor", "-1.0", ">= 0"]),
-        ({"schedule": {"kind": "cosine", "steps": 0}}, ["optimizer.schedule.steps", "at least 1"]),
-        ({"weight_decay": -0.1}, ["optimizer.weight_decay", "-0.1"]),
-        ({"weight_decay": 0.1, "decay": "matrix"}, ["optimizer.decay", "Did you mean 'matrices'?"]),
-        ({"decay": "matrices"}, ["optimizer.decay", "without weight_decay"]),
-        ({"kind": "novograd", "decay": "matrices"}, ["optimizer.decay", "novograd"]),
-        ({"wieght_decay": 0.1}, ["optimizer.wieght_decay", "Did you mean 'weight_decay'?"]),
-        ({"momentum": 1.0}, ["optimizer.momentum: got 1.0", "below 1"]),
-        ({"momentum": float("nan")}, ["optimizer.momentum: got nan", "a finite number"]),
-        ({"nesterov": "maybe"}, ["optimizer.nesterov: got 'maybe'", "true or false"]),
-        ({"kind": "adam", "mu_dtype": 0.1}, ["optimizer.mu_dtype: got 0.1", "bfloat16"]),
-        ({"kind": "adam", "mu_dtype": "bfloat"}, ["optimizer.mu_dtype: got 'bfloat'", "bfloat16"]),
-        ({"kind": "adamw", "mask": True}, ["optimizer.mask: got True", 'decay = "matrices"']),
-        ({"kind": "noisy_sgd", "key": 0.5}, ["optimizer.key: got 0.5", "a whole number"]),
-        ({"kind": "scale_by_rprop"}, ["optimizer.kind: got 'scale_by_rprop'"]),
+        (
+            {"schedule": GOYAL | {"milestones": [5]}},
+            raises_invalid("optimizer.schedule.milestones", 10, got=[5]),
+        ),
+        ({"schedule": GOYAL | {"milestones": 30}}, raises_invalid("optimizer.schedule.milestones", got=30)),
+        (
+            {"schedule": GOYAL | {"milestones": [-1, 20]}},
+            raises_invalid("optimizer.schedule.milestones", got=[-1, 20]),
+        ),
+        (
+            {"schedule": GOYAL | {"warmup_steps": -1}},
+            raises_invalid("optimizer.schedule.warmup_steps", got=-1),
+        ),
+        ({"schedule": GOYAL | {"factor": -1.0}}, raises_invalid("optimizer.schedule.factor", got=-1.0)),
+        ({"schedule": {"kind": "cosine", "steps": 0}}, raises_invalid("optimizer.schedule.steps", 1)),
+        ({"weight_decay": -0.1}, raises_invalid("optimizer.weight_decay", got=-0.1)),
+        (
+            {"weight_decay": 0.1, "decay": "matrix"},
+            raises_invalid("optimizer.decay", "'matrices'", got="matrix"),
+        ),
+        ({"decay": "matrices"}, raises_invalid("optimizer.decay", "weight_decay", got="matrices")),
+        ({"kind": "novograd", "decay": "matrices"}, raises_invalid("optimizer.decay", got="matrices")),
+        ({"wieght_decay": 0.1}, raises_invalid("optimizer.wieght_decay", "'weight_decay'")),
+        ({"momentum": 1.0}, raises_invalid("optimizer.momentum", 1, got=1.0)),
+        ({"momentum": float("nan")}, raises_invalid("optimizer.momentum", got=float("nan"))),
+        ({"nesterov": "maybe"}, raises_invalid("optimizer.nesterov", got="maybe")),
+        ({"kind": "adam", "mu_dtype": 0.1}, raises_invalid("optimizer.mu_dtype", "bfloat16", got=0.1)),
+        (
+            {"kind": "adam", "mu_dtype": "bfloat"},
+            raises_invalid("optimizer.mu_dtype", "bfloat16", got="bfloat"),
+        ),
+        ({"kind": "adamw", "mask": True}, raises_invalid("optimizer.mask", '"matrices"', got=True)),
+        ({"kind": "noisy_sgd", "key": 0.5}, raises_invalid("optimizer.key", got=0.5)),
+        ({"kind": "scale_by_rprop"}, raises_invalid("optimizer.kind", got="scale_by_rprop")),
     ],
 )
-def test_bad_input_is_refused(table, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_bad_input_is_refused(table, rejected):
+    with rejected:
         as_optimizer(table)
-    assert all(word in str(caught.value) for word in words)
 
 
 def test_a_decay_of_the_functions_own_stays_a_number():
@@ -290,5 +304,5 @@ def test_noisy_workers_draw_noise_of_their_own():
 
 def test_an_outer_step_has_no_noise_of_its_own():
     noisy = {"kind": "noisy_sgd", "learning_rate": 1.0}
-    with pytest.raises(InvalidInput, match="same outer step"):
+    with raises_invalid("outer_optimizer.kind"):
         DiLoCo(optimizer=SGD, outer_optimizer=noisy).resolve(None, None)

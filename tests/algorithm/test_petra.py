@@ -9,7 +9,6 @@ import pytest
 import decentral
 from decentral import PETRA, Pipeline, Record, problem, replay, simulate, topology
 from decentral.algorithm.pipeline import VARIANTS
-from decentral.errors import InvalidInput
 from decentral.protocol import StopAtGradients, StopAtTime
 from decentral.simulation.environment import environment_of
 from decentral.simulation.outcome import RunOutcome
@@ -17,6 +16,7 @@ from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from tests.helpers.chains import model, reversible_mlp
 from tests.helpers.engine_stages import ENGINE, ORDER, pack, problem_of
+from tests.helpers.errors import raises_invalid, raises_with
 
 pytestmark = pytest.mark.slow
 
@@ -259,44 +259,44 @@ def test_other_models(name):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "rejected"),
     [
-        ({"accumulate": 0}, "algorithm.accumulate: got 0"),
-        ({"accumulate": 1.5}, "algorithm.accumulate: got 1.5"),
-        ({"variant": "petro"}, "algorithm.variant: got 'petro'.*petra"),
+        ({"accumulate": 0}, raises_invalid("algorithm.accumulate", got=0)),
+        ({"accumulate": 1.5}, raises_invalid("algorithm.accumulate", got=1.5)),
+        ({"variant": "petro"}, raises_invalid("algorithm.variant", got="petro")),
     ],
 )
-def test_bad_arguments(arguments, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_arguments(arguments, rejected):
+    with rejected:
         PETRA(optimizer=SGD, **arguments)
 
 
 def test_what_does_not_fit_together():
     graph, algorithm = topology.named("path", n=4), PETRA(optimizer=SGD)
-    with pytest.raises(InvalidInput, match="a model made of stages"):
+    with raises_invalid("problem.kind", got="quadratic"):
         simulate(problem.quadratic(n=4, d=2), graph, algorithm, Pipeline(), stop=20.0)
-    with pytest.raises(InvalidInput, match=r"problem\.pipeline: got False; allowed: true with PETRA"):
+    with raises_invalid("problem.pipeline", "PETRA", got=False):
         simulate(small(4, pipeline=False), graph, algorithm, Pipeline(), stop=20.0)
-    with pytest.raises(InvalidInput, match=r"problem\.pipeline: got True; allowed: false with gossip"):
+    with raises_invalid("problem.pipeline", got=True):
         simulate(small(4), graph, decentral.Gossip(optimizer=SGD), stop=20.0)
-    with pytest.raises(InvalidInput, match="protocol: got 'pipeline'"):
+    with raises_invalid("protocol", got="pipeline"):
         simulate(small(4, pipeline=False), graph, decentral.Gossip(optimizer=SGD), Pipeline(), stop=20.0)
-    with pytest.raises(InvalidInput, match="micro_batches: got 4; allowed: 1"):
+    with raises_invalid("protocol.micro_batches", 1, got=4):
         simulate(small(4), graph, algorithm, Pipeline(schedule="1f1b", micro_batches=4), stop=20.0)
-    with pytest.raises(InvalidInput, match="learning_rate"):
+    with raises_invalid("optimizer.learning_rate", got=None):
         simulate(small(4), graph, PETRA(), Pipeline(), stop=20.0)
     trace = timeline(small(4), Pipeline(), StopAtGradients(4))
     wider = reversible_mlp(4, stages=4, hidden=8, batch_size=8)
     for other in (wider, problem.mlp(4, hidden=(4,), pipeline=True, batch_size=4)):
-        with pytest.raises(InvalidInput, match=r"trace: got .a trace of forward:stem"):
+        with raises_invalid("trace", 4):
             replay(trace, other, algorithm)
-    with pytest.raises(InvalidInput, match="algorithm: got 'Gossip'"):
+    with raises_invalid("algorithm", got="Gossip"):
         replay(trace, small(4), decentral.Gossip(optimizer=SGD))
 
 
 def test_a_run_that_diverges_says_where():
     task = small(4, dtype="float32")
-    with pytest.raises(decentral.Diverged, match=r"the state of pipeline 0 .* between"):
+    with raises_with(decentral.Diverged, "pipeline 0"):
         simulate(
             task, topology.named("path", n=4), PETRA(optimizer={"kind": "sgd", "learning_rate": 1e12}), Pipeline(), stop=200.0
         )  # fmt: skip

@@ -24,6 +24,7 @@ from decentral.analysis import (
 )
 from decentral.errors import InvalidInput
 from decentral.plotting import colors, paper_style, plot_metric, save_figure, styles
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
 NAN, INF = math.nan, math.inf
@@ -42,7 +43,7 @@ def test_mean_and_interval_by_hand():
     mean, half_width = mean_interval([[1.0, NAN, INF], [2.0, 1.0, 1.0]])
     np.testing.assert_array_equal(mean, [1.5, NAN, INF])
     assert np.isnan(half_width[1:]).all()
-    with pytest.raises(InvalidInput, match="at least one seed"):
+    with raises_invalid("values", got=(0,)):
         mean_interval([])
     final = final_metrics({"loss": [[9.0, 1.0], [9.0, 3.0]]})
     assert final["loss"] == {"mean": 2, "half_width": pytest.approx(stats.t.ppf(0.975, 1))}
@@ -77,7 +78,7 @@ def test_paired_by_hand():
     diverged = paired([1.0, INF], [2.0, 3.0])
     assert (diverged.difference, diverged.ratio, diverged.sign) == (None, None, 0)
     assert paired([1.0, -1.0], [2.0, 3.0]).ratio is None
-    with pytest.raises(InvalidInput, match="of the same seeds"):
+    with raises_invalid("seeds", "(2,)", "(1,)"):
         paired([1.0, 2.0], [1.0])
 
 
@@ -186,7 +187,7 @@ def test_tables():
     first, second = json.loads(comparison_table(summaries, "json"), parse_constant=pytest.fail)
     assert first["test_accuracy"] == gossip["test_accuracy"]
     assert second["test_accuracy"] == {"mean": None, "half_width": None}
-    with pytest.raises(InvalidInput, match="Did you mean 'latex'"):
+    with raises_invalid("format", "'latex'"):
         comparison_table(summaries, "latx")
 
 
@@ -307,16 +308,16 @@ def test_a_figure_for_a_paper_is_as_wide_as_its_column_and_has_its_letters(tmp_p
 
 
 def test_plots_refuse_what_cannot_be_drawn(tmp_path):
-    for arguments, says in (
-        ({"metric": "suboptimalty"}, "Did you mean 'suboptimality'"),
-        ({"metric": "suboptimality", "x": "joules"}, "axis: got 'joules'"),
-        ({"metric": "suboptimality", "x": "bytes"}, "x: got 'bytes'"),
-        ({"metric": "suboptimality", "venue": "icmll"}, "Did you mean 'icml'"),
-        ({"venue": "icml"}, "too wide"),
-        ({"results": {}}, "at least one metric"),
+    for arguments, rejected in (
+        ({"metric": "suboptimalty"}, raises_invalid("metric", "'suboptimality'")),
+        ({"metric": "suboptimality", "x": "joules"}, raises_invalid("axis", got="joules")),
+        ({"metric": "suboptimality", "x": "bytes"}, raises_invalid("x", got="bytes")),
+        ({"metric": "suboptimality", "venue": "icmll"}, raises_invalid("venue", "'icml'", got="icmll")),
+        ({"venue": "icml"}, raises_invalid("venue", got="icml")),
+        ({"results": {}}, raises_invalid("results", got=[])),
     ):
-        with pytest.raises(InvalidInput, match=says):
+        with rejected:
             plot_metric(**{"results": results()} | arguments)
-    with pytest.raises(InvalidInput, match=r"a name ending in \.png"):
+    with raises_invalid("path", "a.gif", ".png"):
         save_figure(Figure(), tmp_path / "a.gif")
     assert not list(tmp_path.iterdir())

@@ -24,10 +24,10 @@ from decentral.apps.report.timeline import timeline_view
 from decentral.engine.groups import Groups
 from decentral.engine.ops import OPS, SERVER, UNKNOWN, Op, Operand
 from decentral.engine.trace import Trace, merge
-from decentral.errors import InvalidInput
 from decentral.plotting import gantt_figure, save_figure
 from decentral.protocol import Poisson, Requirements, StopAtTime
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid
 from tests.helpers.example_traces import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SERVED, trace_of
 from tests.helpers.random_traces import ANSWERED as SERVER_OPS
 from tests.helpers.random_traces import traces
@@ -200,9 +200,9 @@ def test_numbers_of_slots_may_be_used_again():
 
 
 def test_one_replica_at_a_time_and_slots_that_were_opened():
-    with pytest.raises(InvalidInput, match=r"2 replicas.*one replica"):
+    with raises_invalid("trace", 2):
         activity(merge([trace_of((1.0, 1, "gradient", 0), seed=s) for s in (0, 1)]))
-    with pytest.raises(InvalidInput, match="receive at event 1"):
+    with raises_invalid("trace", 1):
         activity(trace_of((1.0, 0, "send", 0, 0), (1.0, 0, "receive", 1, 1)))
 
 
@@ -417,7 +417,7 @@ def test_what_a_chart_refuses():
     assert {op.name for trace in EVERY.values() for op in trace.ops} == set(OPS), (
         "and the traces here hold every op"
     )
-    with pytest.raises(InvalidInput, match="until_s"):
+    with raises_invalid("until_s"):
         gantt_figure(IDEAL, until_s=0)
 
 

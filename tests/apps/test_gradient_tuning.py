@@ -12,7 +12,6 @@ from decentral import (
     Cluster,
     DiLoCo,
     Gossip,
-    InvalidInput,
     Links,
     Overlapped,
     Record,
@@ -26,6 +25,7 @@ from decentral.problem import from_loss, quadratic
 from decentral.protocol import Requirements
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +79,7 @@ def test_where_a_run_diverges():
     found = tuned(Gossip(optimizer=SGD | {"learning_rate": 1e-3}), RATE, step_size=1000.0, steps=12)
     assert len(found.objective) < 13
     assert np.isfinite(found.objective).all()
-    with pytest.raises(RunFailed, match="diverges where tuning starts"):
+    with pytest.raises(RunFailed, match=r"= (nan|inf)"):
         tuned(Gossip(optimizer=SGD | {"learning_rate": 1e200}), RATE)
 
 
@@ -104,18 +104,19 @@ class Hasty(Gossip):
 
 def test_what_cannot_be_tuned_is_named():
     ours, gossip = A2CiD2(optimizer=SGD), Gossip(optimizer=SGD)
-    for algorithm, tune, options, words in (
-        (ours, ("etta",), {}, "Did you mean 'eta'"),
-        (ours, ("order",), {}, "words, switches and what is not set have no slope"),
-        (Gossip(optimizer=SGD | {"momentum": None}), ("optimizer.momentum",), {}, "numbers of the algorithm"),
-        (Gossip(optimizer=SGD | {"momentum": 0.0}), ("optimizer.momentum",), {}, "a value between 0 and 1"),
-        (Gossip(optimizer=SGD | {"learning_rate": 0.0}), RATE, {}, "learning_rate = 0'; allowed: a value above 0"),
-        (ours, ("eta", "eta"), {}, "each once"),
-        (ours, "eta", {}, "a list of names"),
-        (Hasty(optimizer=SGD), ("alpha",), {}, "The events are fixed"),
-        (gossip, ("alpha",), {"metric": "los"}, "metric: got 'los'"),
-        (gossip, ("alpha",), {"steps": 0}, "steps"),
-        (gossip, ("alpha",), {"step_size": 0.0}, "step_size"),
+    for algorithm, tune, options, rejected in (
+        (ours, ("etta",), {}, raises_invalid("tune", "'eta'", got="etta")),
+        (ours, ("order",), {}, raises_invalid("tune", got="order")),
+        (Gossip(optimizer=SGD | {"momentum": None}), ("optimizer.momentum",), {},
+         raises_invalid("tune", got="optimizer.momentum")),
+        (Gossip(optimizer=SGD | {"momentum": 0.0}), ("optimizer.momentum",), {}, raises_invalid("tune", 0, 1)),
+        (Gossip(optimizer=SGD | {"learning_rate": 0.0}), RATE, {}, raises_invalid("tune", "learning_rate", 0)),
+        (ours, ("eta", "eta"), {}, raises_invalid("tune", got=("eta", "eta"))),
+        (ours, "eta", {}, raises_invalid("tune", got="eta")),
+        (Hasty(optimizer=SGD), ("alpha",), {}, raises_invalid("tune", got="alpha")),
+        (gossip, ("alpha",), {"metric": "los"}, raises_invalid("metric", got="los")),
+        (gossip, ("alpha",), {"steps": 0}, raises_invalid("steps", got=0)),
+        (gossip, ("alpha",), {"step_size": 0.0}, raises_invalid("step_size")),
     ):  # fmt: skip
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             tuned(algorithm, tune, **options)

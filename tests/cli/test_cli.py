@@ -115,50 +115,50 @@ def test_run_takes_overrides_seeds_and_a_folder(decentral):
     assert said.status == 0, said.err
     with np.load("here/metrics.npz") as metrics:
         assert metrics["gossip/loss"].shape == (3, 3)
-    refused(decentral("run", "tiny.toml", "--out", "here"), "--out: got 'here'", "or add --overwrite.")
+    refused(decentral("run", "tiny.toml", "--out", "here"), "--out:", "'here'", "--overwrite")
     assert decentral("run", "tiny.toml", "--out", "here", "--smoke", "--overwrite").status == 0
 
 
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["run", "quikstart"], "SPEC: got 'quikstart'; allowed: a TOML file, or one of the packaged experiments. Did you mean"),
-        (["run", "tiny.toml", "--set", "topology.n=0"], "tiny.toml: topology.n: got 0; allowed: a whole number, at least 1."),
-        (["run", "tiny.toml", "--set", "topolgy.n=5", "seed=-1"], "tiny.toml: 2 problems\n- topolgy: unknown key."),
-        (["run", "tiny.toml", "--set", "topology.n"], "--set: got 'topology.n'; allowed: KEY=VALUE with a dotted key"),
-        (["run", "tiny.toml", "--seeds", "0"], "seeds: got 0; allowed: a whole number, at least 1."),
-        (["run", "tiny.toml", "--set", "stop.time_s=1e9"], "memory: got 'about"),
-        (["run", "tiny.toml", "--set", "record.target_metric=los"], "Did you mean 'loss'?"),
-        (["resume", "nowhere"], "a run folder (one with a manifest.json). decentral run SPEC makes one."),
-        (["trace", "."], "DIR: got '.'; allowed: a run folder"),
-        (["compare", "."], "DIR: got '.'; allowed: a run folder"),
-        (["topology", "rng", "--n", "8"], "got 'rng'; allowed: a named graph or network, or a spec. Did you mean 'ring'?"),
-        (["topology", "quikstart"], "Did you mean 'quickstart'?"),
-        (["topology", "ring"], "topology.n: got 'nothing'; allowed: a whole number, at least 1. How many workers? --n 16"),
-        (["topology", "ring", "--n", "0"], "topology.n: got 0; allowed: a whole number, at least 1."),
-        (["topology", "ring", "--n", "8", "--rate", "0"], "topology.rate: got 0.0; allowed: a finite number, above 0."),
-        (["topology", "ring", "--n", "8", "--rate", "nan"], "topology.rate: got nan"),
-        (["topology", "ring", "--n", "8", "--set", "degree=3"], "topology.degree: got 3; allowed: an argument of ring."),
-        (["topology", "ring", "--n", "8", "--set", "rate=3"], "--set rate: got 3; allowed: arguments of the graph. Use --rate."),
-        (["topology", "hypercube", "--n", "12"], "a power of two for hypercube. The nearest are 8 and 16."),
-        (["topology", "ring", "--n", "100000000"], "ring on 100,000,000 nodes has about 99,999,999, 20.0 GB in memory"),
-        (["topology", "random_regular", "--n", "8", "--set", "degree=x"], "got 'x'; allowed: a whole number, from 1 to 7"),
+        (["run", "quikstart"], ["SPEC:", "'quikstart'", "'quickstart'"]),
+        (["run", "tiny.toml", "--set", "topology.n=0"], ["tiny.toml: topology.n:", " 0"]),
+        (["run", "tiny.toml", "--set", "topolgy.n=5", "seed=-1"], ["tiny.toml:", "topolgy:", "seed:"]),
+        (["run", "tiny.toml", "--set", "topology.n"], ["--set:", "'topology.n'", "KEY=VALUE"]),
+        (["run", "tiny.toml", "--seeds", "0"], ["seeds:", " 0"]),
+        (["run", "tiny.toml", "--set", "stop.time_s=1e9"], ["memory:", "GiB"]),
+        (["run", "tiny.toml", "--set", "record.target_metric=los"], ["'loss'"]),
+        (["resume", "nowhere"], ["manifest.json", "decentral run SPEC"]),
+        (["trace", "."], ["DIR:", "'.'", "manifest.json"]),
+        (["compare", "."], ["DIR:", "'.'", "manifest.json"]),
+        (["topology", "rng", "--n", "8"], ["'rng'", "'ring'"]),
+        (["topology", "quikstart"], ["'quickstart'"]),
+        (["topology", "ring"], ["topology.n:", "--n 16"]),
+        (["topology", "ring", "--n", "0"], ["topology.n:", " 0"]),
+        (["topology", "ring", "--n", "8", "--rate", "0"], ["topology.rate:", "0.0"]),
+        (["topology", "ring", "--n", "8", "--rate", "nan"], ["topology.rate:", "nan"]),
+        (["topology", "ring", "--n", "8", "--set", "degree=3"], ["topology.degree:", "ring"]),
+        (["topology", "ring", "--n", "8", "--set", "rate=3"], ["--set rate:", "--rate"]),
+        (["topology", "hypercube", "--n", "12"], ["hypercube", " 8", " 16"]),
+        (["topology", "ring", "--n", "100000000"], ["100,000,000", "99,999,999", "20.0 GB"]),
+        (["topology", "random_regular", "--n", "8", "--set", "degree=x"], ["degree:", "'x'", " 7"]),
     ],
 )  # fmt: skip
 def test_bad_input_is_one_message_and_exit_2(arguments, words, decentral):
-    refused(decentral(*arguments), words)
+    refused(decentral(*arguments), *words)
     assert not Path("runs").exists()
 
 
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ([], "the following arguments are required: COMMAND"),
+        ([], ": COMMAND"),
         (["walk"], "invalid choice: 'walk' (choose from"),
-        (["run"], "the following arguments are required: SPEC"),
+        (["run"], ": SPEC"),
         (["run", "tiny.toml", "--seeds", "many"], "argument --seeds: invalid int value: 'many'"),
         (["compare", "--format", "html", "x"], "argument --format: invalid choice: 'html'"),
-        (["compare"], "the following arguments are required: DIR"),
+        (["compare"], ": DIR"),
         (["list", "planets"], "invalid choice: 'planets'"),
         (["topology", "ring", "--n", "x"], "argument --n: invalid int value: 'x'"),
     ],
@@ -183,7 +183,8 @@ def test_a_run_that_fails_is_exit_1(decentral):
     assert decentral("resume", "wild").err == said.err
     refused(
         decentral("compare", "wild"),
-        "DIR: got 'wild (failed)'; allowed: runs that have recorded metrics and have not failed. It failed: gossip: the state",
+        "'wild (failed)'",
+        "gossip:",
     )
 
 
@@ -197,14 +198,14 @@ def test_ctrl_c_is_exit_130_and_says_how_to_go_on(decentral, monkeypatch):
         patch.setattr(Simulation, "step", interrupted)
         said = decentral("run", "tiny.toml", "--smoke", "--out", "here")
         assert said.status == 130
-        assert said.err == "decentral: Interrupted. To go on: decentral resume here\n"
+        assert said.err.endswith(" decentral resume here\n")
         patch.setattr(running, "build_setups", lambda spec, **_: interrupted(None))
         said = decentral("run", "tiny.toml", "--smoke", "--out", "there")
         assert (said.status, said.err) == (130, "decentral: interrupted\n")
         assert not Path("there").exists()
     refused(
         decentral("compare", "here"),
-        "DIR: got 'here (interrupted)'; allowed: runs that have recorded metrics",
+        "'here (interrupted)'",
     )
     said = decentral("resume", "here")
     assert said.status == 0
@@ -295,7 +296,10 @@ def test_float64_where_the_environment_says_no(decentral, monkeypatch):
     said = decentral("run", "tiny.toml", "--set", "problem.dtype=float64")
     refused(
         said,
-        "problem.dtype: got 'float64'; allowed: 'float32' while JAX runs with x64 off.",
+        "problem.dtype:",
+        "'float64'",
+        "'float32'",
+        "x64",
         "JAX_ENABLE_X64=1",
     )
     assert not Path("runs").exists()
@@ -412,7 +416,8 @@ def test_topology_of_a_spec_without_one(content, decentral):
     Path("x.toml").write_text(content)
     refused(
         decentral("topology", "x.toml"),
-        "topology: got 'x.toml'; allowed: a spec with a table [topology] and its kind",
+        "'x.toml'",
+        "[topology]",
     )
 
 
@@ -437,7 +442,8 @@ def test_perfetto_of_a_run(finished, decentral, tmp_path):
     assert json.loads((tmp_path / "x.json").read_text())["traceEvents"]
     refused(
         decentral("trace", finished, "--perfetto", "no/x.json"),
-        "--perfetto: got 'no/x.json'; allowed: a file that can",
+        "--perfetto:",
+        "'no/x.json'",
     )
 
 
@@ -445,7 +451,7 @@ def test_trace_of_a_run_without_one(decentral):
     decentral("run", "tiny.toml", "--smoke", "--out", "here", "--set", "record.trace=false")
     refused(
         decentral("trace", "here"),
-        "allowed: a run that kept its trace. This one ran with record.trace = false.",
+        "record.trace = false",
     )
 
 
@@ -483,8 +489,8 @@ def test_compare_several_folders(finished, decentral):
     assert labels(decentral("compare", "a/run", "c/run")) == [
         "a/run: gossip", "a/run: a2cid2", "c/run: gossip", "c/run: a2cid2",
     ]  # fmt: skip
-    refused(decentral("compare", "a/run", "a/../a/run"), "allowed: each run folder once.")
-    refused(decentral("compare", "a/run", "nowhere"), "DIR: got 'nowhere'; allowed: a run folder")
+    refused(decentral("compare", "a/run", "a/../a/run"), "a/../a/run")
+    refused(decentral("compare", "a/run", "nowhere"), "'nowhere'", "manifest.json")
 
 
 def test_compare_shows_the_columns_asked_for_under_other_names(finished, decentral):
@@ -493,8 +499,8 @@ def test_compare_shows_the_columns_asked_for_under_other_names(finished, decentr
     ).out
     assert said.split("\n")[0].split() == ["algorithm", "Loss", "seconds"]
     assert said.split("\n")[2].startswith("Gossip SGD  ")
-    refused(decentral("compare", finished, "--columns", "los"), "columns: got 'los'", "Did you mean 'loss'?")
-    refused(decentral("compare", finished, "--names", "gossip"), "--names: got 'gossip'; allowed: OLD=NEW")
+    refused(decentral("compare", finished, "--columns", "los"), "columns:", "'los'", "'loss'")
+    refused(decentral("compare", finished, "--names", "gossip"), "--names:", "'gossip'", "OLD=NEW")
 
 
 def test_compare_says_which_seeds_never_got_there(decentral):
@@ -509,9 +515,7 @@ def test_compare_says_which_seeds_never_got_there(decentral):
 def test_compare_a_damaged_folder(content, finished, decentral):
     shutil.copytree(finished, "here")
     Path("here/summary.json").write_text(content)
-    refused(
-        decentral("compare", "here"), "summary: got 'here/summary.json'; allowed: a file this package wrote."
-    )
+    refused(decentral("compare", "here"), "summary:", "'here/summary.json'")
 
 
 # -- list and doctor ---------------------------------------------------------------------------------------------------

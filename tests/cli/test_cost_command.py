@@ -5,7 +5,6 @@ import re
 
 import pytest
 
-from decentral import InvalidInput
 from decentral.cli.main import main
 from decentral.config.overrides import packaged
 from decentral.cost.config import CLUSTERS, load_scenario
@@ -13,6 +12,7 @@ from decentral.cost.report import WORDS, data, evaluate_scenario, text, why
 from decentral.hardware import device
 from decentral.plotting.cost import COLORS
 from decentral.spec.build import measured_workload
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
 SMALL = {
@@ -24,12 +24,6 @@ SMALL = {
 
 def with_(**tables):
     return {key: table for key, table in (SMALL | tables).items() if table is not None}
-
-
-def wrong(tables):
-    with pytest.raises(InvalidInput) as caught:
-        evaluate_scenario(load_scenario(tables, measure=measured_workload))
-    return str(caught.value)
 
 
 @pytest.mark.parametrize("name", packaged("cost_scenarios"))
@@ -152,7 +146,8 @@ def test_every_named_cluster_can_be_used_or_says_what_it_lacks(name):
     if isinstance(CLUSTERS[name].get("inter_node_Gbps_per_node"), int | float):
         assert load_scenario(tables).cluster.name == name
     else:
-        assert "cluster.node_bytes_per_s: missing" in wrong(tables)
+        with raises_invalid("cluster.node_bytes_per_s"):
+            evaluate_scenario(load_scenario(tables, measure=measured_workload))
 
 
 def test_a_device_that_does_not_exist_yet():
@@ -163,12 +158,13 @@ def test_a_device_that_does_not_exist_yet():
     )
     assert float(double.cluster.ceiling_flops) == pytest.approx(2 * float(plain.cluster.ceiling_flops))
     assert 0.5 < float(double.step_s / plain.step_s) < 1
-    for change, words in (
-        ({"speed": 1}, "cluster.device.speed: unknown key"),
-        ({"ceilings": {"bf16": 1e18}}, "no more than the peak"),
-        ({"base": "A300"}, "cluster.device"),
+    for change, rejected in (
+        ({"speed": 1}, raises_invalid("cluster.device.speed")),
+        ({"ceilings": {"bf16": 1e18}}, raises_invalid("cluster.device.ceilings.bf16")),
+        ({"base": "A300"}, raises_invalid("cluster.device")),
     ):
-        assert words in wrong(with_(cluster=SMALL["cluster"] | {"device": twice | change}))
+        with rejected:
+            evaluate_scenario(load_scenario(with_(cluster=SMALL["cluster"] | {"device": twice | change})))
 
 
 @pytest.mark.parametrize(
@@ -192,59 +188,61 @@ def test_workloads_without_tokens_are_priced(tables):
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "rejected"),
     [
-        ({"parallelism": {"dp": 8, "global_batch": 64}}, "= 8 devices; the cluster has 16"),
-        ({"parallelism": {"dp": 16, "global_batch": 0}}, "parallelism.global_batch: got 0"),
-        ({"parallelism": {"dp": 16, "global_batch": 40, "micro_batch": 2}}, "must be a multiple of dp x micro_batch = 32"),
-        ({"parallelism": {"dp": 4, "pp": 4, "global_batch": 64, "virtual": 3}}, "must be a multiple of pp x virtual = 12"),
-        ({"parallelism": {"tp": 16, "global_batch": 64}}, "tp 16 must divide the 8 heads"),
-        ({"parallelism": {"dp": 16, "ep": 4, "global_batch": 64}}, "the model has no experts to share"),
+        ({"parallelism": {"dp": 8, "global_batch": 64}}, raises_invalid("parallelism", 8, 16)),
+        ({"parallelism": {"dp": 16, "global_batch": 0}}, raises_invalid("parallelism.global_batch", got=0)),
+        ({"parallelism": {"dp": 16, "global_batch": 40, "micro_batch": 2}}, raises_invalid("parallelism", "micro_batch", 32)),
+        ({"parallelism": {"dp": 4, "pp": 4, "global_batch": 64, "virtual": 3}}, raises_invalid("parallelism", 12)),
+        ({"parallelism": {"tp": 16, "global_batch": 64}}, raises_invalid("parallelism", 16, 8)),
+        ({"parallelism": {"dp": 16, "ep": 4, "global_batch": 64}}, raises_invalid("parallelism.ep")),
         ({"parallelism": {"dp": 16, "global_batch": 64, "precision": "fp8"}},
-         "parallelism.precision: got 'fp8'; allowed: a dtype whose peak is known for A100"),
-        ({"parallelism": {"dp": 16, "global_batch": 64, "precision": "int3"}}, "parallelism.precision: got 'int3'"),
-        ({"parallelism": {"dp": 16.5, "global_batch": 64}}, "parallelism.dp: got 16.5"),
-        ({"parallelism": {"dp": "all", "global_batch": 64}}, "parallelism.dp: got 'all'; allowed: a number"),
-        ({"parallelism": {"dp": 16, "global_batch": 64, "zero": 3}}, "parallelism.zero: unknown key"),
-        ({"cluster": SMALL["cluster"] | {"device": "H900"}}, "cluster.device: got 'H900'; allowed: the name of a known device"),
-        ({"cluster": {"device": "A100-SXM4-80GB", "devices": 16, "node_size": 8}}, "cluster.node_bytes_per_s: missing"),
-        ({"cluster": SMALL["cluster"] | {"devices": 0}}, "cluster.devices: got 0"),
-        ({"cluster": SMALL["cluster"] | {"node_bytes_per_s": -1}}, "cluster.node_bytes_per_s: got -1"),
-        ({"cluster": SMALL["cluster"] | {"latency_s": float("inf")}}, "cluster.latency_s: got inf"),
-        ({"cluster": {"name": "Selena", "devices": 16}}, "Did you mean 'Selene'"),
-        ({"cluster": 3}, "cluster: got 3"),
-        ({"model": SMALL["model"] | {"layers": 0}}, "model.layers: got 0"),
-        ({"model": SMALL["model"] | {"hidden": 10**400}}, "model.hidden: got 1000"),
-        ({"model": {"name": "llama4"}}, "Did you mean 'llama3"),
-        ({"model": {"kind": "transformr"}}, "model.kind: got 'transformr'"),
-        ({"model": None}, "model: got None; allowed: a table [model], or a table [problem]"),
+         raises_invalid("parallelism.precision", "A100", got="fp8")),
+        ({"parallelism": {"dp": 16, "global_batch": 64, "precision": "int3"}},
+         raises_invalid("parallelism.precision", got="int3")),
+        ({"parallelism": {"dp": 16.5, "global_batch": 64}}, raises_invalid("parallelism.dp", got=16.5)),
+        ({"parallelism": {"dp": "all", "global_batch": 64}}, raises_invalid("parallelism.dp", got="all")),
+        ({"parallelism": {"dp": 16, "global_batch": 64, "zero": 3}}, raises_invalid("parallelism.zero")),
+        ({"cluster": SMALL["cluster"] | {"device": "H900"}}, raises_invalid("cluster.device", got="H900")),
+        ({"cluster": {"device": "A100-SXM4-80GB", "devices": 16, "node_size": 8}}, raises_invalid("cluster.node_bytes_per_s")),
+        ({"cluster": SMALL["cluster"] | {"devices": 0}}, raises_invalid("cluster.devices", got=0)),
+        ({"cluster": SMALL["cluster"] | {"node_bytes_per_s": -1}}, raises_invalid("cluster.node_bytes_per_s", got=-1)),
+        ({"cluster": SMALL["cluster"] | {"latency_s": float("inf")}}, raises_invalid("cluster.latency_s", got=float("inf"))),
+        ({"cluster": {"name": "Selena", "devices": 16}}, raises_invalid("cluster.name", "'Selene'")),
+        ({"cluster": 3}, raises_invalid("cluster", got=3)),
+        ({"model": SMALL["model"] | {"layers": 0}}, raises_invalid("model.layers", got=0)),
+        ({"model": SMALL["model"] | {"hidden": 10**400}}, raises_invalid("model.hidden")),
+        ({"model": {"name": "llama4"}}, raises_invalid("model.name", "'llama3")),
+        ({"model": {"kind": "transformr"}}, raises_invalid("model.kind", got="transformr")),
+        ({"model": None}, raises_invalid("model", "[model]", "[problem]", got=None)),
         ({"model": SMALL["model"] | {"moe": {"experts": 6, "top_k": 2, "ffn": 64}},
-          "parallelism": {"dp": 16, "ep": 4, "global_batch": 64}}, "ep 4 must divide the 6 experts"),
-        ({"model": SMALL["model"] | {"moe": {"experts": 4, "top_k": 8, "ffn": 64}}}, "top_k 8 of 4 experts"),
-        ({"model": SMALL["model"] | {"moe": 8}}, "model.moe: got 8; allowed: a table"),
-        ({"model": {"kind": "resnet"}, "algorithm": {"kind": "dfa"}}, "for transformers only"),
-        ({"model": None, "problem": {"kind": "revnet", "pipeline": True}}, "Set pipeline = false"),
-        ({"algorithm": {"kind": "a3cid3"}}, "Did you mean 'a2cid2'"),
-        ({"algorithm": {"kind": "ddp", "local_steps": 3}}, "ddp has no such number"),
-        ({"algorithm": {"kind": "diloco", "local_steps": -3}}, "got -3"),
-        ({"algorithm": {"kind": "diloco", "workers": 5}}, "5 must divide dp = 16"),
-        ({"algorithm": {"kind": "diloco", "workers": 1}}, "works between workers, and there is 1"),
-        ({"algorithm": {"kind": "petra"}}, "at least 2 stages"),
-        ({"algorithm": {"kind": "fsdp"}}, 'allowed: "zero_3"'),
-        ({"algorithm": [{"kind": "ddp"}, {"kind": "ddp"}]}, "'ddp' twice"),
-        ({"stragglers": {"kind": "normal", "cv": 3}}, "stragglers.cv: got 3"),
-        ({"prices": {"pue": "low"}}, "prices.pue: got 'low'"),
-        ({"failures": {"storage": "floppy"}}, "a known storage"),
-        ({"failures": {"device_mtbf_s": 1.0}}, "steps of finite time. Failures come more often"),
-        ({"training": {"convention": "5N"}}, "training.convention: got '5N'"),
-        ({"training": {"convention": "8N"}}, "training.convention: got '8N'; allowed: for this model and layout: 6N,"),
-        ({"topologies": {"kind": "ring"}}, "topologies: unknown table"),
-        ({"evidence": {"run": "runs/a"}}, "evidence: no longer read"),
-        ({"search": {"devices": 64}}, "search.devices: got 64; allowed: a list"),
+          "parallelism": {"dp": 16, "ep": 4, "global_batch": 64}}, raises_invalid("parallelism", 4, 6)),
+        ({"model": SMALL["model"] | {"moe": {"experts": 4, "top_k": 8, "ffn": 64}}}, raises_invalid("model.moe", "top_k", 8, 4)),
+        ({"model": SMALL["model"] | {"moe": 8}}, raises_invalid("model.moe", got=8)),
+        ({"model": {"kind": "resnet"}, "algorithm": {"kind": "dfa"}}, raises_invalid("algorithm dfa")),
+        ({"model": None, "problem": {"kind": "revnet", "pipeline": True}}, raises_invalid("problem.n", got=2)),
+        ({"algorithm": {"kind": "a3cid3"}}, raises_invalid("algorithm.kind", "'a2cid2'")),
+        ({"algorithm": {"kind": "ddp", "local_steps": 3}}, raises_invalid("algorithm.local_steps")),
+        ({"algorithm": {"kind": "diloco", "local_steps": -3}}, raises_invalid("algorithm.local_steps", got=-3)),
+        ({"algorithm": {"kind": "diloco", "workers": 5}}, raises_invalid("algorithm.workers", 5, 16)),
+        ({"algorithm": {"kind": "diloco", "workers": 1}}, raises_invalid("algorithm.workers", 1)),
+        ({"algorithm": {"kind": "petra"}}, raises_invalid("parallelism.pp", 2)),
+        ({"algorithm": {"kind": "fsdp"}}, raises_invalid("parallelism.sharding", '"zero_3"')),
+        ({"algorithm": [{"kind": "ddp"}, {"kind": "ddp"}]}, raises_invalid("algorithm.name", "'ddp'")),
+        ({"stragglers": {"kind": "normal", "cv": 3}}, raises_invalid("stragglers.cv", got=3.0)),
+        ({"prices": {"pue": "low"}}, raises_invalid("prices.pue", got="low")),
+        ({"failures": {"storage": "floppy"}}, raises_invalid("failures.storage")),
+        ({"failures": {"device_mtbf_s": 1.0}}, raises_invalid("scenario")),
+        ({"training": {"convention": "5N"}}, raises_invalid("training.convention", got="5N")),
+        ({"training": {"convention": "8N"}}, raises_invalid("training.convention", got="8N")),
+        ({"topologies": {"kind": "ring"}}, raises_invalid("topologies")),
+        ({"evidence": {"run": "runs/a"}}, raises_invalid("evidence")),
+        ({"search": {"devices": 64}}, raises_invalid("search.devices", got=64)),
     ],
 )  # fmt: skip
-def test_impossible_input(change, said):
-    assert said in wrong(with_(**change))
+def test_impossible_input(change, rejected):
+    with rejected:
+        evaluate_scenario(load_scenario(with_(**change), measure=measured_workload))
 
 
 def test_everything_wrong_is_said_at_once(tmp_path, capsys):
@@ -261,8 +259,8 @@ def test_everything_wrong_is_said_at_once(tmp_path, capsys):
     said = capsys.readouterr().err
     assert "Traceback" not in said
     for words in (
-        "= 56 devices; the cluster has 64", "31 layers", "must divide the 10 experts", "parallelism.precision", "fp16",
-        "cluster.node_bytes_per_s: missing", "parallelism.global_batch: got 0", "prices.usd", "dilocoo",
+        "56 devices", "64", "31 layers", "10 experts", "parallelism.precision", "fp16",
+        "cluster.node_bytes_per_s:", "parallelism.global_batch:", "prices.usd", "dilocoo",
     ):  # fmt: skip
         assert words in said, words
 
@@ -280,8 +278,8 @@ def test_one_node_needs_no_network(capsys, tmp_path):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["nothing.toml"], "one of the packaged cost_scenarios"),
-        (["experiments/quickstart.toml"], "decentral run takes it"),
+        (["nothing.toml"], "slow_network"),
+        (["experiments/quickstart.toml"], "decentral run"),
         (["slow_network", "--plot", "no/such/folder/x.png"], "--plot"),
         (["slow_network", "--plot", "x.xyz"], "--plot"),
     ],

@@ -13,9 +13,9 @@ import pytest
 import decentral
 from decentral.cli import main as cli
 from decentral.config import plugins as imports
-from decentral.errors import InvalidInput
 from decentral.spec.registry import REGISTRIES
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
 MODULE = '''
@@ -98,10 +98,12 @@ def test_own_names_in_two_processes(folder):
     (one / "manifest.json").write_text(json.dumps(manifest | {"status": "interrupted"}))
     refused = shell(folder, "resume", str(one))
     assert refused.returncode == 2
-    assert "If you trust them: --import my_module" in refused.stderr
+    assert "--import my_module" in refused.stderr
     (folder / "my_module.py").write_text(MODULE + "# changed\n")
     refused = shell(folder, "resume", str(one), "--import", "my_module")
-    assert "allowed: the code that this run began with" in refused.stderr
+    assert refused.returncode == 2
+    assert "my_module" in refused.stderr
+    assert "--import my_module" not in refused.stderr
     (folder / "my_module.py").write_text(MODULE)
     assert shell(folder, "resume", str(one), "--import", str(folder / "my_module.py")).returncode == 0
 
@@ -113,7 +115,7 @@ def test_what_cannot_be_imported(tmp_path, monkeypatch, capsys):
     (tmp_path / "broken_code.py").write_text("\n1 / 0\n")
     for words, said in (
         ("nothing_there", "No module named 'nothing_there'"),
-        ("json.py", "json is a module already"),
+        ("json.py", "'json.py'"),
         ("broken_code", "broken_code.py, line 2)"),
     ):
         assert cli.main(["list", "algorithms", "--import", words]) == 2
@@ -121,9 +123,9 @@ def test_what_cannot_be_imported(tmp_path, monkeypatch, capsys):
 
 
 def test_names_of_the_package_stay():
-    with pytest.raises(InvalidInput, match="a name that no algorithm of the package has"):
+    with raises_invalid("register", got="gossip"):
         decentral.register("algorithm", "gossip")(decentral.Gossip)
-    with pytest.raises(InvalidInput, match="Allowed: algorithm"):
+    with raises_invalid("register", got="algorythm"):
         decentral.register("algorythm")
 
 

@@ -20,6 +20,7 @@ from decentral.cost.stragglers import (
 from decentral.errors import InvalidInput
 from decentral.hardware import HARDWARE, device
 from paper_figures.cost._expert_placement import packed_imbalance, scattered_imbalance
+from tests.helpers.errors import raises_invalid
 
 LAWS = (
     Spread(),
@@ -146,36 +147,36 @@ def test_persistent_slowness_does_not_average_out():
 
 
 @pytest.mark.parametrize(
-    ("kind", "given", "words"),
+    ("kind", "given", "rejected"),
     [
-        ("weibull", {}, "Allowed: constant"),
-        ("normal", {}, "spread.cv"),
-        ("normal", {"cv": 0.8}, "at most 0.5"),
-        ("constant", {"cv": 0.1}, "no such parameter"),
-        ("pareto", {"alpha": 1.0}, "above 1"),
-        ("gamma", {"cv": 0.5, "shape": 5.0}, "at most 1 / cv"),
-        ("exponential", {"mean_s": 0.0}, "above 0"),
+        ("weibull", {}, raises_invalid("spread.kind", got="weibull")),
+        ("normal", {}, raises_invalid("spread.cv", got=None)),
+        ("normal", {"cv": 0.8}, raises_invalid("spread.cv", "0.5", got=0.8)),
+        ("constant", {"cv": 0.1}, raises_invalid("spread.cv", got=0.1)),
+        ("pareto", {"alpha": 1.0}, raises_invalid("spread.alpha", 1)),
+        ("gamma", {"cv": 0.5, "shape": 5.0}, raises_invalid("spread.shape", 1)),
+        ("exponential", {"mean_s": 0.0}, raises_invalid("spread.mean_s", 0)),
     ],
 )
-def test_laws_that_are_refused(kind, given, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_laws_that_are_refused(kind, given, rejected):
+    with rejected:
         Spread(kind, **given)
 
 
 def test_rounds_that_are_refused():
-    with pytest.raises(InvalidInput, match="whose sums are known"):
+    with raises_invalid("spread.kind", got="pareto"):
         Spread("pareto", alpha=3.0).summed(2)
-    with pytest.raises(InvalidInput, match="at most n"):
+    with raises_invalid("k"):
         k_of_n(Spread(), 3, 2)
-    with pytest.raises(InvalidInput, match="even"):
+    with raises_invalid("n", got=5):
         partners("pair_ring", 5)
-    with pytest.raises(InvalidInput, match="power of two"):
+    with raises_invalid("n", got=6):
         partners("one_peer_exponential", 6)
-    with pytest.raises(InvalidInput, match="at least one round"):
+    with raises_invalid("rounds", got=[]):
         cycle_time(Spread(), [], 4)
-    with pytest.raises(InvalidInput, match="from 0 to 3"):
+    with raises_invalid("rounds", 3, got=[[4], [4], [4], [4]]):
         cycle_time(Spread(), [np.full((4, 1), 4)], 4)
-    with pytest.raises(InvalidInput, match="numbers, at least 1"):
+    with raises_invalid("n", 1):
         check_numbers("n", [1, math.nan], 1)
 
 
@@ -219,9 +220,9 @@ def test_failures_of_one_worker_and_storage():
     assert failures.checkpoint_s(2.3e12, 48, 5e9, jean_zay["write_GBps"] * 1e9) == pytest.approx(40)
     assert failures.checkpoint_s(2.3e12, [1, 10], 5e9) == pytest.approx([460, 46])
     assert failures.data_stall(1e6, [10, 1e3, 4e3], 1e9) == pytest.approx([0, 0, 0.75])
-    with pytest.raises(InvalidInput, match="read_bytes_per_s"):
+    with raises_invalid("read_bytes_per_s"):
         failures.data_stall(1, 1, 0)
-    with pytest.raises(InvalidInput, match="checkpoint_s"):
+    with raises_invalid("checkpoint_s"):
         failures.synchronous_goodput(0, 0, 1e6, 8)
 
 
@@ -234,7 +235,7 @@ def test_power_is_the_measured_one():
     assert energy.IDLE_OVER_LOAD * measured["gpt3_64nodes_mean"] == pytest.approx(
         measured["idle_approx"], rel=0.02
     )
-    with pytest.raises(InvalidInput, match="TPU v5p"):
+    with raises_invalid("device.power_w", "TPU", "v5p"):
         energy.load_power_w(device("TPU v5p"))
 
 
@@ -246,7 +247,7 @@ def test_energy_money_and_carbon():
     assert energy.co2_kg(1e3 * energy.JOULES_PER_KWH, 0.05) == pytest.approx(50)
     assert energy.money(7200, 5, None) is None
     assert energy.co2_kg(1.0, None) is None
-    with pytest.raises(InvalidInput, match="pue"):
+    with raises_invalid("pue"):
         energy.energy_j(1, 1, pue=0.9)
 
 
@@ -276,7 +277,7 @@ def test_routing_shares():
         shares = moe.routing_shares(8, top_k, 3.0)
         assert shares.sum() == pytest.approx(1)
         assert shares.max() <= 1 / top_k + 1e-9
-    with pytest.raises(InvalidInput, match="from 1 to 4"):
+    with raises_invalid("top_k", 1, 4):
         moe.routing_shares(4, 5)
 
 
@@ -285,7 +286,7 @@ def test_placement_of_four_experts_on_two_ranks_by_hand():
     assert scattered_imbalance(loads, 2) == pytest.approx(8 / 6, rel=0.05)
     assert packed_imbalance(loads, 2, 2) == pytest.approx(7 / 6)
     assert packed_imbalance(loads, 2, 3) == pytest.approx(6.5 / 6)  # copies of two: 3 + 1.5 + 2
-    with pytest.raises(InvalidInput, match="slots"):
+    with raises_invalid("slots"):
         packed_imbalance(loads, 2, 1)
 
 
@@ -298,7 +299,7 @@ def test_imbalance_by_chance_is_small():
     assert excess == pytest.approx(math.sqrt(2 * math.log(64) * 64 / 640_000))
     assert sampled.mean() - 1 < excess < 1.3 * (sampled.mean() - 1)
     assert moe.imbalance([3.0, 1, 1, 1], 2) == pytest.approx(4 / 3)
-    with pytest.raises(InvalidInput, match="a divisor of 256"):
+    with raises_invalid("ranks", 256, got=3):
         moe.imbalance(loads, 3)
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from published import convention_of, measurements, read
 
 import decentral
-from decentral import InvalidInput, cost, hardware, problem, topology
+from decentral import cost, hardware, problem, topology
 from decentral.cost import trust
 from decentral.cost.algorithms import METHODS, Between, between
 from decentral.cost.config import MODELS, load_scenario
@@ -23,6 +23,7 @@ from decentral.cost.step_time.layout import problems
 from decentral.cost.step_time.model import Step, step
 from decentral.cost.step_time.pipeline import bubble_s
 from decentral.cost.step_time.shards import Held
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -886,13 +887,13 @@ def test_models_name_their_source():
 
 
 def test_bad_workloads():
-    with pytest.raises(InvalidInput, match=r"model\.depth: got 51"):
+    with raises_invalid("model.depth", got=51):
         cost.ResNet(51)
-    with pytest.raises(InvalidInput, match="convention"):
+    with raises_invalid("convention"):
         cost.flops_per_token(LLAMA, "7N")
-    with pytest.raises(InvalidInput, match="fp8"):
+    with raises_invalid("device.dtype", got="fp8"):
         cost.of_device(hardware.device("A100-SXM4-80GB"), 8, 8, 1e9, precision="fp8")
-    with pytest.raises(InvalidInput, match="nvfp4 on H100"):
+    with raises_invalid("parallelism.precision", "nvfp4", "H100"):
         cost.of_device(hardware.device("H100-SXM5-80GB"), 8, 8, 1e9, precision="nvfp4")
 
 

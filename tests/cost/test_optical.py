@@ -5,7 +5,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from decentral import InvalidInput
 from decentral.cost import optical as cost
 from decentral.cost.config import _storage
 from decentral.cost.optical import OpticalHost, RandomProjection, Rivals
@@ -22,6 +21,7 @@ from decentral.hardware import (
     optical_unit,
     storage,
 )
+from tests.helpers.errors import raises_invalid
 
 GEN2, GEN3 = optical_unit("LightOn OPU Gen-2"), optical_unit("LightOn OPU Gen-3")
 A100 = of_device(device("A100-SXM4-80GB"), 1, 1, 1e9)
@@ -94,19 +94,22 @@ def test_processors_and_storage_in_si_units():
 
 
 @pytest.mark.parametrize(
-    ("call", "words"),
+    ("call", "rejected"),
     [
-        (lambda: optical_unit("LightOn"), "optical_unit.name.*LightOn OPU Gen-2, LightOn OPU Gen-3"),
-        (lambda: optical_unit("LightOn OPU Gen-4"), "Did you mean"),
-        (lambda: GEN2.mode("anchors"), "mode.*Did you mean 'anchor'"),
-        (lambda: GEN2.mode("anchor").frames(complex_rows=True), "complex outputs"),
-        (lambda: cpu("EPYC 9655"), "cpu.name.*Did you mean"),
-        (lambda: storage("NVMe"), "storage.name.*PM9A3.*PM1743"),
-        (lambda: storage("floppy", "failures.storage"), "failures.storage"),
+        (lambda: optical_unit("LightOn"), raises_invalid("optical_unit.name", "OPU", 2, 3, got="LightOn")),
+        (
+            lambda: optical_unit("LightOn OPU Gen-4"),
+            raises_invalid("optical_unit.name", "'LightOn OPU Gen-3'", got="LightOn OPU Gen-4"),
+        ),
+        (lambda: GEN2.mode("anchors"), raises_invalid("mode", "'anchor'", got="anchors")),
+        (lambda: GEN2.mode("anchor").frames(complex_rows=True), raises_invalid("mode", got="anchor")),
+        (lambda: cpu("EPYC 9655"), raises_invalid("cpu.name")),
+        (lambda: storage("NVMe"), raises_invalid("storage.name", "PM9A3", "PM1743")),
+        (lambda: storage("floppy", "failures.storage"), raises_invalid("failures.storage")),
     ],
 )
-def test_names_that_mean_none_or_several_are_refused(call, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_names_that_mean_none_or_several_are_refused(call, rejected):
+    with rejected:
         call()
 
 
@@ -116,9 +119,9 @@ def test_bandwidths_of_a_storage():
     assert _storage("S3, one instance with 100 Gb/s", "data", 4) == {"read_bytes_per_s": 50e9}
     assert _storage("Jean-Zay WORK (rotating)", "failures", 4) == {"storage_bytes_per_s": 300e9}
     assert _storage("Jean-Zay WORK (rotating)", "data", 4) == {"read_bytes_per_s": 350e9}
-    with pytest.raises(InvalidInput, match=r"data\.storage.*Give data\.read_bytes_per_s instead"):
+    with raises_invalid("data.storage", "data.read_bytes_per_s"):
         _storage("Jean-Zay 2021 (GPFS on NVMe), one job", "data", 4)
-    with pytest.raises(InvalidInput, match=r"failures\.storage.*Did you mean"):
+    with raises_invalid("failures.storage"):
         _storage("Jean-Zay WORK (rotatin9)", "failures", 4)
 
 
@@ -406,25 +409,25 @@ def test_feedback_of_a_step():
 
 
 @pytest.mark.parametrize(
-    ("call", "words"),
+    ("call", "rejected"),
     [
-        (lambda: RandomProjection(0, 10), "inputs.*at least 1"),
-        (lambda: RandomProjection(10, np.nan), "outputs"),
-        (lambda: RandomProjection(10, 10, 0), "batch"),
-        (lambda: RandomProjection(10, 10, bits=0.5), "bits"),
-        (lambda: Rivals(GEN2, A100, matrix="lost"), "matrix.*stored or generated or sharded"),
-        (lambda: Rivals(GEN2, A100, units=0), "units"),
-        (lambda: Rivals(GEN2, A100, exposure_s=-1), "exposure_s"),
-        (lambda: Rivals(GEN2, A100, link_bytes_per_s=0), "link_bytes_per_s.*above 0"),
-        (lambda: cost.dense(RandomProjection(1, 1), Rivals(GEN2, ideal_gpu())), "watts.*not known"),
-        (lambda: light(RandomProjection(1, 1, mode="linear")), "mode.*intensity, anchor"),
-        (lambda: light(RandomProjection(1, 1, 1, "anchor", True)), "complex outputs"),
-        (lambda: cost.crossover(RandomProjection(1, 1), Rivals(GEN2, A100), "cpu"), "against.*dense or hadamard"),
-        (lambda: cost.crossover(RandomProjection(1, 1), Rivals(GEN2, A100), measure="euro"), "measure"),
-        (lambda: cost.feedback(10, 10, 2, 10, Rivals(GEN2, A100), mode="intensity"), "linear mode: anchor"),
-        (lambda: cost.feedback(10, 10, 0, 10, Rivals(GEN2, A100)), "layers"),
+        (lambda: RandomProjection(0, 10), raises_invalid("inputs", got=0)),
+        (lambda: RandomProjection(10, np.nan), raises_invalid("outputs", got=float("nan"))),
+        (lambda: RandomProjection(10, 10, 0), raises_invalid("batch")),
+        (lambda: RandomProjection(10, 10, bits=0.5), raises_invalid("bits")),
+        (lambda: Rivals(GEN2, A100, matrix="lost"), raises_invalid("matrix")),
+        (lambda: Rivals(GEN2, A100, units=0), raises_invalid("units")),
+        (lambda: Rivals(GEN2, A100, exposure_s=-1), raises_invalid("exposure_s")),
+        (lambda: Rivals(GEN2, A100, link_bytes_per_s=0), raises_invalid("link_bytes_per_s", got=0)),
+        (lambda: cost.dense(RandomProjection(1, 1), Rivals(GEN2, ideal_gpu())), raises_invalid("watts")),
+        (lambda: light(RandomProjection(1, 1, mode="linear")), raises_invalid("mode", got="linear")),
+        (lambda: light(RandomProjection(1, 1, 1, "anchor", True)), raises_invalid("mode", got="anchor")),
+        (lambda: cost.crossover(RandomProjection(1, 1), Rivals(GEN2, A100), "cpu"), raises_invalid("against")),
+        (lambda: cost.crossover(RandomProjection(1, 1), Rivals(GEN2, A100), measure="euro"), raises_invalid("measure")),
+        (lambda: cost.feedback(10, 10, 2, 10, Rivals(GEN2, A100), mode="intensity"), raises_invalid("mode", got="intensity")),
+        (lambda: cost.feedback(10, 10, 0, 10, Rivals(GEN2, A100)), raises_invalid("layers")),
     ],
 )  # fmt: skip
-def test_bad_input_is_refused(call, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_input_is_refused(call, rejected):
+    with rejected:
         call()

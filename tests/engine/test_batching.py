@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from decentral.engine.batching import assign_slots, choose_widths, make_plan
 from decentral.engine.ops import EXCHANGE, GRADIENT, Op, Operand
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput
+from tests.helpers.errors import raises_invalid
 
 READ = Op("read", (Operand("worker", writes=False),))
 COPY = Op("copy", (Operand("worker", reads=False), Operand("worker", writes=False)))
@@ -133,7 +133,7 @@ def test_no_two_open_elements_share_a_slot(sends, random):
 )
 def test_a_message_is_sent_once_and_received_once(op, operands):
     trace = Trace.from_arrays(np.arange(float(len(op))), op, operands, n_workers=3, ops=(SEND, RECEIVE))
-    with pytest.raises(InvalidInput, match="message element"):
+    with raises_invalid("message element"):
         make_plan(trace)
 
 
@@ -167,15 +167,15 @@ def test_a_row_never_has_a_single_operand():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "rejected"),
     [
-        ({"barriers": [3]}, "barriers"),
-        ({"barriers": [2, 1]}, "barriers"),
-        ({"widths": [1]}, "widths"),
-        ({"widths": [0, 1]}, "widths"),
+        ({"barriers": [3]}, raises_invalid("barriers")),
+        ({"barriers": [2, 1]}, raises_invalid("barriers")),
+        ({"widths": [1]}, raises_invalid("widths", got=(1,))),
+        ({"widths": [0, 1]}, raises_invalid("widths", got=(0, 1))),
     ],
 )
-def test_bad_plans(arguments, message):
+def test_bad_plans(arguments, rejected):
     trace = Trace.from_arrays([0.0, 1.0], [0, 1], [[0, -1], [1, 2]], n_workers=4)
-    with pytest.raises(InvalidInput, match=message):
+    with rejected:
         make_plan(trace, **arguments)

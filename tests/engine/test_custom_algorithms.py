@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import decentral
-from decentral import InvalidInput, Record, Trace, problem, replay, simulate, topology
+from decentral import Record, Trace, problem, replay, simulate, topology
 from decentral.algorithm import PETRA, Faulty
 from decentral.protocol import AllReduce, Federated, Mailbox, Pipeline, Rounds
 from decentral.simulation.api import prepare
@@ -19,7 +19,6 @@ from tests.helpers.chains import reversible_mlp
 from tests.helpers.custom_algorithms import (
     QUADRATIC,
     RING,
-    TRUNCATED,
     AddsOnUpdate,
     AveragesRanks,
     KeepsKey,
@@ -27,6 +26,7 @@ from tests.helpers.custom_algorithms import (
     Probe,
     assert_keys_advanced,
 )
+from tests.helpers.errors import raises_invalid
 
 GRADIENTS = Trace.from_arrays([1.0, 2.0, 3.0, 4.0], [0] * 4, [[0, -1]] * 4, n_workers=N, seed=0)
 """Worker 0 computes four gradients."""
@@ -45,7 +45,7 @@ class AddsOnReceive(Probe):
 @EXECUTORS
 def test_float_update_of_an_integer_state_raises(executor):
     assert replay(GRADIENTS, QUADRATIC, AddsOnUpdate("float"), executor=executor).final["seen"][0] == 2.0
-    with pytest.raises(InvalidInput, match=TRUNCATED):
+    with raises_invalid("state['seen']", "int64[]", got="float64[]"):
         replay(GRADIENTS, QUADRATIC, AddsOnUpdate("int"), executor=executor)
 
 
@@ -55,13 +55,13 @@ def test_float_update_of_an_integer_state_raises(executor):
     ids=["rounds", "all-reduce"],
 )
 def test_float_update_of_an_integer_state_raises_in_collectives(algorithm, protocol):
-    with pytest.raises(InvalidInput, match=TRUNCATED):
+    with raises_invalid("state['seen']", "int64[]", got="float64[]"):
         simulate(QUADRATIC, RING, algorithm, protocol, stop=3.0)
 
 
 def test_given_states_are_not_truncated():
     states = {"x": np.zeros((N, 3)), "seen": np.full(N, 0.5)}
-    with pytest.raises(InvalidInput, match=r"states\['seen'\]: got 'float64\[4\]'"):
+    with raises_invalid("states['seen']", got="float64[4]"):
         replay(GRADIENTS, QUADRATIC, Probe("int"), states=states)
 
 
@@ -72,7 +72,7 @@ def test_a_state_that_changes_its_shape_raises(executor):
         def update(self, state, gradient, key):
             return state | {"x": gradient.sum()}
 
-    with pytest.raises(InvalidInput, match=r"state\['x'\]: got 'float64\[\]'; allowed: float64\[3\]"):
+    with raises_invalid("state['x']", "[3]", got="float64[]"):
         replay(GRADIENTS, QUADRATIC, Shrinks(), executor=executor)
 
 

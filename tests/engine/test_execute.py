@@ -23,7 +23,6 @@ from decentral import (
     Diverged,
     Environment,
     Gossip,
-    InvalidInput,
     Links,
     Mailbox,
     Poisson,
@@ -43,6 +42,7 @@ from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.timing.compute import Exponential
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid, raises_with
 
 N = 8
 TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
@@ -262,7 +262,7 @@ def test_snapshots_of_another_run_are_refused():
     simulation = Simulation(replay_setup(timeline(algorithm), noisy(), algorithm))
     snapshot = simulation.snapshot()
     other = Simulation(replay_setup(timeline(algorithm), noisy(d=2), algorithm))
-    with pytest.raises(InvalidInput, match="checkpoint: got 'states of another shape'"):
+    with raises_invalid("checkpoint"):
         other.restore(snapshot)
 
 
@@ -348,7 +348,7 @@ def test_divergence_names_the_worker_and_the_records_around_it(which):
     event, worker = first_bad(trace.replica(1), 1.0, rates[1], start)
     time_s = trace.replica(1).time_s[event]
     record = Record(times_s=(0.0, time_s / 5, time_s / 3, time_s * 1.01, trace.horizon_s))
-    with pytest.raises(Diverged, match=rf"worker {worker} \(seed 6\) .*Try a smaller step size") as caught:
+    with raises_with(Diverged, f"worker {worker}", "seed 6") as caught:
         decentral.replay(trace, problem, algorithms, record=record, initial=np.array([start]), executor=which)
     failure = caught.value
     assert failure.time_s == record.times_s[3] > time_s
@@ -375,47 +375,47 @@ def test_divergence_before_the_first_record_keeps_nothing_and_still_says_whose()
 
 
 @pytest.mark.parametrize(
-    ("change", "message"),
+    ("change", "rejected"),
     [
-        ({"executor": "row"}, "executor: got 'row'"),
-        ({"problem": quadratic(5, d=1)}, "problem.n_workers: got 5; allowed: the 8 workers of the trace"),
-        ({"initial": np.zeros(7)}, "initial: got 'shape"),
-        ({"initial": {"x": np.zeros(3)}}, "initial: got PyTreeDef"),
+        ({"executor": "row"}, raises_invalid("executor", got="row")),
+        ({"problem": quadratic(5, d=1)}, raises_invalid("problem.n_workers", 8, got=5)),
+        ({"initial": np.zeros(7)}, raises_invalid("initial", "(7,)")),
+        ({"initial": {"x": np.zeros(3)}}, raises_invalid("initial", "PyTreeDef")),
         (
             {"algorithm": [Gossip(optimizer=MOMENTUM)] * 2},
-            "algorithm: got '2 of them'; allowed: one, or one per",
+            raises_invalid("algorithm", 2),
         ),
-        ({"algorithm": Gossip}, "algorithm: got .*Gossip.*an instance of decentral.Algorithm"),
-        ({"algorithm": Gossip()}, "chi: got None"),
-        ({"record": Record(events=(10**6,))}, "record.events: got 1000000"),
-        ({"record": Record(times_s=(1e6,))}, "record.times_s: got 1000000.0"),
+        ({"algorithm": Gossip}, raises_invalid("algorithm", "decentral.Algorithm")),
+        ({"algorithm": Gossip()}, raises_invalid("chi", got=None)),
+        ({"record": Record(events=(10**6,))}, raises_invalid("record.events", got=1000000)),
+        ({"record": Record(times_s=(1e6,))}, raises_invalid("record.times_s", got=1000000.0)),
     ],
 )
-def test_what_does_not_fit_is_named(change, message):
+def test_what_does_not_fit_is_named(change, rejected):
     algorithm = Gossip(optimizer=MOMENTUM)
     options: dict[str, Any] = {
         "trace": timeline(algorithm, stop=2.0),
         "problem": noisy(),
         "algorithm": algorithm,
     }
-    with pytest.raises(InvalidInput, match=message):
+    with rejected:
         decentral.replay(**options | change)
 
 
 def test_a_networkx_graph_is_no_topology_yet():
-    with pytest.raises(InvalidInput, match=r"topology: got .*Topology\.from_graph"):
+    with raises_invalid("topology", "Topology.from_graph"):
         decentral.simulate(noisy(), nx.cycle_graph(8), Gossip(optimizer=MOMENTUM), stop=1.0)
 
 
 def test_replicas_of_different_structure_are_refused():
     mixed = [Gossip(optimizer=MOMENTUM), Gossip(optimizer={"kind": "adam", "learning_rate": 0.1})]
-    with pytest.raises(InvalidInput, match="replicas of one structure"):
+    with raises_invalid("algorithm", "PyTreeDef"):
         decentral.replay(timeline(mixed[0], seeds=(0, 1), stop=2.0), noisy(), mixed)
 
 
 @pytest.mark.parametrize("seeds", [0, [], [1, 1], [-1], [2**31], [0.5], [True]])
 def test_bad_seeds_are_refused(seeds):
-    with pytest.raises(InvalidInput, match="seeds: got"):
+    with raises_invalid("seeds"):
         decentral.simulate(noisy(), named("ring", n=N), Gossip(), stop=1.0, seeds=seeds)
 
 

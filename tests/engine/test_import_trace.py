@@ -9,9 +9,9 @@ from decentral.analysis.activity import activity
 from decentral.engine.groups import Groups
 from decentral.engine.import_trace import export_csv, import_trace
 from decentral.engine.trace import Trace, merge
-from decentral.errors import InvalidInput
 from decentral.protocol import Requirements, StopAtTime
 from decentral.simulation.api import prepare
+from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.example_traces import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SERVED, trace_of
 
 RATE = {"kind": "sgd", "learning_rate": 0.1}
@@ -167,7 +167,7 @@ def test_the_clock_of_a_log_does_not_matter(second, tmp_path):
         found = protocol.timeline(protocol.environment(PAIR, Requirements()), StopAtTime(stop), 0)
         assert list(found.counts.values()) == counts
         assert found.horizon_s == pytest.approx(end_s, abs=1e-6)
-    with pytest.raises(InvalidInput, match=r"stop.time_s: got .* at most the 0.75 s"):
+    with raises_invalid("stop.time_s", "0.75"):
         protocol.timeline(protocol.environment(PAIR, Requirements()), StopAtTime(second + 2.0), 0)
 
 
@@ -180,25 +180,25 @@ def test_a_log_may_say_when_it_began(tmp_path):
 def test_a_run_without_a_gradient_is_no_success_without_a_word(tmp_path):
     task = problem.quadratic(n=2, d=1)
     trace = read(tmp_path, "time_s, op, worker, peer\n1, gradient_start, 0,\n2, exchange, 0, 1")
-    with pytest.warns(UserWarning, match="no gradient of any worker in 1 s"):
+    with warns_with(UserWarning, "1 s"):
         decentral.replay(trace, task, GOSSIP)
     recorded = decentral.Recorded(str(tmp_path / "log.csv"))
     for protocol in (recorded, decentral.Rendezvous(), decentral.Mailbox(), decentral.Rounds()):
-        with pytest.warns(UserWarning, match=r"no gradient of any worker in 0.5 s"):
+        with warns_with(UserWarning, "0.5 s"):
             prepare(task, PAIR, GOSSIP, protocol, stop=0.5)
     prepare(task, PAIR, GOSSIP, decentral.Poisson(gradients_per_s=0.0), stop=9.0)  # as asked
 
 
 def test_states_of_workers_and_one_copy_do_not_mix():
-    for op, words in (
-        ("gradient", "gradient: of workers' own states"),
-        ("exchange", "exchange: of workers'"),
+    for op, rejected in (
+        ("gradient", raises_invalid("trace", "gradient")),
+        ("exchange", raises_invalid("trace", "exchange")),
     ):
         trace = trace_of(*[(1.0, 0, "pull", 0, 0, 0), (2.0, 0, op, 0, 1)])
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             decentral.replay(trace, problem.quadratic(n=3, d=1), GOSSIP)
     trace = trace_of((1.0, 0, "gradient", 0), (2.0, 0, "exchange", 0, 1))
-    with pytest.raises(InvalidInput, match="no such ops with SGD"):
+    with raises_invalid("trace", "SGD"):
         decentral.replay(trace, problem.quadratic(n=3, d=1), decentral.SGD(optimizer=RATE))
 
 
@@ -226,9 +226,9 @@ def test_times_keep_every_digit(tmp_path):
 
 def test_what_cannot_be_exported(tmp_path):
     table = Groups.of([([0, 1], [1, 0], [1.0, 1.0])])
-    with pytest.raises(InvalidInput, match=r"\['mix'\].*without group ops"):
+    with raises_invalid("trace", "'mix'"):
         export_csv(trace_of((1.0, 0, "mix", 0, 0), groups=table), tmp_path / "x.csv")
-    with pytest.raises(InvalidInput, match="2 replicas"):
+    with raises_invalid("trace", 2, "Trace.save"):
         export_csv(merge([COME_BACK, COME_BACK]), tmp_path / "x.csv")
     assert not list(tmp_path.iterdir())
 
@@ -237,57 +237,57 @@ HEAD = "time_s, op, worker, peer, id\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "rejected"),
     [
-        (HEAD + "1,gradient,0,,\n0.5,gradient,1,,", r"time_s: got '0.5 after 1.0'.*row 2"),
-        (HEAD + "1,gradient,0,,\nnan,gradient,1,,", "time_s.*row 2"),
-        (HEAD + "-1,gradient,0,,", "time_s.*>= 0.*row 1"),
-        (HEAD + "soon,gradient,0,,", "time_s: got 'soon'.*a number.*row 1"),
-        (HEAD + "1,gradient,0,,\n1,gradeint,1,,", "op: got 'gradeint'.*row 2.*Did you mean 'gradient'"),
-        (HEAD + "1,average,0,,\n1,gradient,1,,", "op: got 'average'.*op that a row can have.*row 1"),
-        (HEAD + "1,send,0,1,\n2,receive,1,0,\n3,receive,1,0,", "receive .worker 1, peer 0.*after its send.*row 3"),
-        (HEAD + "1,send,0,1,a\n2,receive,1,0,b", "receive .worker 1, peer 0, id b.*row 2"),
-        (HEAD + "1,send,0,1,a\n2,receive,2,0,a", "after its send.*row 2"),
-        (HEAD + "1,send,0,1,a\n2,send,1,0,a", "id: got 'a'.*nothing under way has.*row 2"),
-        (HEAD + "1,gradient_commit,0,,\n1,gradient,1,,", "after its gradient_start.*row 1"),
-        (HEAD + "1,pull,0,,\n1,gradient_commit,0,,\n1,gradient,1,,", "after its gradient_start.*row 2"),
-        (HEAD + "1,exchange_commit,0,1,", "after its exchange_start.*row 1"),
-        (HEAD + "1,exchange,0,,\n1,gradient,1,,", "peer: got 'none'.*other worker of exchange.*row 1"),
-        (HEAD + "1,send,0,,\n1,gradient,1,,", "peer: got 'none'.*other worker of send.*row 1"),
-        (HEAD + "1,exchange,1,1,\n1,gradient,0,,", "peer: got 1.*another worker"),
-        (HEAD + "1,gradient,-1,,", "worker: got -1.*row 1"),
-        (HEAD + "1,gradient,0.5,,", "worker: got '0.5'.*whole number.*row 1"),
-        (HEAD + "1,gradient,zero,,", "worker: got 'zero'.*a number.*row 1"),
-        (HEAD + "1,gradient,0,,\n2,gradient,3,,", "worker: got 'numbers up to 3, but no 1'.*without gaps"),
-        (HEAD + "1,gradient,0,,\n2,gradient,1", "3 values.*5, as in the header.*row 2"),
-        ("time_s,op,wroker\n1,gradient,0", "columns.*'worker'.*Did you mean 'wroker'"),
-        ("t,op,worker\n1,gradient,0", "columns.*'time_s'"),
-        ("", "columns"),
-        (HEAD.strip() + ",duration_s\n1,gradient,0,,,-2", "duration_s: got -2.0.*row 1"),
+        (HEAD + "1,gradient,0,,\n0.5,gradient,1,,", raises_invalid("time_s", "0.5", "1.0", 2)),
+        (HEAD + "1,gradient,0,,\nnan,gradient,1,,", raises_invalid("time_s", 2, "nan")),
+        (HEAD + "-1,gradient,0,,", raises_invalid("time_s", 0, 1)),
+        (HEAD + "soon,gradient,0,,", raises_invalid("time_s", 1, got="soon")),
+        (HEAD + "1,gradient,0,,\n1,gradeint,1,,", raises_invalid("op", 2, "'gradient'", got="gradeint")),
+        (HEAD + "1,average,0,,\n1,gradient,1,,", raises_invalid("op", 1, got="average")),
+        (HEAD + "1,send,0,1,\n2,receive,1,0,\n3,receive,1,0,", raises_invalid("op", 1, 0, 3)),
+        (HEAD + "1,send,0,1,a\n2,receive,1,0,b", raises_invalid("op", 1, 0, 2)),
+        (HEAD + "1,send,0,1,a\n2,receive,2,0,a", raises_invalid("op", 2, "receive", "send")),
+        (HEAD + "1,send,0,1,a\n2,send,1,0,a", raises_invalid("id", 2, got="a")),
+        (HEAD + "1,gradient_commit,0,,\n1,gradient,1,,", raises_invalid("op", "gradient_start", 1)),
+        (HEAD + "1,pull,0,,\n1,gradient_commit,0,,\n1,gradient,1,,", raises_invalid("op", "gradient_start", 2)),
+        (HEAD + "1,exchange_commit,0,1,", raises_invalid("op", "exchange_start", 1)),
+        (HEAD + "1,exchange,0,,\n1,gradient,1,,", raises_invalid("peer", "'none'", 1, "exchange")),
+        (HEAD + "1,send,0,,\n1,gradient,1,,", raises_invalid("peer", "'none'", 1, "send")),
+        (HEAD + "1,exchange,1,1,\n1,gradient,0,,", raises_invalid("peer", got=1)),
+        (HEAD + "1,gradient,-1,,", raises_invalid("worker", got=-1)),
+        (HEAD + "1,gradient,0.5,,", raises_invalid("worker", 1, got="0.5")),
+        (HEAD + "1,gradient,zero,,", raises_invalid("worker", 1, got="zero")),
+        (HEAD + "1,gradient,0,,\n2,gradient,3,,", raises_invalid("worker", 3, 1)),
+        (HEAD + "1,gradient,0,,\n2,gradient,1", raises_invalid("trace file", 3, 5, 2)),
+        ("time_s,op,wroker\n1,gradient,0", raises_invalid("columns", "'worker'", got=["op", "time_s", "wroker"])),
+        ("t,op,worker\n1,gradient,0", raises_invalid("columns", "'time_s'", got=["op", "t", "worker"])),
+        ("", raises_invalid("columns", got=[])),
+        (HEAD.strip() + ",duration_s\n1,gradient,0,,,-2", raises_invalid("duration_s", 1, got=-2.0)),
     ],
 )  # fmt: skip
-def test_what_is_refused(text, words, tmp_path):
-    with pytest.raises(InvalidInput, match=words):
+def test_what_is_refused(text, rejected, tmp_path):
+    with rejected:
         read(tmp_path, text)
 
 
 def test_the_number_of_workers(tmp_path):
     text = HEAD + "1,gradient,0,,\n2,gradient,3,,"
     assert read(tmp_path, text, n_workers=5).n_workers == 5
-    with pytest.raises(InvalidInput, match=r"n_workers: got 3; allowed: more than 3.*row 2"):
+    with raises_invalid("n_workers", 2, got=3):
         read(tmp_path, text, n_workers=3)
 
 
 def test_files_that_cannot_be_read(tmp_path):
-    with pytest.raises(InvalidInput, match="Reading it failed"):
+    with raises_invalid("trace file", "no.csv"):
         import_trace(tmp_path / "no.csv")
     (tmp_path / "bad.npz").write_text("no archive")
-    with pytest.raises(InvalidInput, match="Reading it failed"):
+    with raises_invalid("trace file", "bad.npz", "BadZipFile"):
         import_trace(tmp_path / "bad.npz")
-    with pytest.raises(InvalidInput, match=r"a \.csv or \.npz file"):
+    with raises_invalid("trace file", "log.xml", ".csv"):
         import_trace(tmp_path / "log.xml")
     np.savez(tmp_path / "uneven.npz", time=[0.5, 1.0], op=["gradient"], worker=[0])
-    with pytest.raises(InvalidInput, match=r"column 'time_s'.*one value per op"):
+    with raises_invalid("column 'time_s'"):
         import_trace(tmp_path / "uneven.npz")
 
 
@@ -295,5 +295,5 @@ def test_a_log_of_one_sided_messages_is_refused_where_a_sum_has_to_stay(tmp_path
     read(tmp_path, "time_s, op, worker, peer, id\n1, gradient, 0,,\n1, send, 0,, 7\n2, receive, 1,, 7")
     recorded = decentral.Recorded(str(tmp_path / "log.csv"))
     recorded.environment(PAIR, Requirements(patterns=("push",)))
-    with pytest.raises(InvalidInput, match="A sum over the workers' states has to stay"):
+    with raises_invalid("protocol"):
         recorded.environment(PAIR, Requirements(patterns=("push",), conserved_sum=True))

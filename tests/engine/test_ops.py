@@ -13,6 +13,7 @@ from decentral import A2CiD2, Gossip, Record, problem
 from decentral.engine.batching import make_plan
 from decentral.engine.groups import Groups
 from decentral.engine.trace import Trace, merge
+from tests.helpers.errors import raises_invalid
 from tests.helpers.random_traces import ANSWERED, GROUPS, RING, N, matrix, traces
 
 # every example compiles: shrinking one would take minutes
@@ -194,7 +195,7 @@ def test_durations_stay_with_their_events(tmp_path):
 
 
 def test_a_group_that_is_not_there_is_named():
-    with pytest.raises(decentral.InvalidInput, match="a group from 0 to 3"):
+    with raises_invalid("operands of mix", 0, 3):
         trace_of(("mix", 0, 9))
-    with pytest.raises(decentral.InvalidInput, match=r"groups\.sender"):
+    with raises_invalid("groups.sender"):
         trace_of(("mix", 0, 0), groups=Groups.of([([0], [7], [1.0])]))

@@ -44,6 +44,7 @@ from decentral.timing import Cluster, Faults, Links, NodeLinks, durations
 from decentral.timing.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
 from tests.helpers import golden
 from tests.helpers.cases import durations_ns, mostly_slow
+from tests.helpers.errors import raises_invalid, raises_with
 
 RING = topology.named("ring", n=8)
 DOWN = Faults(loss=0.1, crash_every_s=12.0, down_s=1.5)
@@ -197,18 +198,18 @@ def test_what_is_said_of_a_stream_is_said_once(windows):
     path, away = topology.named("path", n=4), Cluster(faults=Faults(down=((1, 1.5, np.inf),)))
     links = Links(nic_bytes_per_s=50.0)
     cases = [
-        (waits, clocks(waits, away, path), StopAtTime(100.0), "1 of 4 workers .* worker 0 waits for 1"),
+        (waits, clocks(waits, away, path), StopAtTime(100.0), r"\b1 of 4\b.*worker 0\D*1\b"),
         (
             Mailbox(),
             clocks(Mailbox(), Cluster(links=links)),
             StopAtTime(100.0),
-            "NIC of worker . is saturated",
+            r"NIC.*worker \d.*bytes/s",
         ),
         (
             Mailbox(),
             clocks(Mailbox(), Cluster(links=links)),
             StopAtGradients(500),
-            "NIC of worker . is saturated",
+            r"NIC.*worker \d.*bytes/s",
         ),
     ]
     for protocol, environment, stop, words in cases:
@@ -226,9 +227,9 @@ def test_a_stream_fails_as_its_timeline_does(stop):
     environment = clocks(
         stands, Cluster(faults=Faults(down=((1, 1.5, np.inf),))), topology.named("path", n=2), message_bytes=0
     )
-    with pytest.raises(RunFailed, match="nothing happens any more") as kept:
+    with raises_with(RunFailed, "rendezvous", "2 s") as kept:
         stands.timeline(environment, stop, 0)
-    with pytest.raises(RunFailed, match="nothing happens any more") as streamed:
+    with raises_with(RunFailed, "rendezvous", "2 s") as streamed:
         stream_of([stands.stream(environment, stop, 0)])
     assert str(streamed.value) == str(kept.value)
 
@@ -238,7 +239,7 @@ def test_gradients_that_nobody_will_take_are_refused(protocol):
     environment = clocks(protocol, Cluster(Constant(100.0), faults=Faults(crash_every_s=1.0, down_s=1.0)))
     said = []
     for draw in (protocol.timeline, protocol.stream):
-        with pytest.raises(InvalidInput, match="at most 0: workers take no more") as caught:
+        with raises_invalid("stop.gradients", 0, got=5) as caught:
             draw(environment, StopAtGradients(5), 0)
         said.append(str(caught.value))
     assert said[0] == said[1]
@@ -389,12 +390,10 @@ def test_events_that_are_not_kept_need_no_memory():
     def check(time_s, *, kept):
         check_memory(Poisson(), StopAtTime(time_s), Record(trace=kept), environment, may_stream=True)
 
-    with pytest.raises(InvalidInput, match="memory"):
+    with raises_invalid("memory"):
         check(1e8, kept=True)
     check(1e8, kept=False)
-    with pytest.raises(
-        InvalidInput, match=r"stop: got 'about 1.2e\+10 events'; allowed: at most 2,147,483,647"
-    ):
+    with raises_invalid("stop", "1.2e+10", "2,147,483,647"):
         check(1e9, kept=False)
 
 

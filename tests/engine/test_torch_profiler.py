@@ -12,6 +12,7 @@ from decentral.analysis.activity import utilization
 from decentral.cli.main import main
 from decentral.engine.import_trace import import_trace
 from decentral.errors import InvalidInput
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
 LOGS = DATA / "torch_profiler"
@@ -77,20 +78,26 @@ def test_the_command_takes_a_folder(capsys):
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
+    ("make", "rejected"),
     [
-        (lambda _: LOGS / "ddp" / "rank0.json.gz", "one file of each"),
-        (lambda at: on_gpus(at, ("ncclDevKernel_SendRecv", 0, 1)), "SendRecv.*pipeline"),
-        (lambda at: on_gpus(at, ("ncclKernel_AllGather_RING_LL", 0, 1)), "AllGather.*FSDP"),
-        (lambda at: on_gpus(at, (REDUCE, 0, 1, {"Group size": 4})), "process groups"),
-        (lambda at: on_gpus(at, (REDUCE, 9, 19)), "beside the next step"),
-        (lambda at: on_gpus(at, ("gemm", 0, np.nan)), "lasts nan"),
-        (lambda at: on_gpus(at, change=("aten::mm", "autograd::engine")), "before the backward"),
-        (lambda at: on_gpus(at, change=("ProfilerStep", "other")), "no steps"),
+        (lambda _: LOGS / "ddp" / "rank0.json.gz", raises_invalid("ranks", got=[0])),
+        (
+            lambda at: on_gpus(at, ("ncclDevKernel_SendRecv", 0, 1)),
+            raises_invalid("rank 0", got="ncclDevKernel_SendRecv"),
+        ),
+        (
+            lambda at: on_gpus(at, ("ncclKernel_AllGather_RING_LL", 0, 1)),
+            raises_invalid("rank 0", "FSDP", got="ncclKernel_AllGather_RING_LL"),
+        ),
+        (lambda at: on_gpus(at, (REDUCE, 0, 1, {"Group size": 4})), raises_invalid("process groups")),
+        (lambda at: on_gpus(at, (REDUCE, 9, 19)), raises_invalid("rank 0")),
+        (lambda at: on_gpus(at, ("gemm", 0, np.nan)), raises_invalid("trace file", "'gemm'", "nan")),
+        (lambda at: on_gpus(at, change=("aten::mm", "autograd::engine")), raises_invalid("rank 0", "FSDP")),
+        (lambda at: on_gpus(at, change=("ProfilerStep", "other")), raises_invalid("rank 0", "ProfilerStep")),
     ],
 )
-def test_what_would_give_wrong_numbers_is_refused(tmp_path, make, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_what_would_give_wrong_numbers_is_refused(tmp_path, make, rejected):
+    with rejected:
         import_trace(make(tmp_path))
 
 
@@ -98,7 +105,7 @@ def test_a_file_that_was_cut_is_named(tmp_path):
     source = min((LOGS / "ddp").iterdir())
     for data in (source.read_bytes(), gzip.decompress(source.read_bytes())):
         (tmp_path / source.name).write_bytes(data[:-9])
-        with pytest.raises(InvalidInput, match="Reading it failed") as refused:
+        with raises_invalid("trace file", "rank0.json.gz", "EOFError") as refused:
             import_trace(tmp_path)
         assert refused.value.got.endswith(source.name)
 
@@ -114,5 +121,5 @@ def test_json_files_that_are_not_profiles_are_ignored(tmp_path):
 def test_a_file_does_not_grow_without_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "EXPANDED_BYTES", 1000)
     (tmp_path / "a.json.gz").write_bytes(gzip.compress(b" " * 10**6))
-    with pytest.raises(InvalidInput, match="would become more"):
+    with raises_invalid("trace file", "a.json.gz", "100,400"):
         import_trace(tmp_path)

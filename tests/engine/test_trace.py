@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from decentral.engine.trace import Replica, Trace, merge
-from decentral.errors import InvalidInput
+from tests.helpers.errors import raises_invalid
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def test_a_replica_is_found_again_as_it_went_in(trace):
 
 def test_damaged_files_are_named(trace, tmp_path):
     path = tmp_path / "trace.npz"
-    with pytest.raises(InvalidInput, match=r"trace\.npz"):
+    with raises_invalid("trace file", "trace.npz"):
         Trace.load(path)
     trace.save(path)
     content = path.read_bytes()
@@ -82,29 +82,29 @@ def test_damaged_files_are_named(trace, tmp_path):
     flipped[content.index(trace.time_s.tobytes()) + 5] ^= 1
     for damaged in (content[: len(content) // 2], b"", b"not a zip", bytes(flipped)):
         path.write_bytes(damaged)
-        with pytest.raises(InvalidInput, match="trace file"):
+        with raises_invalid("trace file", "BadZipFile"):
             Trace.load(path)
 
 
 @pytest.mark.parametrize(
-    ("changes", "message"),
+    ("changes", "rejected"),
     [
-        ({"n_workers": 0}, "n_workers: got 0"),
-        ({"op": [0, 7]}, "code 7 at event 1"),
-        ({"op": ["gradient", "exchagne"]}, "Did you mean 'exchange'"),
-        ({"ops": ("gradient", "exchnge")}, "Did you mean 'exchange'"),
-        ({"operands": [[0, -1], [1, 5]]}, "got '5 at event 1'; allowed: a worker from 0 to 2"),
-        ({"operands": [[0, -1], [1, -1]]}, "got '-1 at event 1'"),
-        ({"operands": [[0, -1], [1, 1]]}, "worker 1 twice at event 1"),
-        ({"operands": [[0], [1]]}, "2 columns for op 'exchange'"),
-        ({"time_s": [0.3, 0.2]}, "0.2 at event 1 after 0.3"),
-        ({"time_s": [0.3, float("nan")]}, "nan at event 1"),
-        ({"time_s": [-1.0, 0.2]}, "-1.0 at event 0"),
-        ({"time_s": [0.3]}, "1 times, 2 ops, 2 operands"),
-        ({"horizon_s": 0.1}, "horizon_s: got 0.1"),
+        ({"n_workers": 0}, raises_invalid("n_workers", got=0)),
+        ({"op": [0, 7]}, raises_invalid("op", 7, 1)),
+        ({"op": ["gradient", "exchagne"]}, raises_invalid("op", "'exchange'", got="exchagne")),
+        ({"ops": ("gradient", "exchnge")}, raises_invalid("ops", "'exchange'")),
+        ({"operands": [[0, -1], [1, 5]]}, raises_invalid("operands of exchange", 5, 1, 0, 2)),
+        ({"operands": [[0, -1], [1, -1]]}, raises_invalid("operands of exchange", "-1", 1)),
+        ({"operands": [[0, -1], [1, 1]]}, raises_invalid("operands of exchange", 1)),
+        ({"operands": [[0], [1]]}, raises_invalid("operands", 2, "'exchange'")),
+        ({"time_s": [0.3, 0.2]}, raises_invalid("time_s", "0.2", 1, "0.3")),
+        ({"time_s": [0.3, float("nan")]}, raises_invalid("time_s", 1, "nan")),
+        ({"time_s": [-1.0, 0.2]}, raises_invalid("time_s", "-1.0", 0)),
+        ({"time_s": [0.3]}, raises_invalid("columns", 1, 2)),
+        ({"horizon_s": 0.1}, raises_invalid("horizon_s", got=0.1)),
     ],
 )
-def test_impossible_traces_are_refused(changes, message):
+def test_impossible_traces_are_refused(changes, rejected):
     columns = {"time_s": [0.1, 0.2], "op": [0, 1], "operands": [[0, -1], [1, 2]], "n_workers": 3} | changes
-    with pytest.raises(InvalidInput, match=message):
+    with rejected:
         Trace.from_arrays(**columns)

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from decentral.analysis.statistics import decay_rate, paired, slopes
-from decentral.errors import InvalidInput
 from paper_figures._lib.claims import Claim, Claims, markdown_table, over_seeds
+from tests.helpers.errors import raises_invalid
 
 
 def claim(measured=0.5, interval=None, **other):
@@ -50,7 +50,7 @@ def test_open_ranges_other_rules_and_reasons():
     toys = [claim(value, tier="toy network").words for value in (0.5, 1.0)]
     assert toys == ["mechanism shown", "mechanism not shown"]
     for field, value in (("tag", "red"), ("tier", "toy"), ("rule", "near"), ("accepted", (2.0, 1.0))):
-        with pytest.raises(InvalidInput, match=f"claim.{field}"):
+        with raises_invalid(f"claim.{field}"):
             claim(**{field: value})
 
 

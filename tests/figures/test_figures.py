@@ -26,6 +26,7 @@ from paper_figures._lib.build import (
 from paper_figures._lib.claims import NOT_JUDGED, Claims
 from paper_figures._lib.helpers import all_reduce_trace, curves, pipeline_trace, series
 from paper_figures._lib.runs import Experiment, code_hash
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
 SCRIPTS = find_scripts()
@@ -209,7 +210,7 @@ def test_a_run_that_diverges_is_a_result_only_where_the_script_says_so(root):
     tolerant = Experiment(str(root / "tiny.toml"), overrides, folder="wild", may_diverge=True)
     with pytest.raises(RunFailed):
         strict.make(root)
-    with pytest.raises(InvalidInput, match="not finished"):
+    with raises_invalid("run folder"):
         strict.open(root)
     tolerant.make(root)
     assert tolerant.open(root).diverged
@@ -255,7 +256,7 @@ def test_curves_are_those_of_a_run_and_refuse_other_names(root):
     with canvas("Loss") as (_, ((axes,),)):
         curves(axes, run, "loss", {"gossip": series("ours", "red")}, against="gradients")
         curves(axes, run, lambda *of: 2 * run.metric(of[1], "loss"))
-        with pytest.raises(InvalidInput, match="gosip"):
+        with raises_invalid("metric"):
             curves(axes, run, "loss", {"gosip": {}})
     ours, twice = axes.lines
     assert (ours.get_label(), twice.get_label(), axes.get_xlabel()) == (
@@ -271,7 +272,7 @@ def test_throughput_is_that_of_whole_cycles():
     """Two micro-batches of a second on each of 4 workers, then 0.5 s of all-reduce; a pipeline with a flush every 3 (4 + 2) s."""
     trace = all_reduce_trace(AllReduce(accumulate=2, collective_s=0.5), 4, StopAtTime(26.0), Cluster())
     assert throughput(trace) == pytest.approx((8 / 2.5, 1 / 2.5))
-    with pytest.raises(InvalidInput, match="later stop"):
+    with raises_invalid("trace"):
         throughput(trace, cycle=10)
     flushed = pipeline_trace(Pipeline("1f1b", micro_batches=4), 3, StopAtGradients(23))
     assert throughput(flushed, cycle=4).gradients_per_s == pytest.approx(4 / 18)

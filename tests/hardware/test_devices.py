@@ -2,8 +2,8 @@
 
 import pytest
 
-from decentral import InvalidInput
 from decentral.hardware import DEVICES, HARDWARE, device
+from tests.helpers.errors import raises_invalid
 
 
 def test_units_are_flops_bytes_and_seconds():
@@ -36,23 +36,27 @@ def test_a_whole_name_wins_over_the_beginning_of_another():
 
 
 @pytest.mark.parametrize(
-    ("name", "words"),
+    ("name", "rejected"),
     [
-        ("A100", "A100-SXM4-40GB, A100-SXM4-80GB, A100-PCIe-80GB"),
-        ("H200-SMX", "Did you mean 'H200-SXM'"),
-        ("", "Allowed"),
+        ("A100", raises_invalid("device.name", "SXM4", "PCIe", got="A100")),
+        ("H200-SMX", raises_invalid("device.name", "'H200-SXM'", got="H200-SMX")),
+        ("", raises_invalid("device.name", got="")),
     ],
 )
-def test_names_that_mean_none_or_several_are_refused(name, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_names_that_mean_none_or_several_are_refused(name, rejected):
+    with rejected:
         device(name)
 
 
 @pytest.mark.parametrize(
-    ("name", "dtype", "words"), [("V100", "bf16", "fp16, fp32"), ("H100-96GB", "bf16", "none.*not known")]
+    ("name", "dtype", "rejected"),
+    [
+        ("V100", "bf16", raises_invalid("device.dtype", "fp16", "fp32", "H100-96GB-HBM2e-500W", got="bf16")),
+        ("H100-96GB", "bf16", raises_invalid("device.dtype", "H100-96GB-HBM2e-500W", got="bf16")),
+    ],
 )
-def test_a_peak_that_is_not_known_is_refused(name, dtype, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_a_peak_that_is_not_known_is_refused(name, dtype, rejected):
+    with rejected:
         device(name).peak_flops(dtype)
 
 

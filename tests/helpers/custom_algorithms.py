@@ -39,9 +39,6 @@ class Probe(decentral.Algorithm):
         return state["x"]
 
 
-TRUNCATED = r"state\['seen'\]: got 'float64\[\]'; allowed: int64\[\].*start as 0.0"
-
-
 @decentral.pytree
 class AddsOnUpdate(Probe):
     def update(self, state, gradient, key):

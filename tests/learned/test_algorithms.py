@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import InvalidInput, Record, problem, topology
+from decentral import Record, problem, topology
 from decentral.algorithm.optimizer import Optimizer
 from decentral.engine.trace import merge
 from decentral.protocol import PROTOCOLS, StopAtGradients, rounds_of_counts
 from tests.helpers.chains import reversible_mlp
+from tests.helpers.errors import raises_invalid
 
 N, STEPS, BATCH, SEEDS = 4, 200, 16, 3
 LEARNED = Optimizer("learned", meta_parameters="hand_made", step_multiplier=0.1, parametrization="mup")
@@ -38,7 +39,7 @@ def test_a_model_without_roles_has_no_learned_optimizer_in_mup():
     )
     outer = decentral.DiLoCo({"kind": "sgd", "learning_rate": 0.1}, outer_optimizer=LEARNED)
     for algorithm, protocol in ((decentral.Gossip(LEARNED), None), (outer, decentral.Rounds())):
-        with pytest.raises(InvalidInput, match="got 'mup'; allowed: 'standard' on mlp_digits"):
+        with raises_invalid("optimizer.parametrization", "'standard'", "mlp_digits", got="mup"):
             decentral.simulate(digits, ring, algorithm, protocol, stop=1.0)
 
 

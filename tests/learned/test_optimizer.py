@@ -12,7 +12,6 @@ import pytest
 from decentral import Gossip, Trace, problem, replay
 from decentral.algorithm.optimizer import Optimizer, as_optimizer
 from decentral.engine.trace import merge
-from decentral.errors import InvalidInput
 from decentral.learned import optimizer
 from decentral.learned.meta_parameters import (
     SHIPPED,
@@ -26,6 +25,7 @@ from decentral.learned.meta_parameters import (
 from decentral.learned.optimizer import learned, time_features
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
 pytestmark = pytest.mark.slow
@@ -201,17 +201,17 @@ def test_a_file_that_holds_something_else_is_refused(tmp_path):
     save_meta_parameters(tmp_path / "good.npz", hand_made(), {})
     with np.load(tmp_path / "good.npz") as file:
         good = dict(file)
-    for change, words in (
-        ({"b1": None}, "Missing"),
-        ({"w0": good["w0"][:28]}, r"w0.*\(28, 4\).*\(39, 4\)"),
-        ({"rms_decays": np.float32([np.nan])}, "rms_decays.*not finite"),
-        ({"w2": np.array([["a", "b"]] * 4)}, "w2"),
-        ({"w0": np.array([{}], object)}, "Reading it failed"),
-        ({"provenance": np.array("{")}, "Reading it failed"),
+    for change, rejected in (
+        ({"b1": None}, raises_invalid("meta_parameters", "w0")),
+        ({"w0": good["w0"][:28]}, raises_invalid("meta_parameters.w0", "(39, 4)", got=(28, 4))),
+        ({"rms_decays": np.float32([np.nan])}, raises_invalid("meta_parameters.rms_decays")),
+        ({"w2": np.array([["a", "b"]] * 4)}, raises_invalid("meta_parameters", "w2")),
+        ({"w0": np.array([{}], object)}, raises_invalid("meta_parameters", "(1,)", "object")),
+        ({"provenance": np.array("{")}, raises_invalid("meta_parameters", "bad.npz")),
     ):
         arrays = {name: array for name, array in (good | change).items() if array is not None}
         np.savez(tmp_path / "bad.npz", **arrays)
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             load_meta_parameters(tmp_path / "bad.npz")
 
 
@@ -219,19 +219,34 @@ def test_what_cannot_be_loaded_saved_or_used_is_named(tmp_path):
     (tmp_path / "text.npz").write_text("not this")
     diverged = jax.tree.map(lambda leaf: jnp.asarray(leaf) * jnp.nan, hand_made())
     transformation = learned(hand_made())
-    for words, call in (
-        (r"an \.npz file", lambda: load_meta_parameters(tmp_path / "text.npz")),
-        ("Did you mean 'hand_made'", lambda: load_meta_parameters("handmade")),
-        (r"It is a folder; .* in meta_parameters\.npz", lambda: load_meta_parameters(tmp_path)),
-        (r"ends in \.npz", lambda: save_meta_parameters(tmp_path / "mine.pkl", hand_made(), {})),
-        ("not finite", lambda: save_meta_parameters(tmp_path / "mine.npz", diverged, {})),
+    for rejected, call in (
         (
-            "layers: got '0 of them'; allowed: 3",
+            raises_invalid("meta_parameters", "text.npz", "BadZipFile"),
+            lambda: load_meta_parameters(tmp_path / "text.npz"),
+        ),
+        (
+            raises_invalid("meta_parameters", "'hand_made'", got="handmade"),
+            lambda: load_meta_parameters("handmade"),
+        ),
+        (raises_invalid("meta_parameters", "meta_parameters.npz"), lambda: load_meta_parameters(tmp_path)),
+        (
+            raises_invalid("path", "mine.pkl", ".npz"),
+            lambda: save_meta_parameters(tmp_path / "mine.pkl", hand_made(), {}),
+        ),
+        (
+            raises_invalid("meta_parameters.w0"),
+            lambda: save_meta_parameters(tmp_path / "mine.npz", diverged, {}),
+        ),
+        (
+            raises_invalid("meta_parameters.layers", 0, 3),
             lambda: MetaParameters((), *jax.tree.leaves(hand_made())[-3:]),
         ),
-        ("params", lambda: transformation.update(jnp.ones(3), transformation.init(jnp.ones(3)))),
+        (
+            raises_invalid("params", got=None),
+            lambda: transformation.update(jnp.ones(3), transformation.init(jnp.ones(3))),
+        ),
     ):
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             call()
     assert not (tmp_path / "mine.npz").exists()
 
@@ -255,24 +270,27 @@ def test_a_table_and_the_optimizer_say_the_same():
 
 
 def test_arguments_that_do_not_fit_are_named():
-    for arguments, words in (
-        ({"meta_parameters": None}, "meta_parameters.*hand_made"),
-        ({"meta_parameters": 3}, "meta_parameters"),
-        ({"meta_parameters": "hand_mad"}, "hand_made"),
-        ({"step_multiplyer": 1}, "Did you mean 'step_multiplier'"),
-        ({"learning_rate": 0.1}, "step_multiplier"),
-        ({"step_multiplier": -1}, ">= 0"),
-        ({"rms_epsilon": float("nan")}, "rms_epsilon"),
-        ({"feature_epsilon": True}, "feature_epsilon"),
-        ({"parametrization": "mu"}, "mup"),
+    for arguments, rejected in (
+        ({"meta_parameters": None}, raises_invalid("optimizer.meta_parameters", "hand_made", got=None)),
+        ({"meta_parameters": 3}, raises_invalid("optimizer.meta_parameters", got=3)),
+        (
+            {"meta_parameters": "hand_mad"},
+            raises_invalid("optimizer.meta_parameters", "hand_made", got="hand_mad"),
+        ),
+        ({"step_multiplyer": 1}, raises_invalid("optimizer.step_multiplyer", "'step_multiplier'")),
+        ({"learning_rate": 0.1}, raises_invalid("optimizer.learning_rate", "step_multiplier", got=0.1)),
+        ({"step_multiplier": -1}, raises_invalid("optimizer.step_multiplier", 0)),
+        ({"rms_epsilon": float("nan")}, raises_invalid("optimizer.rms_epsilon")),
+        ({"feature_epsilon": True}, raises_invalid("optimizer.feature_epsilon")),
+        ({"parametrization": "mu"}, raises_invalid("optimizer.parametrization", got="mu")),
     ):
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             Optimizer("learned", **{"meta_parameters": "hand_made"} | arguments)
     for one, given in (
         (as_optimizer(TABLE), "mulo_small"),
         (Optimizer("sgd", learning_rate=0.1), some_meta()),
     ):
-        with pytest.raises(InvalidInput, match=r"optimizer\.meta_parameters"):
+        with raises_invalid("optimizer.meta_parameters"):
             one.with_meta_parameters(given)
 
 
@@ -326,7 +344,5 @@ def test_a_spec_takes_it_with_overrides_and_a_grid():
     assert hyperparameters([chosen, chosen])["optimizer"] == table
     grid = {"algorithm": {"gossip": {"optimizer": {"step_multiplier": [0.1, 0.2]}}}}
     assert load_spec(spec | {"tune": grid}).grids() == {"gossip": {"optimizer.step_multiplier": [0.1, 0.2]}}
-    with pytest.raises(
-        InvalidInput, match=r"algorithm\.gossip\.optimizer\.meta_parameters.*Did you mean 'hand_made'"
-    ):
+    with raises_invalid("algorithm.gossip.optimizer.meta_parameters", "'hand_made'"):
         load_spec(spec, overrides=["algorithm.gossip.optimizer.meta_parameters=hand-made"])

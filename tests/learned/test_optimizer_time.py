@@ -17,6 +17,7 @@ from decentral.protocol import PROTOCOLS, StopAtGradients
 from decentral.simulation.environment import environment_of
 from decentral.timing.compute import Constant, DeviceTime
 from tests.helpers.chains import reversible_mlp
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -64,9 +65,9 @@ def test_a_step_takes_the_longer_of_its_arithmetic_and_its_bytes():
     assert cost.ADAM.seconds(1e6, 14e6, 1e12) == pytest.approx(1.0)
     assert cost.ADAM.seconds(1e6, 1e15, 28e6) == pytest.approx(1.0)
     assert cost.learned(32, fused=True).bytes == 72  # 18 numbers
-    with pytest.raises(decentral.InvalidInput, match="flops_per_s: got 0"):
+    with raises_invalid("flops_per_s", got=0):
         cost.ADAM.seconds(1e6, 0, 1.0)
-    with pytest.raises(decentral.InvalidInput, match="hidden: got 0"):
+    with raises_invalid("hidden", got=0):
         cost.learned(0)
 
 

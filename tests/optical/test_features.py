@@ -9,11 +9,11 @@ from sklearn.model_selection import GridSearchCV, train_test_split
 from sklearn.pipeline import make_pipeline
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
-from decentral import InvalidInput
 from decentral.optical.camera import IDEAL, Camera
 from decentral.optical.encoders import Thermometer
 from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
 from paper_figures.optical import _kernels as kernels
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -119,16 +119,16 @@ def test_cost_names_what_it_depends_on():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "rejected"),
     [
-        ({"encoder": "thermo"}, "encoder.*thermometer"),
-        ({"encoder": "binary"}, "zeros and ones"),
-        ({"n_components": 0}, "n_components"),
-        ({"n_components": 3_000_000}, "at most"),
-        ({"camera": "ideal"}, "camera"),
-        ({"hardware": "LightOn OPU Gen-9"}, "optical_unit"),
+        ({"encoder": "thermo"}, raises_invalid("encoder")),
+        ({"encoder": "binary"}, raises_invalid("X")),
+        ({"n_components": 0}, raises_invalid("n_components")),
+        ({"n_components": 3_000_000}, raises_invalid("outputs", got=3000000)),
+        ({"camera": "ideal"}, raises_invalid("camera")),
+        ({"hardware": "LightOn OPU Gen-9"}, raises_invalid("optical_unit.name", got="LightOn OPU Gen-9")),
     ],
 )
-def test_bad_arguments(arguments, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_arguments(arguments, rejected):
+    with rejected:
         OpticalRandomFeatures(**{"n_components": 3, **arguments}).fit(X[:10])

@@ -7,12 +7,12 @@ import pytest
 
 import decentral
 from decentral import DPSGD, SGD, Record, problem, simulate, topology
-from decentral.errors import InvalidInput, InvalidInputs
 from decentral.optical import OpticalUnit
 from decentral.optical.feedback import NOISE, REGION, Feedback, as_feedback
 from decentral.problem import PROBLEMS, Stage, from_stages
 from decentral.protocol import AllReduce, Rounds, StopAtGradients
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -189,26 +189,26 @@ def test_feedback_of_a_token_is_of_its_own_error():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "name"),
+    ("arguments", "rejected"),
     [
-        ({"kind": "dfe"}, "feedback.kind"),
-        ({"error": "top_k"}, "feedback.k"),
-        ({"k": 3}, "feedback.k"),
-        ({"error": "ternary"}, "feedback.threshold"),
-        ({"snr": 0.0}, "feedback.snr"),
-        ({"kind": "shallow", "matrix": "uniform"}, "nothing but kind with 'shallow'"),
-        ({"kind": "intensity", "matrix": "optical"}, "feedback.matrix"),
+        ({"kind": "dfe"}, raises_invalid("feedback.kind")),
+        ({"error": "top_k"}, raises_invalid("feedback.k")),
+        ({"k": 3}, raises_invalid("feedback.k")),
+        ({"error": "ternary"}, raises_invalid("feedback.threshold", got=None)),
+        ({"snr": 0.0}, raises_invalid("feedback.snr")),
+        ({"kind": "shallow", "matrix": "uniform"}, raises_invalid("feedback", "'shallow'")),
+        ({"kind": "intensity", "matrix": "optical"}, raises_invalid("feedback.matrix")),
     ],
 )
-def test_what_means_nothing_is_refused(arguments, name):
-    with pytest.raises(InvalidInput, match=name):
+def test_what_means_nothing_is_refused(arguments, rejected):
+    with rejected:
         Feedback(**arguments)
 
 
 def test_a_table_of_unknown_keys_is_refused_with_the_nearest():
     assert as_feedback("shallow") == Feedback("shallow")
     assert as_feedback(Feedback(snr=2.0).as_dict()) == Feedback(snr=2.0)
-    with pytest.raises(InvalidInput, match="Did you mean 'matrix'"):
+    with raises_invalid("feedback.matrx", "'matrix'"):
         as_feedback({"kind": "dfa", "matrx": "gaussian"})
 
 
@@ -227,16 +227,16 @@ def trained(feedback, task=None, *, gradients=40, seeds=1, algorithm=SGD, **opti
 
 def test_what_cannot_be_taught_is_refused():
     for task in (problem.mlp(2, hidden=(), batch_size=4), problem.quadratic(2, d=3, dtype="float32")):
-        with pytest.raises(InvalidInput, match="a model made of layers"):
+        with raises_invalid("problem", "from_stages"):
             trained(Feedback(), task)
-    with pytest.raises(InvalidInput, match=r"problem\.batch_size: got None"):
+    with raises_invalid("problem.batch_size", got=None):
         trained(Feedback(), problem.mlp(2))
     duals, ring = problem.quadratic(3, d=3, dtype="float32"), topology.named("ring", n=3)
-    with pytest.raises(InvalidInput, match="whose oracle is 'dual'"):
+    with raises_invalid("feedback", "'dual'", got="dfa"):
         simulate(duals, ring, decentral.MSDA(feedback=Feedback()), protocol=Rounds(), stop=3.0)
-    with pytest.raises(InvalidInput, match=r"above 1/C = 0\.1 for 10 classes.*1/C"):
+    with raises_invalid("feedback.threshold", 10, got=0.1):
         trained(Feedback(error="ternary", threshold=0.1))
-    with pytest.raises(InvalidInput, match="one unit serves"):
+    with raises_invalid("problem", 65537):
         trained(Feedback(matrix="optical"), mlp(hidden=(REGION + 1,)))
 
 
@@ -256,9 +256,9 @@ def tables(**feedbacks):
 def test_spec_reads_feedback_and_asks_for_the_control():
     spec = load_spec(tables(ours={"kind": "dfa", "snr": 3.0}, shallow={"kind": "shallow"}))
     assert spec.algorithms()["ours"].feedback == Feedback(snr=3.0)
-    with pytest.raises(InvalidInputs, match=r'Add: \[\[algorithm\]\] name = "shallow", kind = "adpsgd"'):
+    with raises_invalid("algorithm", "[[algorithm]]", '"shallow"", ""adpsgd"'):
         load_spec(tables(ours={"kind": "dfa"}))
-    with pytest.raises(InvalidInputs, match=r"algorithm\.ours\.feedback\.matrix"):
+    with raises_invalid("algorithm.ours.feedback.matrix"):
         load_spec(tables(ours={"matrix": "gauss"}, shallow={"kind": "shallow"}))
     load_spec(tables(ours={"kind": "backprop"}))
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from sklearn.linear_model import RidgeClassifierCV
 
-from decentral import InvalidInput
 from paper_figures.optical import _kernels as kernels
+from tests.helpers.errors import raises_invalid
 
 
 @pytest.mark.parametrize("cosine", [0.0, 0.5**0.5, 1.0])
@@ -35,7 +35,7 @@ def test_kernel_ridge_is_the_dual_of_ridge_on_the_features():
 
 
 def test_arguments_are_checked():
-    with pytest.raises(InvalidInput, match="shapes"):
+    with raises_invalid("x, y"):
         kernels.optical_kernel(np.ones((3, 2)), np.ones((3, 4)))
-    with pytest.raises(InvalidInput, match="two classes"):
+    with raises_invalid("labels", got=[1]):
         kernels.kernel_ridge(np.eye(3), [1, 1, 1], np.eye(3), [1])

@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from decentral.errors import InvalidInput
 from decentral.optical.newma import Factors, Newma, as_detector, newma_parameters
 from paper_figures.optical._change_detection import detection, matched, mixture_stream
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
 pytestmark = pytest.mark.slow
@@ -125,27 +125,27 @@ def test_the_stream_of_mixtures_changes_its_variances_more_than_its_means():
 
 
 @pytest.mark.parametrize(
-    ("build", "words"),
+    ("build", "rejected"),
     [
-        (lambda: newma_parameters(1), "window.*at least 2"),
-        (lambda: Newma(window=1), "detector.window.*at least 2"),
-        (lambda: Newma(20, quantile=1.0), "above 0, below 1"),
-        (lambda: Newma(20, warmup=-1), "detector.warmup"),
-        (lambda: Newma(20).run(np.array([[1.0], [math.nan]])), "NaN or infinite in sample 1"),
-        (lambda: Newma(20).run(np.full((2, 3, 1), np.inf)), "in sample 0 of stream 0"),
-        (lambda: Newma(20).run(np.zeros(5)), r"\(T, m\)"),
-        (lambda: Newma(20).step(Newma(20).init(3), jnp.zeros(4)), r"\(3,\) of the state"),
-        (lambda: as_detector({"kind": "newmo"}), "Did you mean 'newma'"),
-        (lambda: as_detector({"kind": "newma", "windw": 20}), "Did you mean 'window'"),
-        (lambda: as_detector({"window": 20}), "a table with kind"),
-        (lambda: detection(np.zeros(10, bool), []), "increasing numbers"),
-        (lambda: detection(np.zeros(10, bool), [5, 4]), "increasing numbers"),
-        (lambda: detection(np.zeros(10, bool), [2.5]), "whole numbers"),
-        (lambda: matched(np.zeros(50), [10], 1.0), "a median above 0"),
-        (lambda: matched(np.full(50, math.nan), [10], 1.0), "finite numbers"),
-        (lambda: matched(np.ones(50), [10], -1.0), "false_alarms: got -1"),
+        (lambda: newma_parameters(1), raises_invalid("window", 2)),
+        (lambda: Newma(window=1), raises_invalid("detector.window", 2)),
+        (lambda: Newma(20, quantile=1.0), raises_invalid("detector.quantile", 0, 1)),
+        (lambda: Newma(20, warmup=-1), raises_invalid("detector.warmup")),
+        (lambda: Newma(20).run(np.array([[1.0], [math.nan]])), raises_invalid("features", "NaN", 1)),
+        (lambda: Newma(20).run(np.full((2, 3, 1), np.inf)), raises_invalid("features", 0)),
+        (lambda: Newma(20).run(np.zeros(5)), raises_invalid("features", "(5,)")),
+        (lambda: Newma(20).step(Newma(20).init(3), jnp.zeros(4)), raises_invalid("features", "(3,)", got=(4,))),
+        (lambda: as_detector({"kind": "newmo"}), raises_invalid("detector.kind", "'newma'")),
+        (lambda: as_detector({"kind": "newma", "windw": 20}), raises_invalid("detector.windw", "'window'")),
+        (lambda: as_detector({"window": 20}), raises_invalid("detector")),
+        (lambda: detection(np.zeros(10, bool), []), raises_invalid("changes", got=[])),
+        (lambda: detection(np.zeros(10, bool), [5, 4]), raises_invalid("changes", got=[5, 4])),
+        (lambda: detection(np.zeros(10, bool), [2.5]), raises_invalid("changes", got=[2.5])),
+        (lambda: matched(np.zeros(50), [10], 1.0), raises_invalid("statistic", 0)),
+        (lambda: matched(np.full(50, math.nan), [10], 1.0), raises_invalid("statistic")),
+        (lambda: matched(np.ones(50), [10], -1.0), raises_invalid("false_alarms", got=-1.0)),
     ],
 )  # fmt: skip
-def test_what_makes_no_sense_is_refused_in_words(build, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_what_makes_no_sense_is_refused_in_words(build, rejected):
+    with rejected:
         build()

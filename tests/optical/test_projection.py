@@ -7,9 +7,9 @@ import pytest
 import scipy.linalg
 from jax.extend.random import threefry_2x32
 
-from decentral import InvalidInput
 from decentral.optical import PROJECTIONS, projection
 from decentral.optical.projection import Dense, threefry, walsh_hadamard
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def test_the_generator_is_threefry_and_the_transform_is_scipys_matrix():
     for size in (1, 2, 32, 512):
         x = vectors(3, size)
         np.testing.assert_allclose(walsh_hadamard(x), x @ scipy.linalg.hadamard(size), atol=1e-11)
-    with pytest.raises(InvalidInput, match="walsh_hadamard: got 24"):
+    with raises_invalid("walsh_hadamard", got=24):
         walsh_hadamard(jnp.ones(24))
 
 
@@ -84,7 +84,7 @@ def test_norms_are_unbiased_and_the_contraction_is_that_of_the_formula(kind, out
     mean, error = over_matrices(lambda key: (cls(key, 24, outputs).apply(x) ** 2).sum() / (x**2).sum())
     assert abs(mean - 1) <= error
     if kind == "fastfood":
-        with pytest.raises(InvalidInput, match="contraction is known"):
+        with raises_invalid("projection"):
             _ = cls(0, 24, outputs).contraction
         return
 
@@ -135,16 +135,16 @@ def test_a_dense_matrix_is_drawn_in_tiles(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "rejected"),
     [
-        (lambda: Dense(0, 0, 2), "projection.inputs: got 0"),
-        (lambda: Dense(0, 3, 0.5), "projection.outputs: got 0.5"),
-        (lambda: Dense(-1, 3, 2), "projection.key: got -1"),
-        (lambda: Dense(0, 3, 2, entries="gaussian"), "projection.entries: got 'gaussian'"),
-        (lambda: Dense(0, 5, 3).apply(jnp.ones(6)), r"projection.x: got 'shape \(6,\)'; allowed: \(..., 5\)"),
-        (lambda: Dense(0, 5, 3).adjoint(jnp.ones(5)), r"projection.y: got 'shape \(5,\)'"),
+        (lambda: Dense(0, 0, 2), raises_invalid("projection.inputs", got=0)),
+        (lambda: Dense(0, 3, 0.5), raises_invalid("projection.outputs", got=0.5)),
+        (lambda: Dense(-1, 3, 2), raises_invalid("projection.key", got=-1)),
+        (lambda: Dense(0, 3, 2, entries="gaussian"), raises_invalid("projection.entries", got="gaussian")),
+        (lambda: Dense(0, 5, 3).apply(jnp.ones(6)), raises_invalid("projection.x", "(6,)", 5)),
+        (lambda: Dense(0, 5, 3).adjoint(jnp.ones(5)), raises_invalid("projection.y", "(5,)")),
     ],
 )
-def test_bad_input_is_refused(make, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_bad_input_is_refused(make, rejected):
+    with rejected:
         make()

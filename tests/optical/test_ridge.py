@@ -5,11 +5,12 @@ import pytest
 from sklearn.datasets import load_digits
 from sklearn.model_selection import train_test_split
 
-from decentral import DPSGD, InvalidInput, Record, Rounds, simulate
+from decentral import DPSGD, Record, Rounds, simulate
 from decentral.optical.ridge import random_features
 from decentral.spec.spec import load_spec
 from decentral.topology import named
 from paper_figures.optical._one_shot_ridge import ridge_across_workers
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -84,5 +85,5 @@ def test_gossip_reaches_consensus_and_private_matrices_make_it_worthless():
 def test_specs_know_the_problem():
     spec = load_spec("optical/ridge", overrides=["problem.units=private", "problem.components=8"], smoke=True)
     assert spec.problem_of(0).name == "random_features, private"
-    with pytest.raises(InvalidInput, match="units"):
+    with raises_invalid("problem.units"):
         random_features(2, units="nothing")

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 import scipy.stats
 
-from decentral.errors import InvalidInput
 from decentral.optical import (
     IDEAL,
     BitPlanes,
@@ -21,6 +20,7 @@ from decentral.optical import (
     OpticalUnit,
     Thermometer,
 )
+from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA, ROOT
 
 pytestmark = pytest.mark.slow
@@ -128,7 +128,7 @@ def test_shot_noise_is_poisson(photons):
 
 def test_noise_takes_a_key_and_the_same_key_is_the_same_noise():
     unit, x = OpticalUnit(0, 64, 50, camera=Camera(8, 5.0, 100.0, 0.1)), binary(64)
-    with pytest.raises(InvalidInput, match="this camera is noisy"):
+    with raises_invalid("key"):
         unit.intensity(x)
     a, b, c = (unit.intensity(x, jax.random.key(k)) for k in (1, 1, 2))
     np.testing.assert_array_equal(a, b)
@@ -221,7 +221,7 @@ def test_the_adjoint_needs_the_rows_only_up_to_phase_and_conjugation():
     seen = np.asarray(replace(unit, camera=IDEAL, precision=12).apply(x))
     left, right = np.vdot(seen, y), np.vdot(found.adjoint(y * (seen != 0)), x)
     assert left == pytest.approx(right, abs=0.05 * float(np.linalg.norm(seen) * np.linalg.norm(y)))
-    with pytest.raises(NotCalibrated, match=r"cannot be set, read or transposed.*100 x 300 numbers"):
+    with raises_with(NotCalibrated, "100 x 300"):
         unit.adjoint(y)
 
 
@@ -231,27 +231,27 @@ SMALL = OpticalUnit(0, 10, 10)
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
+    ("make", "rejected"),
     [
-        (lambda: OpticalUnit(0, 10, 3_000_000), "outputs: got 3000000.*at most 2,228,224 pixels"),
-        (lambda: OpticalUnit(0, 2_000_000, 10), "inputs: got 2000000.*1,039,680 mirrors"),
-        (lambda: replace(SMALL, first=2_228_220), "outputs: got 10.*pixels, from the first"),
-        (lambda: replace(SMALL, device_id=1.5), "device_id: got 1.5"),
-        (lambda: replace(SMALL, exposure=0), "exposure: got 0"),
-        (lambda: replace(SMALL, camera="ideal"), "camera: got 'ideal'"),
-        (lambda: replace(SMALL, hardware="Gen-9"), "optical_unit.name"),
-        (lambda: SMALL.intensity(np.full(10, 0.5)), "a vector with 0.5.*Mirrors are on or off"),
-        (lambda: SMALL.intensity(np.ones(11)), r"shape \(11,\).*10"),
-        (lambda: jax.jit(SMALL.intensity)(jnp.ones(10)), "inside a compiled function"),
-        (lambda: Camera(photons=-1.0), r"camera\.photons: got -1"),
-        (lambda: Camera(bits=0), r"camera\.bits: got 0"),
-        (lambda: Camera(bits=8, full_scale=None), r"camera\.full_scale: got None"),
-        (lambda: BitPlanes(0), "precision"),
-        (lambda: Thermometer.fit(np.ones((3, 2)), 1), "levels"),
-        (lambda: Thermometer([[0.0, 1.0]]).encode(np.ones(3)), "fitted to other features"),
-        (lambda: Thermometer((1.0, 0.0)), "do not fall"),
+        (lambda: OpticalUnit(0, 10, 3_000_000), raises_invalid("outputs", "2,228,224", got=3000000)),
+        (lambda: OpticalUnit(0, 2_000_000, 10), raises_invalid("inputs", "1,039,680", got=2000000)),
+        (lambda: replace(SMALL, first=2_228_220), raises_invalid("outputs", got=10)),
+        (lambda: replace(SMALL, device_id=1.5), raises_invalid("device_id", got=1.5)),
+        (lambda: replace(SMALL, exposure=0), raises_invalid("exposure", got=0)),
+        (lambda: replace(SMALL, camera="ideal"), raises_invalid("camera", got="ideal")),
+        (lambda: replace(SMALL, hardware="Gen-9"), raises_invalid("optical_unit.name", got="Gen-9")),
+        (lambda: SMALL.intensity(np.full(10, 0.5)), raises_invalid("x", "0.5")),
+        (lambda: SMALL.intensity(np.ones(11)), raises_invalid("projection.x", "(11,)", 10)),
+        (lambda: jax.jit(SMALL.intensity)(jnp.ones(10)), raises_invalid("x", "float64")),
+        (lambda: Camera(photons=-1.0), raises_invalid("camera.photons", got=-1.0)),
+        (lambda: Camera(bits=0), raises_invalid("camera.bits", got=0)),
+        (lambda: Camera(bits=8, full_scale=None), raises_invalid("camera.full_scale", got=None)),
+        (lambda: BitPlanes(0), raises_invalid("encoder.precision")),
+        (lambda: Thermometer.fit(np.ones((3, 2)), 1), raises_invalid("encoder.levels")),
+        (lambda: Thermometer([[0.0, 1.0]]).encode(np.ones(3)), raises_invalid("x", "(3,)")),
+        (lambda: Thermometer((1.0, 0.0)), raises_invalid("encoder.thresholds")),
     ],
 )
-def test_bad_input_is_one_clear_message(make, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_input_is_one_clear_message(make, rejected):
+    with rejected:
         make()

@@ -13,6 +13,7 @@ from decentral import analysis, plotting, problem, topology
 from decentral.apps.report.timeline import timeline_view
 from decentral.engine.metrics import better_direction
 from decentral.errors import MissingExtra
+from tests.helpers.errors import raises_invalid, raises_with
 
 PNG = b"\x89PNG\r\n\x1a\n"
 VOID = ("img", "br", "hr")
@@ -89,8 +90,12 @@ def test_results_side_by_side(both):
     assert worse["loss_minus_best"]["mean"] == pytest.approx(abs((first - second).mean()))
     with pytest.raises(KeyError):
         both["sgd"]
-    for wrong, said in (([], "at least one"), ([both["gossip"]] * 2, "all differ"), ([3], "results of runs")):
-        with pytest.raises(decentral.InvalidInput, match=said):
+    for wrong, rejected in (
+        ([], raises_invalid("results", got=[])),
+        ([both["gossip"]] * 2, raises_invalid("results", got=["gossip", "gossip"])),
+        ([3], raises_invalid("results", got="int")),
+    ):
+        with rejected:
             decentral.Comparison(wrong)
 
 
@@ -143,10 +148,13 @@ def test_a_score_of_ones_own_has_no_better_side_until_one_is_said():
     assert "test_closeness_workers" in result.metrics
     assert "test_closeness_worst" not in result.metrics, "the highest or the lowest: nobody knows"
     assert 0 < result.time_to_target("test_closeness", -0.5, direction="above")[0] < 20
-    with pytest.raises(decentral.InvalidInput, match="direction: got None; allowed: 'above' or 'below'"):
+    with raises_invalid("direction", "'above'", "'below'", got=None):
         result.time_to_target("test_closeness", -0.5)
-    for metric, said in (("test_closeness", "target_direction: got None"), ("closenes", "a recorded metric")):
-        with pytest.raises(decentral.InvalidInput, match=said):
+    for metric, rejected in (
+        ("test_closeness", raises_invalid("record.target_direction", got=None)),
+        ("closenes", raises_invalid("record.target_metric")),
+    ):
+        with rejected:
             decentral.simulate(*run, stop=20.0, record=decentral.Record(target_metric=metric))
 
 
@@ -166,7 +174,7 @@ def test_figures(both):
     content, size = figure._repr_png_()
     assert content.startswith(PNG)
     assert int.from_bytes(content[16:20], "big") == 2 * size["width"]
-    with pytest.raises(decentral.InvalidInput, match="Did you mean 'time_s'"):
+    with raises_invalid("axis", "'time_s'"):
         both["gossip"].plot("loss", against="time")
     if "matplotlib.pyplot" in sys.modules:  # which shows what it knows a second time
         assert not sys.modules["matplotlib.pyplot"].get_fignums()
@@ -193,7 +201,7 @@ def test_data_frame(both, monkeypatch):
         np.testing.assert_array_equal(one[metric], values[1])
     assert set(both["gossip"].to_dataframe().algorithm) == {"gossip"}
     monkeypatch.setitem(sys.modules, "pandas", None)
-    with pytest.raises(MissingExtra, match=r"pip install 'decentral\[notebooks\]'"):
+    with raises_with(MissingExtra, "pip install 'decentral[notebooks]'"):
         both.to_dataframe()
 
 
@@ -209,7 +217,7 @@ def test_topologies_are_drawn():
     np.testing.assert_allclose(np.linalg.norm(ring, axis=1), 1.0, atol=1e-6)
     with_unit = plotting.topology_figure(topology.load_network("opu_rack").topology())
     assert len(with_unit.axes[0].collections[-1].get_offsets()) == 1  # the unit, a square
-    with pytest.raises(decentral.InvalidInput, match="at most 400"):
+    with raises_invalid("ring", 400):
         plotting.topology_figure(topology.named("ring", n=401))
 
 

@@ -12,9 +12,10 @@ import sys
 import numpy as np
 import pytest
 
-from decentral.errors import InvalidInput, MissingExtra
+from decentral.errors import MissingExtra
 from decentral.problem import data
 from decentral.problem.data import MarkovLanguage
+from tests.helpers.errors import raises_invalid
 
 
 @pytest.mark.parametrize(
@@ -131,14 +132,14 @@ def test_cifar10_is_read_plane_after_plane(tmp_path):
 
 def test_cifar10_says_what_it_reads(tmp_path):
     (tmp_path / "data_batch_1").write_bytes(b"\x80\x02}q\x00.")
-    with pytest.raises(InvalidInput, match=r"binary version of CIFAR-10 .* not the pickled"):
+    with raises_invalid("problem.path", "CIFAR", 10):
         data.cifar10(path=str(tmp_path))
     cifar_folder(tmp_path)
     (tmp_path / "data_batch_2.bin").write_bytes(bytes(3072))
-    with pytest.raises(InvalidInput, match="3,073 bytes each"):
+    with raises_invalid("problem.path", "3,073"):
         data.cifar10(path=str(tmp_path))
     (tmp_path / "data_batch_2.bin").write_bytes(b"\x0a" + bytes(3072))
-    with pytest.raises(InvalidInput, match="labels from 0 to 9"):
+    with raises_invalid("problem.path", 0, 9):
         data.cifar10(path=str(tmp_path))
 
 
@@ -156,14 +157,18 @@ def test_libsvm_files(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
-    [(None, "no such file"), ("a b c\n", "LIBSVM"), ("1 1:2\n1 1:3\n", "1 different labels")],
+    ("text", "rejected"),
+    [
+        (None, raises_invalid("problem.path")),
+        ("a b c\n", raises_invalid("problem.path")),
+        ("1 1:2\n1 1:3\n", raises_invalid("problem.path", 1)),
+    ],
 )
-def test_libsvm_refuses(tmp_path, text, words):
+def test_libsvm_refuses(tmp_path, text, rejected):
     path = tmp_path / "bad.svm"
     if text is not None:
         path.write_text(text)
-    with pytest.raises(InvalidInput, match=words):
+    with rejected:
         data.libsvm(path=str(path))
 
 
@@ -178,31 +183,31 @@ def test_libsvm_says_which_compressed_file_is_damaged(tmp_path, ending, compress
     if damage == "none":
         assert len(data.libsvm(path=str(path)).train_labels) == 40
         return
-    with pytest.raises(InvalidInput, match=rf"problem.path: got .*svm.{ending}'; allowed: a file in LIBSVM"):
+    with raises_invalid("problem.path", f"small.svm.{ending}"):
         data.libsvm(path=str(path))
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "rejected"),
     [
-        ({"vocabulary": 1}, "problem.vocabulary: got 1"),
-        ({"order": 0}, "problem.order: got 0"),
-        ({"vocabulary": 50, "order": 3}, "at most 2,048"),
-        ({"length": 1}, "problem.length: got 1"),
-        ({"concentration": 0.0}, "problem.concentration: got 0.0"),
-        ({"concentration": 1e6}, r"problem.concentration: got 1000000.0; .* below 1e\+06"),
-        ({"concentration": float("inf")}, "problem.concentration: got inf"),
-        ({"sequences": 0}, "problem.sequences: got 0"),
+        ({"vocabulary": 1}, raises_invalid("problem.vocabulary", got=1)),
+        ({"order": 0}, raises_invalid("problem.order", got=0)),
+        ({"vocabulary": 50, "order": 3}, raises_invalid("problem.order", "2,048", got=3)),
+        ({"length": 1}, raises_invalid("problem.length", got=1)),
+        ({"concentration": 0.0}, raises_invalid("problem.concentration", got=0.0)),
+        ({"concentration": 1e6}, raises_invalid("problem.concentration", "1e+06", got=1000000.0)),
+        ({"concentration": float("inf")}, raises_invalid("problem.concentration", got=float("inf"))),
+        ({"sequences": 0}, raises_invalid("problem.sequences", got=0)),
     ],
 )
-def test_markov_refuses(options, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_markov_refuses(options, rejected):
+    with rejected:
         data.markov(**options)
 
 
 def test_a_language_of_two_that_never_meet_is_refused():
     """What is said once is said for ever: there is no one long run."""
-    with pytest.raises(InvalidInput, match=r"concentration: got 'a language that falls apart'.* larger"):
+    with raises_invalid("problem.concentration"):
         MarkovLanguage.of(np.eye(2))
 
 

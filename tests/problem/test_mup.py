@@ -13,13 +13,13 @@ from scipy import stats
 
 import decentral
 from decentral import Optimizer, coordinate_check
-from decentral.errors import InvalidInput
 from decentral.plotting import plot_coordinate_check
 from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure
 from decentral.problem import Role, from_loss, from_stages, mlp, transformer
 from decentral.problem.neural import layers
 from decentral.problem.neural.networks import fully_connected, linear
 from decentral.problem.neural.parametrization import multipliers_of
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
 pytestmark = pytest.mark.slow
@@ -252,35 +252,36 @@ OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "d
 
 
 @pytest.mark.parametrize(
-    ("call", "words"),
+    ("call", "rejected"),
     [
-        (lambda: student(8, "mu"), "problem.parametrization: got 'mu'"),
-        (lambda: mlp(1, hidden=(), parametrization="mup"), "at least one hidden layer in µP"),
-        (lambda: mlp(1, initialization="he_normal", parametrization="mup"), "problem.initialization: got 'he_normal'"),
-        (lambda: speaker(8, initialization="he_normal"), "problem.initialization: got 'he_normal'"),
-        (lambda: Optimizer("lamb", **ADAM), "'standard' with lamb"),
-        (lambda: Optimizer("adamw", **ADAM), "optimizer.weight_decay: got 0.0001"),
-        (lambda: Optimizer("sgd", weight_decay=0.1, **ADAM), "optimizer.weight_decay: got 0.1"),
-        (lambda: Optimizer("adam", **ADAM).bound_to(student(8, "standard")), "whose tensors have no roles"),
-        (lambda: Role("inner"), "role.kind: got 'inner'"),
-        (lambda: Role("hidden", 0), "role.fan_in: got 0"),
-        (lambda: from_loss(**OWN, roles={"b": Role("vector")}), "a Role for each array"),
-        (lambda: from_loss(**OWN, roles={"a": 0.5}), "roles: got 'a float among them'"),
-        (lambda: coordinate_check(scaled, (8,), Optimizer("sgd", learning_rate=1.0)), "at least 2"),
-        (lambda: coordinate_check(scaled, (8, 4), Optimizer("sgd", learning_rate=1.0)), "each larger"),
-        (lambda: coordinate_check(scaled, (4, 8), Optimizer("sgd")), "optimizer.learning_rate: got None"),
+        (lambda: student(8, "mu"), raises_invalid("problem.parametrization", got="mu")),
+        (lambda: mlp(1, hidden=(), parametrization="mup"), raises_invalid("problem.hidden", got=[])),
+        (lambda: mlp(1, initialization="he_normal", parametrization="mup"),
+         raises_invalid("problem.initialization", got="he_normal")),
+        (lambda: speaker(8, initialization="he_normal"), raises_invalid("problem.initialization", got="he_normal")),
+        (lambda: Optimizer("lamb", **ADAM), raises_invalid("optimizer.parametrization", "'standard'", "lamb", got="mup")),
+        (lambda: Optimizer("adamw", **ADAM), raises_invalid("optimizer.weight_decay", got=0.0001)),
+        (lambda: Optimizer("sgd", weight_decay=0.1, **ADAM), raises_invalid("optimizer.weight_decay", got=0.1)),
+        (lambda: Optimizer("adam", **ADAM).bound_to(student(8, "standard")),
+         raises_invalid("optimizer.parametrization", "mlp_teacher", got="mup")),
+        (lambda: Role("inner"), raises_invalid("role.kind", got="inner")),
+        (lambda: Role("hidden", 0), raises_invalid("role.fan_in", got=0)),
+        (lambda: from_loss(**OWN, roles={"b": Role("vector")}), raises_invalid("roles")),
+        (lambda: from_loss(**OWN, roles={"a": 0.5}), raises_invalid("roles")),
+        (lambda: coordinate_check(scaled, (8,), Optimizer("sgd", learning_rate=1.0)), raises_invalid("widths", 2, got=[8])),
+        (lambda: coordinate_check(scaled, (8, 4), Optimizer("sgd", learning_rate=1.0)), raises_invalid("widths", got=[8, 4])),
+        (lambda: coordinate_check(scaled, (4, 8), Optimizer("sgd")), raises_invalid("optimizer.learning_rate", got=None)),
         (
             lambda: coordinate_check(lambda w: from_loss(**OWN), (4, 8), Optimizer("sgd", learning_rate=1.0)),
-            "does not tell its layers' outputs",
+            raises_invalid("build"),
         ),
         (
             lambda: CoordinateCheck(("a",), (1, 2), (10,), np.ones((2, 1, 1, 1))).slopes(3),
-            "step: got 3",
+            raises_invalid("step", got=3),
         ),
-        (lambda: plot_coordinate_check({}, "a.png"), "at least one coordinate check"),
+        (lambda: plot_coordinate_check({}, "a.png"), raises_invalid("checks")),
     ],
 )  # fmt: skip
-def test_bad_input(call, words):
-    with pytest.raises(InvalidInput) as error:
+def test_bad_input(call, rejected):
+    with rejected:
         call()
-    assert words in str(error.value)

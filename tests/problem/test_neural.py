@@ -19,12 +19,12 @@ from jax.flatten_util import ravel_pytree
 import decentral
 from decentral import A2CiD2, Gossip, Record
 from decentral.engine.trace import merge
-from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_loss, gradient_noise, heterogeneity, stack_shards
 from decentral.problem.neural import layers
 from decentral.problem.sampling import batch_rows, shuffled
 from decentral.runner.run import run
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -399,7 +399,7 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     np.testing.assert_allclose(one["loss"], every["loss"], rtol=1e-6)
     assert one["loss_workers"][0, -1] == one["loss_worst"][0, -1]
     assert every["loss_workers"][0, -1] < every["loss_worst"][0, -1]
-    with pytest.raises(InvalidInput, match=r"record\.workers"):
+    with raises_invalid("record.workers"):
         Record(workers=0)
 
 
@@ -518,38 +518,38 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("kind", "options", "words"),
+    ("kind", "options", "rejected"),
     [
-        ("mlp", {"data": "digit"}, "problem.data: got 'digit'.*Did you mean 'digits'"),
-        ("mlp", {"data": "markov"}, "problem.data: got 'markov'"),
-        ("transformer", {"data": "digits"}, "problem.data: got 'digits'.*markov"),
-        ("cnn", {"data": "clusters"}, "problem.data: got .samples of shape"),
-        ("mlp", {"data": "libsvm"}, "Set problem.path"),
-        ("mlp", {"data": "libsvm", "path": "nowhere.svm"}, "no such file"),
-        ("cnn", {"data": "cifar10", "path": "nowhere"}, "binary version"),
-        ("mlp", {"path": "here"}, "problem.path: got 'here'; allowed: nothing with data = 'digits'"),
-        ("mlp", {"data": "cifar10", "test_fraction": 0.1}, "problem.test_fraction"),
-        ("mlp", {"partition": "share"}, "Did you mean 'shared'"),
-        ("mlp", {"sampling": "shuffled"}, "Did you mean 'shuffle'"),
-        ("mlp", {"initialization": "he"}, "problem.initialization: got 'he'"),
-        ("mlp", {"initial": "zeros"}, "problem.initial: got 'zeros'"),
-        ("mlp", {"hidden": (0,)}, "problem.hidden: got 0"),
-        ("mlp", {"partition": "shared", "n": 0}, "got 0"),
-        ("mlp", {"batch_size": 500, "sampling": "shuffle"}, "the smallest number of samples"),
-        ("cnn", {"channels": (2, 2, 2, 2)}, "at least 16 points a side"),
-        ("cnn", {"channels": 8}, "problem.channels: got 8; allowed: a list"),
-        ("mlp", {"reversible": True}, "problem.blocks: got 0; allowed: at least 1"),
-        ("transformer", {"width": 9}, "a multiple of the 2 heads"),
-        ("moe", {"experts": 2, "top_k": 3}, "1 to the 2 experts"),
-        ("gcn", {"weights": "samples"}, "problem.weights: got 'samples'; allowed: 'workers' with gcn"),
-        ("moe", {"balance": -1.0}, "problem.balance: got -1.0"),
+        ("mlp", {"data": "digit"}, raises_invalid("problem.data", "'digits'", got="digit")),
+        ("mlp", {"data": "markov"}, raises_invalid("problem.data", got="markov")),
+        ("transformer", {"data": "digits"}, raises_invalid("problem.data", got="digits")),
+        ("cnn", {"data": "clusters"}, raises_invalid("problem.data", "(16,)")),
+        ("mlp", {"data": "libsvm"}, raises_invalid("problem.path", got=None)),
+        ("mlp", {"data": "libsvm", "path": "nowhere.svm"}, raises_invalid("problem.path", got="nowhere.svm")),
+        ("cnn", {"data": "cifar10", "path": "nowhere"}, raises_invalid("problem.path", got="nowhere")),
+        ("mlp", {"path": "here"}, raises_invalid("problem.path", "'digits'", got="here")),
+        ("mlp", {"data": "cifar10", "test_fraction": 0.1}, raises_invalid("problem.test_fraction", got=0.1)),
+        ("mlp", {"partition": "share"}, raises_invalid("problem.partition", "'shared'")),
+        ("mlp", {"sampling": "shuffled"}, raises_invalid("problem.sampling", "'shuffle'")),
+        ("mlp", {"initialization": "he"}, raises_invalid("problem.initialization", got="he")),
+        ("mlp", {"initial": "zeros"}, raises_invalid("problem.initial", got="zeros")),
+        ("mlp", {"hidden": (0,)}, raises_invalid("problem.hidden", got=0)),
+        ("mlp", {"partition": "shared", "n": 0}, raises_invalid("problem.n", got=0)),
+        ("mlp", {"batch_size": 500, "sampling": "shuffle"}, raises_invalid("problem.batch_size", got=500)),
+        ("cnn", {"channels": (2, 2, 2, 2)}, raises_invalid("problem.data", 16)),
+        ("cnn", {"channels": 8}, raises_invalid("problem.channels", got=8)),
+        ("mlp", {"reversible": True}, raises_invalid("problem.blocks", got=0)),
+        ("transformer", {"width": 9}, raises_invalid("problem.width", 2)),
+        ("moe", {"experts": 2, "top_k": 3}, raises_invalid("problem.top_k", 1, 2)),
+        ("gcn", {"weights": "samples"}, raises_invalid("problem.weights", "'workers'", got="samples")),
+        ("moe", {"balance": -1.0}, raises_invalid("problem.balance", got=-1.0)),
     ],
 )
-def test_bad_arguments(kind, options, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_arguments(kind, options, rejected):
+    with rejected:
         PROBLEMS[kind](**{"n": 4} | options)
 
 
 def test_sharing_is_for_the_data_of_one():
-    with pytest.raises(InvalidInput, match="None for the data of 2 workers"):
+    with raises_invalid("sharing", got=2):
         from_loss(lambda x, s: jnp.vdot(x, s), np.zeros(1), np.ones((2, 3, 1)), sharing=2)

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 from jax.flatten_util import ravel_pytree
 
-from decentral.errors import InvalidInput
 from decentral.problem import PROBLEMS
 from decentral.problem.neural.precision import PRECISIONS, fp8_tensor, mxfp8, product
 from decentral.runner.run import run
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -328,16 +328,14 @@ def test_only_the_linear_layers_are_rounded():
 
 
 def test_a_wrong_name_is_refused_with_the_right_ones():
-    with pytest.raises(
-        InvalidInput, match=r"problem\.precision: got 'mxfp9'; allowed: .*Did you mean 'mxfp8'\?"
-    ):
+    with raises_invalid("problem.precision", "'mxfp8'", got="mxfp9"):
         make("moe", precision="mxfp9")
-    with pytest.raises(InvalidInput, match=r"problem\.precision: got 8;"):
+    with raises_invalid("problem.precision", got=8):
         product(8)  # pyright: ignore
 
 
 def test_specs_know_it(tmp_path):
     spec = load_spec("cost/moe_precision", smoke=True, overrides=["problem.precision=mxfp8"])
     assert (spec.problem.kind, spec.problem.precision) == ("moe", "mxfp8")
-    with pytest.raises(InvalidInput, match=r"problem\.precision: got 'fp4'; allowed"):
+    with raises_invalid("problem.precision", got="fp4"):
         run("cost/moe_precision", smoke=True, problem={"precision": "fp4"}, out=tmp_path / "run")

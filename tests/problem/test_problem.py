@@ -36,6 +36,7 @@ from decentral.problem import (
 )
 from decentral.problem.partitions import partition
 from decentral.problem.workload import measure
+from tests.helpers.errors import raises_invalid
 from tests.helpers.recorded import noise_table_from_events
 
 jax.config.update("jax_enable_x64", True)
@@ -354,9 +355,9 @@ def test_stacked_problems_keep_their_gradients(name):
 
 
 def test_stacking_refuses_what_does_not_fit():
-    with pytest.raises(InvalidInput, match="one kind"):
+    with raises_invalid("problems", got=["logistic", "quadratic"]):
         stack_shards([small("logistic"), small("quadratic")])
-    with pytest.raises(InvalidInput, match="one shape"):
+    with raises_invalid("problems", got=[(5, 12, 4), (5, 12, 7)]):
         stack_shards([small("logistic"), small("logistic", d=7)])
 
 
@@ -550,7 +551,7 @@ def test_partitions_deal_every_sample_once(labels, n, kind, alpha, seed):
         return partition(labels, n, kind, np.random.default_rng(seed), *more)
 
     if kind != "dirichlet" and n > len(labels):
-        with pytest.raises(InvalidInput, match="at most as many workers"):
+        with raises_invalid("problem data", 5, 7):
             deal()
         return
     try:
@@ -730,57 +731,65 @@ NAN = float("nan")
 
 
 @pytest.mark.parametrize(
-    ("name", "options", "words"),
+    ("name", "options", "rejected"),
     [
-        ("quadratic", {"n": 0}, "problem.n: got 0"),
-        ("quadratic", {"n": True}, "problem.n: got True"),
-        ("quadratic", {"d": 2.5}, "problem.d: got 2.5"),
-        ("quadratic", {"condition_number": 0.5}, "at least 1"),
-        ("quadratic", {"noise": -1.0}, "problem.noise: got -1.0"),
-        ("quadratic", {"noise": NAN}, "problem.noise: got nan"),
-        ("quadratic", {"structure": "diagonl"}, "Did you mean 'diagonal'"),
-        ("quadratic", {"d": 200_000}, "GiB"),
-        ("quadratic", {"seed": -1}, "problem.seed"),
-        ("quadratic", {"dtype": "float16"}, "'float32' or 'float64'"),
-        ("quadratic", {"dtype": "flaot32"}, "'float32' or 'float64'"),
-        ("quadratic", {"initial": "zero"}, "Did you mean 'zeros'"),
-        ("quadratic", {"initial": np.zeros(3)}, r"shape \(3,\)"),
-        ("least_squares", {"samples_per_worker": 0}, "problem.samples_per_worker: got 0"),
-        ("least_squares", {"batch_size": 0}, "problem.batch_size: got 0"),
-        ("least_squares", {"batch_size": 101}, "1 to 100"),
-        ("logistic", {"l2": -0.1}, "problem.l2: got -0.1"),
-        ("logistic", {"l2": "small"}, "problem.l2: got 'small'"),
-        ("breast_cancer", {"partition": "labels"}, "Did you mean 'label'"),
-        ("breast_cancer", {"test_fraction": 1.0}, "below 1"),
-        ("breast_cancer", {"n": 500}, "worker 455.*at most as many workers"),
-        ("breast_cancer", {"partition": "dirichlet", "alpha": 0.0}, "above 0"),
+        ("quadratic", {"n": 0}, raises_invalid("problem.n", got=0)),
+        ("quadratic", {"n": True}, raises_invalid("problem.n", got=True)),
+        ("quadratic", {"d": 2.5}, raises_invalid("problem.d", got=2.5)),
+        ("quadratic", {"condition_number": 0.5}, raises_invalid("problem.condition_number", 1)),
+        ("quadratic", {"noise": -1.0}, raises_invalid("problem.noise", got=-1.0)),
+        ("quadratic", {"noise": NAN}, raises_invalid("problem.noise", got=float("nan"))),
+        ("quadratic", {"structure": "diagonl"}, raises_invalid("problem.structure", "'diagonal'")),
+        ("quadratic", {"d": 200_000}, raises_invalid("problem.d", got=200000)),
+        ("quadratic", {"seed": -1}, raises_invalid("problem.seed")),
+        (
+            "quadratic",
+            {"dtype": "float16"},
+            raises_invalid("problem.dtype", "'float32'", "'float64'", got="float16"),
+        ),
+        (
+            "quadratic",
+            {"dtype": "flaot32"},
+            raises_invalid("problem.dtype", "'float32'", "'float64'", got="flaot32"),
+        ),
+        ("quadratic", {"initial": "zero"}, raises_invalid("problem.initial", "'zeros'", got="zero")),
+        ("quadratic", {"initial": np.zeros(3)}, raises_invalid("problem.initial", "(3,)")),
+        ("least_squares", {"samples_per_worker": 0}, raises_invalid("problem.samples_per_worker", got=0)),
+        ("least_squares", {"batch_size": 0}, raises_invalid("problem.batch_size", got=0)),
+        ("least_squares", {"batch_size": 101}, raises_invalid("problem.batch_size", 1, 100, got=101)),
+        ("logistic", {"l2": -0.1}, raises_invalid("problem.l2", got=-0.1)),
+        ("logistic", {"l2": "small"}, raises_invalid("problem.l2", got="small")),
+        ("breast_cancer", {"partition": "labels"}, raises_invalid("problem.partition", "'label'")),
+        ("breast_cancer", {"test_fraction": 1.0}, raises_invalid("problem.test_fraction", 1, got=1.0)),
+        ("breast_cancer", {"n": 500}, raises_invalid("problem data", 455)),
+        ("breast_cancer", {"partition": "dirichlet", "alpha": 0.0}, raises_invalid("problem.alpha", 0)),
         (
             "breast_cancer",
             {"n": 40, "partition": "dirichlet", "alpha": 0.01},
-            "no samples for .* Raise alpha",
+            raises_invalid("problem data", 40, "alpha"),
         ),
     ],
 )
-def test_bad_arguments(name, options, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_arguments(name, options, rejected):
+    with rejected:
         PROBLEMS[name](**{"n": 4} | options)
 
 
 def test_bad_arrays():
     eye, centres = np.stack([np.eye(2)] * 3), np.zeros((3, 2))
-    for arguments, words in [
-        ((eye[:2], centres), "problem.matrices"),
-        ((eye + np.array([[0, 1], [0, 0]]), centres), "worker 0 that is not symmetric"),
-        ((eye * NAN, centres), "finite"),
-        ((eye, centres[0]), "problem.centres"),
+    for arguments, rejected in [
+        ((eye[:2], centres), raises_invalid("problem.matrices", "(2, 2, 2)")),
+        ((eye + np.array([[0, 1], [0, 0]]), centres), raises_invalid("problem.matrices", 0)),
+        ((eye * NAN, centres), raises_invalid("problem.matrices")),
+        ((eye, centres[0]), raises_invalid("problem.centres")),
     ]:
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             Quadratic.of(*arguments)
-    with pytest.raises(InvalidInput, match=r"shape \(3, K, 2\)"):
+    with raises_invalid("problem.noise_table", 3, 2):
         Quadratic.of(eye, centres, noise_table=np.zeros((2, 5, 2)))
-    with pytest.raises(InvalidInput, match="0 when a noise_table"):
+    with raises_invalid("problem.noise", 0, "noise_table", got=0.1):
         Quadratic.of(eye, centres, noise=0.1, noise_table=np.zeros((3, 5, 2)))
-    with pytest.raises(InvalidInput, match="-1 and 1"):
+    with raises_invalid("labels", "-1", 1, got=[0.0]):
         logistic_from_arrays(np.ones((2, 3, 1)), np.zeros((2, 3)))
 
 
@@ -789,28 +798,40 @@ def square(x, s):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "options", "words"),
+    ("arguments", "options", "rejected"),
     [
-        ((square, np.zeros(1), np.full((2, 3, 1), NAN)), {}, "NaN or infinite"),
-        ((square, np.zeros(1), (np.zeros((2, 3, 1)), np.zeros((2, 4)))), {}, "same non-empty leading axes"),
-        ((square, np.zeros(1), [np.zeros((2, 1)), np.zeros((0, 1))]), {}, r"1 of 2 workers \(worker 1\)"),
-        ((square, np.zeros(1), [np.zeros((2, 1)), np.zeros((2, 3))]), {}, "make it a tuple"),
-        ((square, np.zeros(1), []), {}, "no workers"),
-        ((square, np.zeros(1, int), np.zeros((2, 3, 1))), {}, "floating-point"),
-        ((square, np.full(1, NAN), np.zeros((2, 3, 1))), {}, "params"),
-        ((lambda x, s: x - s, np.zeros(1), np.zeros((2, 3, 1))), {}, "one number per sample"),
-        ((square, np.zeros(1), np.zeros((2, 3, 1))), {"batch_size": 4}, "1 to 3"),
-        ((square, np.zeros(1), np.zeros((2, 3, 1))), {"mu": 2.0, "L": 1.0}, "L: got 1.0"),
+        ((square, np.zeros(1), np.full((2, 3, 1), NAN)), {}, raises_invalid("data", "NaN")),
+        (
+            (square, np.zeros(1), (np.zeros((2, 3, 1)), np.zeros((2, 4)))),
+            {},
+            raises_invalid("data", "(2, 3, 1)", "(2, 4)"),
+        ),
+        (
+            (square, np.zeros(1), [np.zeros((2, 1)), np.zeros((0, 1))]),
+            {},
+            raises_invalid("problem data", 1, 2),
+        ),
+        ((square, np.zeros(1), [np.zeros((2, 1)), np.zeros((2, 3))]), {}, raises_invalid("data", "tuple")),
+        ((square, np.zeros(1), []), {}, raises_invalid("problem data")),
+        ((square, np.zeros(1, int), np.zeros((2, 3, 1))), {}, raises_invalid("params", got=["int64"])),
+        ((square, np.full(1, NAN), np.zeros((2, 3, 1))), {}, raises_invalid("params", "NaN")),
+        ((lambda x, s: x - s, np.zeros(1), np.zeros((2, 3, 1))), {}, raises_invalid("loss", "(1,)")),
+        (
+            (square, np.zeros(1), np.zeros((2, 3, 1))),
+            {"batch_size": 4},
+            raises_invalid("problem.batch_size", 1, 3, got=4),
+        ),
+        ((square, np.zeros(1), np.zeros((2, 3, 1))), {"mu": 2.0, "L": 1.0}, raises_invalid("L", got=1.0)),
         (
             (square, np.zeros(1), np.zeros((2, 3, 1))),
             {"initial_per_worker": True},
-            "a function key -> params",
+            raises_invalid("initial_per_worker"),
         ),
-        ((square, np.zeros(1), np.array([["a"]])), {}, "dtype"),
+        ((square, np.zeros(1), np.array([["a"]])), {}, raises_invalid("data", "<U1")),
     ],
 )
-def test_from_loss_refuses(arguments, options, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_from_loss_refuses(arguments, options, rejected):
+    with rejected:
         from_loss(*arguments, **options)
 
 
@@ -821,7 +842,7 @@ def test_float64_without_x64_is_refused_never_downcast():
             lambda: breast_cancer(3),
             lambda: from_loss(square, np.zeros(1), np.zeros((2, 3, 1))),
         ):
-            with pytest.raises(InvalidInput, match=r'jax.config.update\("jax_enable_x64", True\)'):
+            with raises_invalid("problem.dtype", "jax.config.update", '"jax_enable_x64"", got="float64'):
                 build()
         assert quadratic(3, dtype="float32").initial(KEY).dtype == np.float32
 

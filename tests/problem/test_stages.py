@@ -14,7 +14,6 @@ from jax.flatten_util import ravel_pytree
 import decentral
 from decentral import A2CiD2, Record
 from decentral.engine.ops import StageShape
-from decentral.errors import InvalidInput
 from decentral.problem import (
     Stage,
     Stages,
@@ -31,6 +30,7 @@ from decentral.problem.neural.networks import residual_block
 from decentral.problem.sampling import batch_rows
 from tests.helpers import engine_stages
 from tests.helpers.chains import reversible_mlp
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
 pytestmark = pytest.mark.slow
@@ -229,13 +229,12 @@ def test_shapes_of_the_same_axes_and_another_type_have_two_names():
 def test_shapes_that_do_not_chain():
     kinds = {"in": dense(5, 4), "wide": dense(4, 4), "out": dense(3, 2)}
     x = jax.ShapeDtypeStruct((8, 5), np.float32)
-    with pytest.raises(InvalidInput, match=r"stages\[3\] \('out'\).*float32\[8,4\].*float32\[3,2\]"):
+    with raises_invalid("stages[3] ('out')", "float32", "[8,4]", "[3,2]"):
         Stages(kinds, ("in", "wide", "wide", "out"), x)
     kinds["down"] = dense(4, 3)
-    wanted = r"stages\[3\] \('wide'\).*float32\[8,3\].*float32\[8,4\], as stages\[1\] of the same kind takes"
-    with pytest.raises(InvalidInput, match=wanted):
+    with raises_invalid("stages[3] ('wide')", "float32[8,4]", "stages[1]", got="float32[8,3]"):
         Stages(kinds, ("in", "wide", "down", "wide"), x)
-    with pytest.raises(InvalidInput, match=r"stages\[1\] \('mean'\).*the leading axis of its input"):
+    with raises_invalid("stages[1] ('mean')"):
         Stages({"in": dense(5, 4), "mean": Stage(lambda key: {}, lambda p, x: x.mean(0))}, ("in", "mean"), x)
 
 
@@ -243,16 +242,16 @@ def test_stage_lists_that_are_no_pipeline():
     x = jax.ShapeDtypeStruct((8, 4), np.float32)
     kinds = {"in": dense(4, 4), "pair": Stage(lambda key: {}, lambda p, x: (x, x)), "out": dense(4, 2)}
     kinds |= {"number": 3, "fails": Stage(lambda key: 1 / 0, lambda p, x: x)}
-    for order, said in (
-        ((), "at least one"),
-        (("in", "on", "out"), "'on'"),
-        (("in", "in", "out"), r"stages\[1\] \('in'\).*a kind of its own for the first stage"),
-        (("in", "out", "in"), r"stages\[2\] \('in'\)"),
-        (("in", "pair"), r"stages\[1\] \('pair'\).*scores"),
-        (("in", "number"), r"kinds\['number'\]: got 3"),
-        (("fails", "out"), r"stages\[0\] \('fails'\): got 'an init that fails'.*division"),
+    for order, rejected in (
+        ((), raises_invalid("stages", got=())),
+        (("in", "on", "out"), raises_invalid("stages", got="on")),
+        (("in", "in", "out"), raises_invalid("stages[1] ('in')")),
+        (("in", "out", "in"), raises_invalid("stages[2] ('in')")),
+        (("in", "pair"), raises_invalid("stages[1] ('pair')")),
+        (("in", "number"), raises_invalid("kinds['number']", got=3)),
+        (("fails", "out"), raises_invalid("stages[0] ('fails')")),
     ):
-        with pytest.raises(InvalidInput, match=said):
+        with rejected:
             Stages(kinds, order, x)
 
 
@@ -272,7 +271,7 @@ def no_branch(p, y):
     ],
 )
 def test_a_block_declared_reversible_that_is_not(block):
-    with pytest.raises(InvalidInput, match=r"stages\[1\] \('block'\).*declared reversible but"):
+    with raises_invalid("stages[1] ('block')"):
         Stages(
             {"in": dense(3, 4), "block": block, "out": dense(4, 2)},
             ("in", "block", "block", "out"),
@@ -286,33 +285,33 @@ def test_weights_that_start_at_zero_do_not_hide_a_wrong_inverse():
     out = Stage(lambda key: {}, lambda p, x: x[0])
     order, x = ("in", "block", "out"), jnp.zeros((8, 4))
     Stages({"in": pair, "block": right, "out": out}, order, x)
-    with pytest.raises(InvalidInput, match="declared reversible but"):
+    with raises_invalid("stages[1] ('block')"):
         Stages({"in": pair, "block": Stage(right.init, right.apply, no_branch), "out": out}, order, x)
 
 
 def test_a_reversible_block_keeps_its_shape():
     halving = Stage(lambda key: {}, lambda p, x: x[:, ::2], lambda p, y: jnp.repeat(y, 2, 1))
-    with pytest.raises(InvalidInput, match=r"stages\[1\] \('half'\).*declared reversible but"):
+    with raises_invalid("stages[1] ('half')"):
         Stages(
             {"in": dense(3, 4), "half": halving, "out": dense(2, 2)}, ("in", "half", "out"), jnp.zeros((8, 3))
         )
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "rejected"),
     [
-        ({"n": 6}, "a multiple of 4"),
-        ({"n": 4, "pipeline": 4}, "true or false"),
-        ({"n": 4, "stages": 1}, "problem.blocks"),
-        ({"n": 4, "hidden": 0}, "problem.hidden"),
-        ({"n": 4, "data": "digit"}, "problem.data"),
-        ({"n": 4, "path": "there"}, "problem.path"),
-        ({"n": 4, "batch_size": 10_000}, "problem.batch_size"),
-        ({"n": 4, "batch_size": None}, "problem.batch_size"),
+        ({"n": 6}, raises_invalid("problem.n", 4, got=6)),
+        ({"n": 4, "pipeline": 4}, raises_invalid("problem.pipeline", got=4)),
+        ({"n": 4, "stages": 1}, raises_invalid("problem.blocks", got=-1)),
+        ({"n": 4, "hidden": 0}, raises_invalid("problem.hidden", got=0)),
+        ({"n": 4, "data": "digit"}, raises_invalid("problem.data", got="digit")),
+        ({"n": 4, "path": "there"}, raises_invalid("problem.path", got="there")),
+        ({"n": 4, "batch_size": 10_000}, raises_invalid("problem.batch_size", got=10000)),
+        ({"n": 4, "batch_size": None}, raises_invalid("problem.batch_size", got=None)),
     ],
 )
-def test_bad_arguments(options, said):
-    with pytest.raises(InvalidInput, match=said):
+def test_bad_arguments(options, rejected):
+    with rejected:
         SMALL["mlp"](**options)
 
 
@@ -320,9 +319,9 @@ def test_as_many_shards_as_models():
     kinds = {"in": dense(3, 4), "out": dense(4, 2)}
     data = np.ones((3, 5, 3)), np.zeros((3, 5), int)
     assert from_stages(kinds, ("in", "out"), data, n=6, pipeline=True, batch_size=2).n_workers == 6
-    with pytest.raises(InvalidInput, match=r"3 shards.*2, one for each model"):
+    with raises_invalid("data", 3, 2):
         from_stages(kinds, ("in", "out"), data, n=4, pipeline=True, batch_size=2)
-    with pytest.raises(InvalidInput, match=r"loss.*one number per batch"):
+    with raises_invalid("loss", "(2, 2)"):
         from_stages(kinds, ("in", "out"), data, n=3, batch_size=2, loss=lambda scores, labels: scores)
 
 

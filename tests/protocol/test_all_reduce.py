@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.special import ndtri
 
-from decentral import InvalidInput
 from decentral.analysis.activity import utilization
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
@@ -19,6 +18,7 @@ from decentral.timing import Cluster, Faults, Links, TableLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, Normal
 from decentral.topology import named
 from tests.helpers.cases import durations_ns, unfolded
+from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
 REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=1000)
@@ -260,7 +260,7 @@ def test_crashes_and_returns():
 def test_partitions():
     trace = run(AllReduce(), Cluster(faults=Faults(partitions=((0.5, 3.25, 1),))), 3, 5.0)
     assert trace.time_s.tolist() == [3.25, 4.25]
-    with pytest.raises(RunFailed, match=r"workers below 1 wait for workers 1 \.\.\. 2 since 1 s"):
+    with raises_with(RunFailed, "1 ... 2", "1 s"):
         run(AllReduce(), Cluster(faults=Faults(partitions=((0.5, float("inf"), 1),))), 3)
 
 
@@ -303,29 +303,29 @@ def test_stops_and_clocks():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "rejected"),
     [
-        ({"first": 9}, "protocol.first: got 9"),
-        ({"first": 0}, "protocol.first"),
-        ({"first": 2, "batches": "speed"}, "protocol.first"),
-        ({"overlap": 1.5}, "protocol.overlap"),
-        ({"batches": "fast"}, "protocol.batches"),
-        ({"per_round": 9}, "protocol.per_round"),
-        ({"collective": "star"}, "protocol.collective"),
-        ({"accumulate": 0}, "protocol.accumulate"),
-        ({"accumulate": 2, "batches": "speed"}, "Say how many by per_round"),
-        ({"no_sync": 1}, "protocol.no_sync"),
-        ({"no_sync": False, "first": 2}, "protocol.no_sync"),
-        ({"no_sync": False, "batches": "speed"}, "protocol.no_sync"),
-        ({"collective_s": -0.5}, "protocol.collective_s"),
-        ({"optimizer_s": float("inf")}, "protocol.optimizer_s"),
+        ({"first": 9}, raises_invalid("protocol.first", got=9)),
+        ({"first": 0}, raises_invalid("protocol.first", got=0)),
+        ({"first": 2, "batches": "speed"}, raises_invalid("protocol.first", got=2)),
+        ({"overlap": 1.5}, raises_invalid("protocol.overlap", got=1.5)),
+        ({"batches": "fast"}, raises_invalid("protocol.batches")),
+        ({"per_round": 9}, raises_invalid("protocol.per_round")),
+        ({"collective": "star"}, raises_invalid("protocol.collective")),
+        ({"accumulate": 0}, raises_invalid("protocol.accumulate", got=0)),
+        ({"accumulate": 2, "batches": "speed"}, raises_invalid("protocol.accumulate", "per_round", got=2)),
+        ({"no_sync": 1}, raises_invalid("protocol.no_sync", got=1)),
+        ({"no_sync": False, "first": 2}, raises_invalid("protocol.no_sync", got=False)),
+        ({"no_sync": False, "batches": "speed"}, raises_invalid("protocol.no_sync", got=False)),
+        ({"collective_s": -0.5}, raises_invalid("protocol.collective_s")),
+        ({"optimizer_s": float("inf")}, raises_invalid("protocol.optimizer_s")),
     ],
 )
-def test_bad_arguments_are_refused(arguments, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_bad_arguments_are_refused(arguments, rejected):
+    with rejected:
         run(AllReduce(**arguments))
 
 
 def test_gossip_is_refused():
-    with pytest.raises(InvalidInput, match="workers meet as the algorithm needs"):
+    with raises_invalid("protocol", got="all_reduce"):
         AllReduce().environment(named("ring", n=8), Requirements())

@@ -11,6 +11,7 @@ from decentral.protocol import Requirements
 from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import named
 from tests.helpers import golden
+from tests.helpers.errors import raises_invalid
 
 LINKS = Links(latency_s=0.05, nic_bytes_per_s=1e4)
 
@@ -80,7 +81,7 @@ def test_a_stop_by_gradients_before_or_after_a_permanent_outage(name):
     faults = everyone(10.0, math.inf)
     possible = int(timeline(name, faults, StopAtTime(30.0)).gradients_of_events.sum())
     assert timeline(name, faults, StopAtGradients(possible)).gradients_of_events.sum() == possible
-    with pytest.raises(InvalidInput, match=f"at most {possible}: all workers are permanently down from 10 s"):
+    with raises_invalid("stop.gradients", possible, "10 s"):
         timeline(name, faults, StopAtGradients(possible + 1))
 
 

@@ -15,6 +15,7 @@ from decentral.timing.random_streams import four_uniforms
 from decentral.timing.sharing import finish_times_ns
 from decentral.timing.transport import LinkTable
 from decentral.topology import named, named_directed
+from tests.helpers.errors import raises_with
 
 SIZE = 1000
 
@@ -165,8 +166,8 @@ def test_jitter_on_a_dense_graph_warns_that_it_is_slow():
     environment = Rounds().environment(
         named("complete", n=40), Requirements(patterns=("mix",), message_bytes=SIZE), cluster
     )
-    with pytest.raises(
-        UserWarning, match="1,560 messages that share NICs"
+    with raises_with(
+        UserWarning, "1,560", "cluster.links.jitter"
     ):  # The error spares the test the simulation.
         Rounds().timeline(environment, StopAtTime(1.0), 0)
 

@@ -18,6 +18,7 @@ from decentral.protocol import Requirements
 from decentral.timing import NodeLinks, TableLinks
 from decentral.timing.cluster import linked
 from decentral.timing.compute import Constant, Exponential, LogNormal, Markov
+from tests.helpers.errors import raises_invalid, warns_with
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}
 STEADY = LogNormal(1.0, 0.1)
@@ -119,7 +120,7 @@ def test_a_changing_graph_runs_on_a_cluster_with_instant_links():
         joined(list(d.NodeProtocol.run(protocol, environment, 1, 50.0, 1000))),
     ):
         np.testing.assert_allclose(events(trace, "exchange_start")[0], ideal.time_s[ideal.op == 1], atol=2e-9)
-    with pytest.raises(d.InvalidInput, match="fixed graph"):
+    with raises_invalid("topology"):
         environment_of(graph, d.Cluster(links=d.Links(0.1)), protocol)
 
 
@@ -179,9 +180,7 @@ def test_edge_rates_stay_within_the_capacity_of_links_and_nics():
 
 def test_simulate_limits_the_rates_by_the_size_of_the_algorithms_messages():
     cluster, ring = d.Cluster(links=d.Links(bandwidth_bytes_per_s=8.0)), topology.named("ring", n=4)
-    with pytest.warns(
-        UserWarning, match="exchanges_per_time_unit is 3, but the links and NICs carry only 0.2"
-    ):
+    with pytest.warns(UserWarning, match=r"exchanges_per_time_unit\D*3\D*0\.2"):
         result = d.simulate(
             problem.quadratic(n=4, d=5),
             ring,
@@ -303,13 +302,13 @@ def test_the_effective_delay_of_large_graphs_is_that_of_the_dense_calculation(gr
 @pytest.mark.parametrize("links", [d.Links(latency_s=1e6), d.Links(nic_bytes_per_s=1e-3)])
 def test_exchanges_that_take_longer_than_the_run_are_reported(links):
     environment = environment_of(topology.named("ring", n=4), d.Cluster(links=links), message_bytes=24)
-    with pytest.warns(UserWarning, match="On 4 of 4 edges, an exchange takes longer than the whole run"):
+    with warns_with(UserWarning, "4 of 4"):
         d.Poisson().timeline(environment, d.StopAtTime(100.0), 0)
 
 
 def test_dadao_warns_if_it_was_resolved_for_a_faster_cluster():
     fast, slower = (environment_of(alternating_ring(8, latency_s)) for latency_s in (2.0, 20.0))
-    with pytest.warns(UserWarning, match="do not reuse"):
+    with warns_with(UserWarning, "DADAO", "time_unit"):
         d.DADAO(mu=0.1, L=1.0).resolve(None, fast).resolve(None, slower)
 
 
@@ -329,7 +328,7 @@ def test_without_delays_and_at_equal_speeds_the_constants_are_those_of_the_paper
     graph, quadratic = topology.named("barbell", n=8), problem.quadratic(n=8, d=2)
     requirements = method().requirements(d.Environment(graph))
     if method is d.DADAO and isinstance(protocol, d.Rendezvous):
-        with pytest.raises(d.InvalidInput, match=r"Poisson\(\) accepts the same cluster"):
+        with raises_invalid("protocol", "Poisson()", got="rendezvous"):
             protocol.environment(graph, requirements, d.Cluster())
         return
     environment = protocol.environment(graph, requirements, d.Cluster(LogNormal(0.37, 0.5), speeds=(1.3,)))
@@ -349,7 +348,7 @@ def test_the_constants_of_the_papers_are_an_option_on_any_cluster(method):
     assert resolved == paper.resolve(quadratic, d.Poisson().environment(graph, requirements))
     assert (resolved.exchange_weights(environment), resolved.update_weights(environment)) == (None, None)
     assert dataclasses.replace(method().resolve(quadratic, environment), step_sizes="paper") != resolved
-    with pytest.raises(d.InvalidInput, match="step_sizes"):
+    with raises_invalid("algorithm.step_sizes"):
         method(step_sizes="papers")
 
 
@@ -387,9 +386,9 @@ def test_a_wrapper_passes_the_weights_on():
 
 def test_settings_that_need_ideal_clocks_are_rejected_on_a_cluster():
     quadratic, ring = problem.quadratic(n=4, d=2), topology.named("ring", n=4)
-    with pytest.raises(d.InvalidInput, match="only ideal clocks"):
+    with raises_invalid("cluster"):
         d.simulate(quadratic, ring, d.algorithm.Continuized(), cluster=d.Cluster(), stop=5.0)
-    with pytest.raises(d.InvalidInput, match="speeds set the rate"):
+    with raises_invalid("protocol.gradients_per_s", got=2.0):
         d.simulate(quadratic, ring, d.Gossip(), d.Poisson(2.0), cluster=d.Cluster(), stop=5.0)
 
 

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral import InvalidInput
 from decentral.analysis import pipeline as says
 from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
 from decentral.cost.step_time.pipeline import bubble_s, dfa_times
@@ -19,6 +18,7 @@ from decentral.protocol import Pipeline, Requirements, StopAtGradients, StopAtTi
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 
 pytestmark = pytest.mark.slow
@@ -308,37 +308,37 @@ def test_what_people_see():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "rejected"),
     [
-        ({"schedule": "dfa", "turn": 2.0}, "protocol.turn: got 2.0; allowed: nothing in dfa"),
-        ({"schedule": "dfa", "window": 0}, "protocol.window: got 0"),
-        ({"schedule": "dfa", "window": "unlimited"}, "protocol.window: got 'unlimited'"),
-        ({"schedule": "dfa", "micro_batches": 0}, "protocol.micro_batches: got 0"),
-        ({"schedule": "dfa", "feedback_s": -1.0}, "protocol.feedback_s"),
-        ({"feedback_s": 1.0}, "protocol.feedback_s: got 1.0; allowed: nothing in petra"),
-        ({"schedule": "dfa", "backward": 0.0}, "protocol.backward"),
+        ({"schedule": "dfa", "turn": 2.0}, raises_invalid("protocol.turn", got=2.0)),
+        ({"schedule": "dfa", "window": 0}, raises_invalid("protocol.window", got=0)),
+        ({"schedule": "dfa", "window": "unlimited"}, raises_invalid("protocol.window", got="unlimited")),
+        ({"schedule": "dfa", "micro_batches": 0}, raises_invalid("protocol.micro_batches", got=0)),
+        ({"schedule": "dfa", "feedback_s": -1.0}, raises_invalid("protocol.feedback_s", got=-1.0)),
+        ({"feedback_s": 1.0}, raises_invalid("protocol.feedback_s", got=1.0)),
+        ({"schedule": "dfa", "backward": 0.0}, raises_invalid("protocol.backward")),
     ],
 )
-def test_bad_arguments(arguments, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_arguments(arguments, rejected):
+    with rejected:
         Pipeline(**arguments)
 
 
 def test_networks_that_cannot():
-    def refused(words, protocol, topology, meeting="feedback", cluster=None, local_steps=1):
+    def refused(rejected, protocol, topology, meeting="feedback", cluster=None, local_steps=1):
         requirements = Requirements(patterns=(meeting,), stages=shapes(4), local_steps=local_steps)
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             protocol.environment(topology, requirements, cluster)
 
     line = named("path", n=4)
-    refused("no edge between 0 and 3, which hold stages 0 and 3, the last.*broadcast = true", dfa(), line)
-    refused("protocol: got 'pipeline, schedule dfa'.*gradients on", dfa(), line, "stages")
-    refused("protocol: got 'pipeline'; .*schedule 'dfa'", Pipeline(), line)
+    refused(raises_invalid("topology", 0, 3), dfa(), line)
+    refused(raises_invalid("protocol", "dfa"), dfa(), line, "stages")
+    refused(raises_invalid("protocol", "'dfa'", got="pipeline"), Pipeline(), line)
     joined = named("pipelines", n=8, stages=4, broadcast=True)
-    refused("micro_batches: got 4; allowed: 2", dfa(micro_batches=4), joined, local_steps=2)
-    refused("cluster.faults", dfa(), joined, cluster=Cluster(faults=Faults(loss=0.1)))
+    refused(raises_invalid("protocol.micro_batches", 2, got=4), dfa(micro_batches=4), joined, local_steps=2)
+    refused(raises_invalid("cluster.faults"), dfa(), joined, cluster=Cluster(faults=Faults(loss=0.1)))
     for broadcast, edges in ((False, 10), (True, 14)):
         assert len(named("pipelines", n=8, stages=4, broadcast=broadcast).edges) == edges
     assert len(named("pipelines", n=4, stages=2, broadcast=True).edges) == 4
-    with pytest.raises(InvalidInput, match="micro_batches: got 0"):
+    with raises_invalid("micro_batches", got=0):
         dfa_times(0, 4)

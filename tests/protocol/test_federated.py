@@ -16,7 +16,6 @@ from decentral import (
     FedBuff,
     Federated,
     HALoS,
-    InvalidInput,
     Links,
     MomentumLookAhead,
     Record,
@@ -39,6 +38,7 @@ from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid
 
 N = 5
 ROWS = np.arange(3.0 * N).reshape(N, 3)
@@ -223,15 +223,15 @@ def test_steps_that_an_answer_replaces_do_not_count():
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "rejected"),
     [
-        ({"quorum": N + 1}, "protocol.quorum"),
-        ({"grace_s": 1.0}, "answers at once"),
-        ({"regions": 2}, "has one server"),
+        ({"quorum": N + 1}, raises_invalid("protocol.quorum")),
+        ({"grace_s": 1.0}, raises_invalid("protocol", "quorum", "grace_s")),
+        ({"regions": 2}, raises_invalid("protocol.regions", got=2)),
     ],
 )
-def test_what_an_algorithm_cannot_do_is_refused(options, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_what_an_algorithm_cannot_do_is_refused(options, rejected):
+    with rejected:
         run(Federated(**options), algorithm=Ringleader(ALGORITHM.optimizer))
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import DADAO, A2CiD2, Gossip, InvalidInput, Record, problem, topology
+from decentral import DADAO, A2CiD2, Gossip, Record, problem, topology
 from decentral.algorithm import DPSGD, EXTRA, MSDA, SGD, SGP, LocalSGD
 from decentral.problem import Quadratic
 from decentral.protocol import (
@@ -25,6 +25,7 @@ from decentral.simulation.api import prepare
 from decentral.simulation.environment import environment_of
 from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Exponential, LogNormal
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -212,7 +213,7 @@ def test_a_recorded_trace_must_have_the_meetings_of_the_algorithm(tmp_path):
     result = decentral.simulate(task, ring, Gossip(optimizer=RATE), protocol, stop=1.5)
     assert result.trace.counts == {"exchange": 2, "gradient": 1}
     for algorithm in (DPSGD(optimizer=RATE), SGD(optimizer=RATE), decentral.LocalSGD(optimizer=RATE)):
-        with pytest.raises(decentral.InvalidInput, match="recorded, with"):
+        with raises_invalid("protocol", "exchange", "Rounds()"):
             decentral.simulate(task, ring, algorithm, protocol, stop=1.5)
 
 
@@ -258,12 +259,12 @@ def test_a_seed_alone_has_the_metrics_of_a_seed_among_many():
 
 def test_a_cluster_that_never_computes_is_refused():
     faults = decentral.Faults(crash_every_s=0.001, down_s=1e6)
-    with pytest.raises(decentral.InvalidInput, match="no gradient of any worker"):
+    with raises_invalid("cluster", "cluster.faults", "100 s"):
         decentral.simulate(
             problem.quadratic(n=4, d=2), COMPLETE, Gossip(optimizer=RATE), Rendezvous(), cluster=Cluster(faults=faults),
             stop=100.0,
         )  # fmt: skip
-    with pytest.raises(decentral.InvalidInput, match=r"cluster\.compute"):
+    with raises_invalid("cluster.compute.mean_s", got=1e300):
         Cluster(Exponential(1e300))
 
 
@@ -404,7 +405,7 @@ def test_numbers_of_numpy_are_numbers():
             task, ring, Gossip(optimizer=RATE), clocks, stop=stop, seeds=np.int64(2), devices=np.int64(1)
         )
         assert simulation.trace.horizon_s == 2.0
-    with pytest.raises(decentral.InvalidInput, match="stop: got '2'"):
+    with raises_invalid("stop", got="2"):
         prepare(task, ring, Gossip(optimizer=RATE), stop="2")
 
 
@@ -448,7 +449,7 @@ def test_every_family_minimises_the_mean_over_samples_where_it_is_asked_to(algor
 
 def test_adam_of_each_worker_would_undo_the_weights():
     adam = {"kind": "adam", "learning_rate": 0.1}
-    with pytest.raises(InvalidInput, match=r"problem\.weights: got 'samples'.*adam of its own"):
+    with raises_invalid("problem.weights", "adam", got="samples"):
         decentral.simulate(clients(weights="samples"), TWO, Gossip(optimizer=adam), stop=5.0)
 
 

@@ -6,12 +6,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.analysis.activity import bytes_per_link
-from decentral.errors import InvalidInput
 from decentral.protocol.base import Requirements, StopAtGradients
 from decentral.protocol.mailbox import Mailbox
 from decentral.timing import Cluster, Faults, Links, NodeLinks, Purpose, uniforms
 from decentral.timing.compute import Constant, Exponential, RecordedTimes
 from decentral.topology import named, named_directed
+from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.timelines import check, clusters, graphs, rows, same_as_start, timeline
 
 SLOW = Links(latency_s=0.125, bandwidth_bytes_per_s=400.0)  # 100 bytes: 0.25 s
@@ -178,7 +178,7 @@ def test_nothing_is_faster_than_a_card():
         cluster = Cluster(compute=Exponential(1.0), links=links)
         if kind == "star":
             # 8 messages of 0.25 s each second for the hub
-            with pytest.warns(UserWarning, match="incoming NIC of worker 0 is saturated"):
+            with warns_with(UserWarning, "incoming NIC", "worker 0", "bytes/s"):
                 trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)
         else:
             trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)
@@ -194,7 +194,7 @@ def test_half_duplex_and_replies_double_the_load(duplex, reply):
     cluster = Cluster(Constant(0.375), Links(nic_bytes_per_s=400.0))
     timeline(Mailbox(peer="cyclic"), named("ring", n=4), cluster, 200, message_bytes=100)
     cluster = Cluster(Constant(0.375), Links(nic_bytes_per_s=400.0, duplex=duplex))
-    with pytest.warns(UserWarning, match="NIC of worker . is saturated"):
+    with warns_with(UserWarning, "NIC", "bytes/s"):
         timeline(Mailbox(peer="cyclic", reply=reply), named("ring", n=4), cluster, 200, message_bytes=100)
 
 
@@ -241,11 +241,11 @@ def test_bad_arguments():
     for arguments in (
         {"messages_per_gradient": 0.0}, {"messages_per_gradient": np.inf}, {"peer": "nearest"}, {"reply": "yes"},
     ):  # fmt: skip
-        with pytest.raises(InvalidInput, match=next(iter(arguments))):
+        with raises_invalid(f"protocol.{next(iter(arguments))}"):
             Mailbox(**arguments)
-    with pytest.raises(InvalidInput, match="a way back for replies"):
+    with raises_invalid("topology", "reply"):
         Mailbox(reply=True).environment(named_directed("directed_ring", n=4), Requirements())
-    with pytest.raises(InvalidInput, match="mailbox"):
+    with raises_invalid("protocol", got="mailbox"):
         Mailbox().environment(named("ring", n=4), Requirements(patterns=("exchange",)))
 
 

@@ -14,6 +14,7 @@ from decentral import problem, topology
 from decentral.protocol import Requirements, simulator
 from decentral.simulation.api import prepare
 from decentral.timing.compute import LogNormal
+from tests.helpers.errors import raises_invalid, raises_with, warns_with
 from tests.helpers.node_protocols import RING, SGD, Pull, protocol_of, times_of, trace_of
 
 PAIR = topology.named("complete", n=2)
@@ -238,26 +239,26 @@ def greet(self, **options):
     [
         (
             {"on_gradient_done": lambda self: 1 / (self.ctx.rank - 2)},
-            r"worker 2 .* 1 s in <lambda> .*ZeroDivisionError",
+            r"worker 2 .* 1 s.*<lambda>.*ZeroDivisionError",
         ),
         (
             {"on_gradient_done": lambda self: self.ctx.send(2)},
-            r"worker 0 .* 1 s .*no link to 2. The neighbors are: 1, 3",
+            r"worker 0 .* 1 s .*\b2\b.*1, 3",
         ),
-        ({"on_start": lambda self: self.ctx.send([1])}, r"worker 0 .* 0 s .*no link to \[1\]"),
-        ({"on_start": lambda self: self.ctx.send(-1)}, "no link to -1"),
-        ({"on_start": lambda self: greet(self, tag=np.zeros(2))}, "contains a ndarray"),
-        ({"on_start": lambda self: self.ctx.set_timer(-1.0)}, "finite number of seconds >= 0, but got -1.0"),
-        ({"on_start": lambda self: self.ctx.set_timer(float("nan"))}, "but got nan"),
-        ({"on_start": lambda self: self.ctx.set_timer(2.0)}, r"worker 0 .* 2 s.*does not define on_timer"),
+        ({"on_start": lambda self: self.ctx.send([1])}, r"worker 0 .* 0 s .*\[1\]"),
+        ({"on_start": lambda self: self.ctx.send(-1)}, "-1.*1, 3"),
+        ({"on_start": lambda self: greet(self, tag=np.zeros(2))}, "ndarray"),
+        ({"on_start": lambda self: self.ctx.set_timer(-1.0)}, r"-1\.0"),
+        ({"on_start": lambda self: self.ctx.set_timer(float("nan"))}, r"\bnan\b"),
+        ({"on_start": lambda self: self.ctx.set_timer(2.0)}, r"worker 0 .* 2 s.*on_timer"),
         (
             {"on_start": greet, "on_message": lambda self, message: None},
-            r"worker 1 .* 0.75 s.*without handling",
+            r"worker 1 .* 0.75 s.*ctx\.discard",
         ),
         ({"on_start": greet, "on_message": lambda self: None}, r"worker 1 .* 0.75 s.*TypeError"),
-        ({"on_start": greet, "on_message": apply_twice}, "already applied"),
+        ({"on_start": greet, "on_message": apply_twice}, r"worker 1 .* 0.75 s.*apply"),
         ({"on_start": lambda self: greet(self, model=False), "on_message": apply_twice}, "model=False"),
-        ({"on_crash": greet}, r"worker 3 .* 5 s .*cannot send while it is down"),
+        ({"on_crash": greet}, r"worker 3 .* 5 s .*on_recovery"),
         ({"__init__": lambda self, ctx: None}, r"super\(\).__init__\(ctx\)"),
     ],
 )
@@ -265,7 +266,7 @@ def test_a_mistake_names_the_node_and_the_time(handlers, words):
     cluster = d.Cluster(links=SLOW_LINKS, faults=d.Faults(down=((3, 5.0, 6.0),)))
     with pytest.raises(d.ProtocolError, match=words) as caught:
         trace_of(protocol_of(**handlers), cluster)
-    assert re.match(r"Custom: worker \d failed at simulated time", str(caught.value))
+    assert re.match(r"Custom: worker \d\b.* [\d.]+ s\b", str(caught.value))
 
 
 def test_the_debugger_stops_in_the_handler():
@@ -291,12 +292,12 @@ def waits_like_simpy(self):
 @pytest.mark.parametrize(
     ("define", "words"),
     [
-        (lambda: protocol_of(on_receive=greet), "on_receive, which is not a handler.*on_message"),
-        (lambda: protocol_of(onGradientDone=greet), "onGradientDone, which is not a handler"),
-        (lambda: protocol_of(on_start=waits_like_simpy), "uses yield or async"),
+        (lambda: protocol_of(on_receive=greet), "on_receive.*on_message"),
+        (lambda: protocol_of(onGradientDone=greet), "onGradientDone"),
+        (lambda: protocol_of(on_start=waits_like_simpy), "on_start.*yield"),
         (
             lambda: type("Custom", (d.NodeProtocol,), {"on_start": greet}),
-            "Move it into the nested class Worker",
+            "on_start.*Worker",
         ),
     ],
 )
@@ -315,7 +316,7 @@ def test_randomness_that_does_not_come_from_the_seed_is_detected_in_a_stream():
     protocol = protocol_of(on_gradient_done=on_gradient_done)
     source = protocol.stream(protocol.environment(RING, Requirements()), d.StopAtTime(20.0), 0)
     list(source.pieces(50))
-    with pytest.raises(d.ProtocolError, match=r"only from ctx\.random"):
+    with raises_with(d.ProtocolError, "ctx.random"):
         list(source.pieces(50))
 
 
@@ -323,7 +324,7 @@ def test_a_new_default_without_the_decorator_is_rejected():
     class Impatient(Pull):
         timeout_s: float = 0.5
 
-    with pytest.raises(d.ProtocolError, match="redefines the setting timeout_s"):
+    with raises_with(d.ProtocolError, "timeout_s"):
         trace_of(Impatient())
 
 
@@ -331,15 +332,13 @@ def test_step_sizes_that_depend_on_undeclared_rates_are_warned_of():
     def prepared(algorithm):
         return prepare(problem.quadratic(n=4, d=2), RING, algorithm, Pull(), stop=2.0)
 
-    with pytest.warns(
-        UserWarning, match="depend on how often each edge is used, which Pull does not declare"
-    ):
+    with warns_with(UserWarning, "Pull", "alpha_tilde"):
         prepared(d.A2CiD2(SGD))
     prepared(d.A2CiD2(SGD, eta=0.1, alpha_tilde=0.5))
 
 
 def test_a_class_in_the_place_of_an_instance_is_rejected():
-    with pytest.raises(d.InvalidInput, match=r"Write Pull\(\) instead of Pull"):
+    with raises_invalid("protocol", "Pull()"):
         d.simulate(problem.quadratic(n=4, d=2), RING, d.Gossip(SGD), Pull, stop=2.0)
 
 
@@ -370,19 +369,17 @@ def test_a_protocol_without_workers_is_rejected():
 @pytest.mark.parametrize("faults", [d.Faults(), d.Faults(down=((1, 3.0, 4.0),), on_return="reset")])
 def test_a_deadlock_is_reported_with_its_time_despite_outages_and_canceled_timers(faults):
     protocol = protocol_of(on_gradient_done=lambda self: self.ctx.set_timer(100.0).cancel())
-    with pytest.raises(d.RunFailed, match=r"deadlocked from 1 s on.*ctx.compute"):
+    with raises_with(d.RunFailed, "1 s", "ctx.compute"):
         trace_of(protocol, d.Cluster(faults=faults))
 
 
 def test_a_long_standstill_is_warned_of_if_a_recovery_might_still_end_it():
     cluster = d.Cluster(faults=d.Faults(down=((1, 9.0, 11.0),)))
-    with pytest.warns(UserWarning, match="no worker has computed or communicated since 1 s"):
+    with warns_with(UserWarning, "1 s", "ctx.compute"):
         trace_of(protocol_of(on_gradient_done=lambda self: None), cluster)
 
 
-@pytest.mark.parametrize(
-    ("latency_s", "words"), [(0.0, "does not advance beyond 0 s"), (0.1, "are pending at")]
-)
+@pytest.mark.parametrize(("latency_s", "words"), [(0.0, r" 0 s\b"), (0.1, r"50,0\d\d")])
 def test_flooding_is_stopped_before_it_exhausts_memory(latency_s, words, monkeypatch):
     def flood(self, *_):
         for neighbor in self.ctx.neighbors:
@@ -399,5 +396,5 @@ def test_an_endless_loop_at_one_instant_is_reported():
     def on_message(self, message):
         self.ctx.send(message.sender, model=False)
 
-    with pytest.raises(d.ProtocolError, match="does not advance beyond 0 s"):
+    with raises_with(d.ProtocolError, "Custom", "0 s"):
         trace_of(protocol_of(on_start=lambda self: greet(self, model=False), on_message=on_message))

@@ -15,7 +15,6 @@ from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.optical_units import unit_accounts
 from decentral.cost.optical import RandomProjection
 from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput
 from decentral.hardware import optical_unit
 from decentral.optical.feedback import Feedback
 from decentral.plotting import gantt_figure
@@ -28,6 +27,7 @@ from decentral.timing import Cluster, Faults
 from decentral.timing.compute import Constant, Exponential
 from decentral.topology import OpticalUnitNode, Topology, load_network, named, network_names
 from tests.helpers.chains import reversible_mlp
+from tests.helpers.errors import raises_invalid
 
 GEN_2, GEN_3 = "LightOn OPU Gen-2", "LightOn OPU Gen-3"
 
@@ -63,25 +63,26 @@ def test_units_of_a_graph_are_nodes_with_a_device():
 
 
 @pytest.mark.parametrize(
-    ("units", "words"),
+    ("units", "rejected"),
     [
-        ({"device": "LightOn OPU Gen-9"}, "known optical unit"),
-        ({"device": GEN_2, "count": 5}, "5 units for 4 workers"),
-        ({"device": GEN_2, "serves": []}, "serves nobody"),
-        ({"device": GEN_2, "serves": [4]}, "workers 0 to 3"),
-        ({"device": GEN_2, "serves": [1, 1]}, "twice"),
-        ([{"device": GEN_2, "serves": [0, 1]}, {"device": GEN_3, "serves": [1]}], "unit 0 and unit 1"),
-        ({"device": GEN_2, "serves": [0], "count": 1}, "one of"),
-        ({"device": GEN_2, "latency": 1}, "latency_s"),
-        ({"device": GEN_2, "latency_s": -1.0}, "latency_s"),
-        ({"device": GEN_2, "bandwidth_bytes_per_s": 0.0}, "bandwidth"),
-        ({"count": 1}, "device"),
-        ([{"device": GEN_2, "name": "a", "serves": [0]}, {"device": GEN_2, "name": "a", "serves": [1]}], "called a"),
-        ("LightOn", "a table"),
+        ({"device": "LightOn OPU Gen-9"}, raises_invalid("optical_unit.name", got="LightOn OPU Gen-9")),
+        ({"device": GEN_2, "count": 5}, raises_invalid("topology.optical_units.count", 5, 4)),
+        ({"device": GEN_2, "serves": []}, raises_invalid("topology.optical_units", 0)),
+        ({"device": GEN_2, "serves": [4]}, raises_invalid("topology.optical_units", 0, 3)),
+        ({"device": GEN_2, "serves": [1, 1]}, raises_invalid("topology.optical_units", 0)),
+        ([{"device": GEN_2, "serves": [0, 1]}, {"device": GEN_3, "serves": [1]}], raises_invalid("topology.optical_units", 0, 1)),
+        ({"device": GEN_2, "serves": [0], "count": 1}, raises_invalid("topology.optical_units", got="several")),
+        ({"device": GEN_2, "latency": 1}, raises_invalid("topology.optical_units.latency", "latency_s")),
+        ({"device": GEN_2, "latency_s": -1.0}, raises_invalid("topology.optical_units.latency_s")),
+        ({"device": GEN_2, "bandwidth_bytes_per_s": 0.0}, raises_invalid("topology.optical_units.bandwidth_bytes_per_s")),
+        ({"count": 1}, raises_invalid("topology.optical_units.device")),
+        ([{"device": GEN_2, "name": "a", "serves": [0]}, {"device": GEN_2, "name": "a", "serves": [1]}],
+         raises_invalid("topology.optical_units")),
+        ("LightOn", raises_invalid("topology.optical_units", got="LightOn")),
     ],
 )  # fmt: skip
-def test_what_cannot_be_is_refused(units, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_what_cannot_be_is_refused(units, rejected):
+    with rejected:
         named("ring", n=4, optical_units=units)
 
 
@@ -89,15 +90,15 @@ def test_units_joined_or_idle_or_with_two_links_are_refused():
     graph = nx.cycle_graph(4)
     graph.add_nodes_from(["p", "q"], optical=GEN_2)
     graph.add_edge("p", 0)
-    with pytest.raises(InvalidInput, match="serves nobody"):
+    with raises_invalid("topology.optical_units", "q"):
         Topology.from_graph(graph)
     graph.add_edge("p", "q")
-    with pytest.raises(InvalidInput, match="between the units"):
+    with raises_invalid("graph", "'p'", "'q'"):
         Topology.from_graph(graph)
     graph.remove_edge("p", "q")
     graph.add_edge("q", 1, latency_s=1e-6)
     graph.add_edge("q", 2, latency_s=2e-6)
-    with pytest.raises(InvalidInput, match="one link"):
+    with raises_invalid("graph", "'q'", "latency_s"):
         Topology.from_graph(graph)
 
 
@@ -180,7 +181,7 @@ def test_an_exposure_or_frame_rate_is_the_hardwares():
     assert math.isclose(turn.serve_s, 8 / 8000)
     signed = dataclasses.replace(service.task, bits=6, signed=True, mode="anchor")
     assert turn_of(signed, topology.optical_units[0]).frames == 8 * 6 * 2 * 2
-    with pytest.raises(InvalidInput, match="mirrors"):
+    with raises_invalid("topology.optical_units", "2,000,000", "1,039,680"):
         turn_of(dataclasses.replace(service.task, inputs=2_000_000), topology.optical_units[0])
 
 
@@ -321,10 +322,10 @@ def test_feedback_says_what_a_gradient_asks(layered):
     assert math.isclose(asked.gradients_per_s, 1 / (2.0 + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
     assert environment(units, Optical(), Poisson(), None).requirements.service == asked.requirements.service
-    with pytest.raises(InvalidInput, match="poisson or rendezvous or mailbox"):
+    with raises_invalid("protocol", "poisson", "rendezvous", "mailbox", got="rounds"):
         environment(units, Optical(), Rounds(), None)
     some = named("ring", n=4, optical_units={"device": GEN_2, "serves": [0, 2]})
-    with pytest.raises(InvalidInput, match="worker 1 the first"):
+    with raises_invalid("topology.optical_units", 1):
         environment(some, Optical())
     assert environment(some, "dfa").requirements.service is None
 
@@ -381,7 +382,7 @@ def test_an_account_of_the_timeline_by_hand():
     for word in (GEN_2, "simulated", "batch 100", "intensity", "real rows", "without its host"):
         assert word in account.words
     assert unit_accounts(trace, topology, None) == ()
-    with pytest.raises(InvalidInput, match="unit 0 in the trace"):
+    with raises_invalid("topology.optical_units", 0):
         unit_accounts(trace, named("complete", n=2), service)
 
 

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral import InvalidInput
 from decentral.analysis import pipeline as says
 from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
 from decentral.cost.step_time.pipeline import bubble_s
@@ -19,6 +18,7 @@ from decentral.protocol import PROTOCOLS, Pipeline, Poisson, Requirements, StopA
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import LogNormal
 from decentral.topology import DirectedTopology, Topology, named
+from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 
 LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
@@ -320,7 +320,7 @@ def test_the_shape_is_known_before_a_batch_comes_through():
     trace = run(LOCKSTEP, 3, 40.0, 2, Cluster(speeds=(0.02, 0.02, 0.02, 1.0, 1.0, 1.0)))
     assert set(trace.operands[rows(trace, "turn"), 0]) == {5}
     assert says.shape_of(trace) == (2, 3)
-    with pytest.raises(InvalidInput, match="k: got 0"):
+    with raises_invalid("k", got=0):
         says.delays(trace, 0)
 
 
@@ -350,55 +350,56 @@ def test_a_slow_link_sets_the_rate():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "rejected"),
     [
-        ({"window": 0}, "protocol.window: got 0"),
-        ({"window": 2.5}, "protocol.window: got 2.5"),
-        ({"window": "none"}, "protocol.window: got 'none'.*unlimited"),
-        ({"window": 10**30}, "protocol.window: got 1000000000000000000000000000000"),
-        ({"forward": None}, "protocol.forward: got None"),
-        ({"schedule": "petro"}, "protocol.schedule"),
-        ({"schedule": "gpipe"}, "protocol.micro_batches: got None"),
-        ({"schedule": "1f1b", "micro_batches": 0}, "protocol.micro_batches: got 0"),
-        ({"schedule": "1f1b", "micro_batches": 4, "window": 3}, "protocol.window: got 3"),
-        ({"micro_batches": 4}, "protocol.micro_batches: got 4"),
-        ({"forward": 0.0}, "protocol.forward"),
-        ({"reconstruct": -1.0}, "protocol.reconstruct"),
-        ({"streams": 3}, "protocol.streams"),
-        ({"gossip_every": 0}, "protocol.gossip_every"),
+        ({"window": 0}, raises_invalid("protocol.window", got=0)),
+        ({"window": 2.5}, raises_invalid("protocol.window", got=2.5)),
+        ({"window": "none"}, raises_invalid("protocol.window", "'none'")),
+        ({"window": 10**30}, raises_invalid("protocol.window", got=1000000000000000000000000000000)),
+        ({"forward": None}, raises_invalid("protocol.forward", got=None)),
+        ({"schedule": "petro"}, raises_invalid("protocol.schedule")),
+        ({"schedule": "gpipe"}, raises_invalid("protocol.micro_batches", got=None)),
+        ({"schedule": "1f1b", "micro_batches": 0}, raises_invalid("protocol.micro_batches", got=0)),
+        ({"schedule": "1f1b", "micro_batches": 4, "window": 3}, raises_invalid("protocol.window", got=3)),
+        ({"micro_batches": 4}, raises_invalid("protocol.micro_batches", got=4)),
+        ({"forward": 0.0}, raises_invalid("protocol.forward")),
+        ({"reconstruct": -1.0}, raises_invalid("protocol.reconstruct")),
+        ({"streams": 3}, raises_invalid("protocol.streams")),
+        ({"gossip_every": 0}, raises_invalid("protocol.gossip_every")),
     ],
 )
-def test_bad_arguments(arguments, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_bad_arguments(arguments, rejected):
+    with rejected:
         Pipeline(**arguments)
     assert PROTOCOLS["pipeline"] is Pipeline
 
 
 def test_networks_that_hold_no_pipeline():
-    def refused(words, topology, wanted=None, cluster=None):
-        with pytest.raises(InvalidInput, match=words):
+    def refused(rejected, topology, wanted=None, cluster=None):
+        with rejected:
             Pipeline().environment(topology, wanted or requirements(4), cluster)
 
-    refused("topology.n: got 6; allowed: a multiple of the 4 stages", named("path", n=6))
-    refused("no edge between 1 and 2, which hold stages 1 and 2", named("star", n=4))
-    refused("undirected", DirectedTopology("ring", 4, np.array([[0, 1], [1, 2], [2, 3], [3, 0]])))
-    refused("cluster.faults", named("path", n=4), cluster=Cluster(faults=Faults(loss=0.1)))
-    refused("protocol: got 'pipeline'", named("path", n=4), Requirements())
-    with pytest.raises(
-        InvalidInput, match="micro_batches: got 4; allowed: 2, the algorithm's batches to an update"
-    ):
+    refused(raises_invalid("topology.n", 4, got=6), named("path", n=6))
+    refused(raises_invalid("topology", 1, 2), named("star", n=4))
+    refused(
+        raises_invalid("topology", got="ring"),
+        DirectedTopology("ring", 4, np.array([[0, 1], [1, 2], [2, 3], [3, 0]])),
+    )
+    refused(raises_invalid("cluster.faults"), named("path", n=4), cluster=Cluster(faults=Faults(loss=0.1)))
+    refused(raises_invalid("protocol", got="pipeline"), named("path", n=4), Requirements())
+    with raises_invalid("protocol.micro_batches", 2, got=4):
         Pipeline(schedule="1f1b", micro_batches=4).environment(
             named("path", n=4), requirements(4, local_steps=2)
         )
-    for stages, words in (
-        ((("a", "", ""),), "1 stages"),
-        ((("a", "", "x"), ("b", "y", "")), r"stages\[1\].takes: got 'y'"),
-        ((("a", "z", "x"), ("b", "x", "")), r"stages\[0\].takes: got 'z'"),
-        ((("a", "", "x"), ("b", "x", "x")), r"stages\[1\].gives: got 'x'"),
-        ((("a", "", "x"), ("a", "x", "x"), ("b", "x", "")), "kind 'a' twice"),
+    for stages, rejected in (
+        ((("a", "", ""),), raises_invalid("stages", 1, 2)),
+        ((("a", "", "x"), ("b", "y", "")), raises_invalid("stages[1].takes", got="y")),
+        ((("a", "z", "x"), ("b", "x", "")), raises_invalid("stages[0].takes", got="z")),
+        ((("a", "", "x"), ("b", "x", "x")), raises_invalid("stages[1].gives", got="x")),
+        ((("a", "", "x"), ("a", "x", "x"), ("b", "x", "")), raises_invalid("stages", "'a'")),
     ):
         refused(
-            words,
+            rejected,
             named("path", n=4),
             Requirements(patterns=("stages",), stages=tuple(StageShape(*s) for s in stages)),
         )
@@ -412,7 +413,7 @@ def test_the_topology_of_pipelines():
     }
     np.testing.assert_array_equal(named("pipelines", n=5).edges, named("path", n=5).edges)
     assert len(named("pipelines", n=8, stages=4).edges) == 10
-    with pytest.raises(InvalidInput, match=r"topology.stages: got 5; allowed: a divisor of n = 12"):
+    with raises_invalid("topology.stages", 12, got=5):
         named("pipelines", n=12, stages=5)
     assert isinstance(grid, Topology)
 
@@ -477,13 +478,13 @@ def test_two_seeds_in_one_trace():
         one = both.replica(index)
         assert (says.delays(one).steady() == says.delays(trace).steady()).all()
         assert (says.in_flight(one).activations == says.in_flight(trace).activations).all()
-    with pytest.raises(InvalidInput, match="2 replicas"):
+    with raises_invalid("trace", 2):
         says.delays(both)
     early = run(Pipeline(), 8, 5.0)  # no batch has come to the last stage
     assert not says.in_flight(early).activation_gradients.any()
     assert trace_table({"early": early}).splitlines()[-1].split()[:3] == ["8", "-", "-"]
     gossip = Poisson().timeline(Poisson().environment(named("ring", n=4), Requirements()), StopAtTime(5.0), 0)
-    with pytest.raises(InvalidInput, match="no turn"):
+    with raises_invalid("trace"):
         says.in_flight(gossip)
 
 

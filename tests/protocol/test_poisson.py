@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from decentral import DADAO, A2CiD2, Environment, Gossip, InvalidInput, Poisson, StopAtGradients, StopAtTime
+from decentral import DADAO, A2CiD2, Environment, Gossip, Poisson, StopAtGradients, StopAtTime
 from decentral.protocol import Requirements
 from decentral.topology import Topology, named
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 from tests.helpers.timelines import ticks
 
@@ -191,43 +192,52 @@ def test_the_same_in_another_process_without_jax():
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "rejected"),
     [
         (
             lambda: Poisson(gradients_per_s=-1.0),
-            r"protocol.gradients_per_s: got -1.0; allowed: a finite number >= 0",
+            raises_invalid("protocol.gradients_per_s", got=-1.0),
         ),
-        (lambda: Poisson(gradients_per_s=float("nan")), r"protocol.gradients_per_s: got nan"),
-        (lambda: Poisson(gradients_per_s="fast"), r"protocol.gradients_per_s: got 'fast'"),
-        (lambda: Poisson(gradients_per_s=True), r"protocol.gradients_per_s: got True"),
-        (lambda: Poisson(exchanges_per_time_unit=float("inf")), r"protocol.exchanges_per_time_unit: got inf"),
-        (lambda: Poisson(exchanges_per_time_unit=-2), r"protocol.exchanges_per_time_unit: got -2"),
+        (
+            lambda: Poisson(gradients_per_s=float("nan")),
+            raises_invalid("protocol.gradients_per_s", got=float("nan")),
+        ),
+        (lambda: Poisson(gradients_per_s="fast"), raises_invalid("protocol.gradients_per_s", got="fast")),
+        (lambda: Poisson(gradients_per_s=True), raises_invalid("protocol.gradients_per_s", got=True)),
+        (
+            lambda: Poisson(exchanges_per_time_unit=float("inf")),
+            raises_invalid("protocol.exchanges_per_time_unit", got=float("inf")),
+        ),
+        (
+            lambda: Poisson(exchanges_per_time_unit=-2),
+            raises_invalid("protocol.exchanges_per_time_unit", got=-2),
+        ),
         (
             lambda: StopAtTime(0.0),
-            r"stop.time_s: got 0.0; allowed: a finite number, above 0, at most 4.6e\+09",
+            raises_invalid("stop.time_s", "4.6e+09", got=0.0),
         ),
-        (lambda: StopAtTime(float("nan")), r"stop.time_s: got nan"),
-        (lambda: StopAtTime(float("inf")), r"stop.time_s: got inf"),
-        (lambda: StopAtTime("long"), r"stop.time_s: got 'long'"),
-        (lambda: StopAtTime(True), r"stop.time_s: got True"),
-        (lambda: StopAtGradients(0), r"stop.gradients: got 0; allowed: a whole number, at least 1"),
-        (lambda: StopAtGradients(1.5), r"stop.gradients: got 1.5"),
-        (lambda: StopAtGradients(True), r"stop.gradients: got True"),
-        (lambda: StopAtGradients(float("nan")), r"stop.gradients: got nan"),
-        (lambda: StopAtGradients("many"), r"stop.gradients: got 'many'"),
+        (lambda: StopAtTime(float("nan")), raises_invalid("stop.time_s", got=float("nan"))),
+        (lambda: StopAtTime(float("inf")), raises_invalid("stop.time_s", got=float("inf"))),
+        (lambda: StopAtTime("long"), raises_invalid("stop.time_s", got="long")),
+        (lambda: StopAtTime(True), raises_invalid("stop.time_s", got=True)),
+        (lambda: StopAtGradients(0), raises_invalid("stop.gradients", got=0)),
+        (lambda: StopAtGradients(1.5), raises_invalid("stop.gradients", got=1.5)),
+        (lambda: StopAtGradients(True), raises_invalid("stop.gradients", got=True)),
+        (lambda: StopAtGradients(float("nan")), raises_invalid("stop.gradients", got=float("nan"))),
+        (lambda: StopAtGradients("many"), raises_invalid("stop.gradients", got="many")),
         (
             lambda: Poisson().timeline(environment(gradients_per_s=0.0), StopAtGradients(5), 0),
-            r"stop.gradients: got 5; allowed: a stop by time",
+            raises_invalid("stop.gradients", got=5),
         ),
         (
             lambda: Topology("pair", 2, np.array([[0, 1]]), np.array([np.nan])),
-            r"edge_rates: got nan; allowed: finite rates",
+            raises_invalid("edge_rates", got=float("nan")),
         ),
-        (lambda: named("ring", n=4).with_edge_rates(-np.ones(4)), r"edge_rates: got -1.0"),
+        (lambda: named("ring", n=4).with_edge_rates(-np.ones(4)), raises_invalid("edge_rates", got=-1.0)),
     ],
 )
-def test_bad_arguments_are_named(make, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_bad_arguments_are_named(make, rejected):
+    with rejected:
         make()
 
 

@@ -9,12 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import decentral
-from decentral.errors import InvalidInput, RunFailed
+from decentral.errors import RunFailed
 from decentral.protocol.base import Requirements, StopAtGradients, StopAtTime
 from decentral.protocol.rendezvous import Rendezvous, poisson_counts
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import Constant, LogNormal, RecordedTimes
 from decentral.topology import Topology, named, named_directed
+from tests.helpers.errors import raises_invalid, raises_with, warns_with
 from tests.helpers.timelines import check, clusters, disjoint, graphs, rows, same_as_start, timeline
 
 QUARTER = Links(latency_s=0.25)
@@ -274,10 +275,10 @@ def test_lost_messages_cancel_both_ends():
 
 def test_waiting_for_those_who_stay_away():
     faults = Faults(down=((1, 1.5, np.inf),))
-    with pytest.raises(RunFailed, match=r"worker 0 waits for 1 \(down\) since 2 s"):
+    with raises_with(RunFailed, "worker 0", "1 (down)", "2 s"):
         timeline(Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(faults=faults), 100)
     protocol = Rendezvous(count="fixed", wait=True)
-    with pytest.warns(UserWarning, match=r"1 of 4 workers .* worker 0 waits for 1 \(down\) since 2 s"):
+    with warns_with(UserWarning, "1 of 4", "worker 0", "1 (down)", "2 s"):
         timeline(protocol, named("path", n=4), Cluster(faults=faults), 100)
 
 
@@ -286,11 +287,11 @@ def test_bad_arguments():
         {"exchanges_per_gradient": 0.0}, {"exchanges_per_gradient": -1.0}, {"exchanges_per_gradient": np.nan},
         {"count": "poison"}, {"messages": "fresh"}, {"wait": 1},
     ):  # fmt: skip
-        with pytest.raises(InvalidInput, match=next(iter(arguments))):
+        with raises_invalid(f"protocol.{next(iter(arguments))}"):
             Rendezvous(**arguments)
-    with pytest.raises(InvalidInput, match="undirected"):
+    with raises_invalid("topology", got="directed_ring"):
         Rendezvous().environment(named_directed("directed_ring", n=4), Requirements())
-    with pytest.raises(InvalidInput, match="rendezvous"):
+    with raises_invalid("protocol", got="rendezvous"):
         Rendezvous().environment(named("ring", n=4), Requirements(patterns=("average",)))
 
 

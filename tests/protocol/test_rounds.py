@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import re
 
 import networkx as nx
 import numpy as np
@@ -45,6 +46,7 @@ from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import Constant, LogNormal, RecordedTimes
 from decentral.topology import SCHEDULES, Schedule, Topology, named, named_directed
 from tests.helpers.cases import durations_ns
+from tests.helpers.errors import raises_invalid, raises_with, warns_with
 from tests.helpers.rounds import CLUSTERS, check_timeline
 from tests.helpers.timelines import ticks
 
@@ -334,7 +336,7 @@ def test_a_partition_lets_nothing_across():
     trace = run(Rounds(), requirements("average"), Cluster(faults=faults), stop=5.0)
     assert ticks(trace, "average")[0].tolist() == [3.5, 4.5]  # an all-reduce waits
     forever = Cluster(faults=Faults(partitions=((0.5, float("inf"), 4),)))
-    with pytest.raises(RunFailed, match=r"workers below 4 wait for workers 4 \.\.\. 7 since 1 s"):
+    with raises_with(RunFailed, "4 ... 7", "1 s"):
         run(Rounds(), requirements("average"), forever)
 
 
@@ -370,46 +372,51 @@ def test_every_timeline_of_rounds(cluster, meeting, mixing, way, seed):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "rejected"),
     [
-        ({"mixing": "metropolitan"}, "Did you mean 'metropolis'"),
-        ({"mixing": "metropolis", "k": 2}, "protocol.k"),
-        ({"local_steps": 0}, "protocol.local_steps"),
-        ({"round_s": -1.0}, "protocol.round_s"),
-        ({"round_s": 1.0, "local_steps": 2}, "protocol.round_s"),
-        ({"collective": "rings"}, "Did you mean 'ring'"),
-        ({"overlap": 1}, "protocol.overlap"),
+        ({"mixing": "metropolitan"}, raises_invalid("protocol.mixing", "'metropolis'", got="metropolitan")),
+        ({"mixing": "metropolis", "k": 2}, raises_invalid("protocol.k")),
+        ({"local_steps": 0}, raises_invalid("protocol.local_steps", got=0)),
+        ({"round_s": -1.0}, raises_invalid("protocol.round_s", got=-1.0)),
+        ({"round_s": 1.0, "local_steps": 2}, raises_invalid("protocol.round_s", "local_steps", "overlap")),
+        ({"collective": "rings"}, raises_invalid("protocol.collective", "'ring'")),
+        ({"overlap": 1}, raises_invalid("protocol.overlap", got=1)),
     ],
 )
-def test_bad_arguments_are_refused(arguments, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_bad_arguments_are_refused(arguments, rejected):
+    with rejected:
         Rounds(**arguments)
 
 
 @pytest.mark.parametrize(
-    ("protocol", "wish", "cluster", "message"),
+    ("protocol", "wish", "cluster", "rejected"),
     [
-        (Rounds(), requirements("push"), None, "workers meet as the algorithm needs"),
+        (Rounds(), requirements("push"), None, raises_invalid("protocol", "Mailbox()", got="rounds")),
         (
             Rounds(),
             requirements("exchange"),
             None,
-            "workers meet as the algorithm needs",
+            raises_invalid("protocol", "Poisson()", got="rounds"),
         ),  # no schedule of pairs
-        (Rounds(overlap=True), requirements("average"), None, "protocol.overlap"),
-        (Rounds(overlap=True), requirements(local_steps=4), None, "mix after 4 gradients"),
-        (Rounds("list", graphs=(((0, 1), (2, 3)),)), requirements(), None, "never connects the graph"),
-        (Rounds(Schedule("own", 2, (np.full((2, 2), 0.5),))), requirements(), None, "a schedule of 8"),
+        (Rounds(overlap=True), requirements("average"), None, raises_invalid("protocol.overlap")),
+        (Rounds(overlap=True), requirements(local_steps=4), None, raises_invalid("protocol.overlap", 4)),
+        (Rounds("list", graphs=(((0, 1), (2, 3)),)), requirements(), None, raises_invalid("schedule", 6)),
+        (
+            Rounds(Schedule("own", 2, (np.full((2, 2), 0.5),))),
+            requirements(),
+            None,
+            raises_invalid("protocol.mixing", 8),
+        ),
         (
             Rounds(),
             requirements("pairs"),
             Cluster(faults=Faults(burst_start=0.1, burst_loss=1.0)),
-            "remember no bursts",
+            raises_invalid("cluster.faults.burst_start", got=0.1),
         ),
     ],
 )
-def test_what_cannot_run_is_refused(protocol, wish, cluster, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_what_cannot_run_is_refused(protocol, wish, cluster, rejected):
+    with rejected:
         run(protocol, wish, cluster)
 
 
@@ -470,7 +477,7 @@ def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
     topology = Topology.from_graph(graph)
     trace = dpsgd(topology, Rounds(), 5).trace
     np.testing.assert_allclose(ticks(trace, "mix")[0], [1.6, 3.2, 4.8])
-    with pytest.warns(UserWarning, match=r"cluster\.links is set"):
+    with warns_with(UserWarning, "cluster.links", "latency_s"):
         simulate(
             targets(3), topology, DPSGD(optimizer=STEP), Rounds(), cluster=Cluster(links=Links(1.0)), stop=1.0
         )
@@ -481,7 +488,7 @@ def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
 def test_errors_say_what_the_user_calls_a_worker():
     graph = nx.relabel_nodes(nx.path_graph(4), dict(enumerate(["Oslo", "Rome", "Bonn", "Lyon"])))
     cluster = Cluster(faults=Faults(down=tuple((worker, 2.5, np.inf) for worker in range(1, 4))))
-    with pytest.raises(RunFailed, match=r"worker 0 \(Oslo\) waits for 1 \(down\)"):
+    with raises_with(RunFailed, "worker 0 (Oslo)", "1 (down)"):
         simulate(
             targets(4),
             Topology.from_graph(graph),
@@ -520,46 +527,48 @@ def test_files_that_hold_no_matrix(tmp_path):
     np.savez(tmp_path / "two.npz", RING, RING)
     (tmp_path / "words.csv").write_text("a,b\n1,2\n")
     for name in ("pickle.npy", "two.npz", "words.csv", "missing.npy", "http://127.0.0.1:9/w.csv"):
-        with pytest.raises(InvalidInput, match=r"protocol\.mixing: .*(one matrix|a square matrix)"):
+        with raises_invalid("protocol.mixing"):
             Rounds(mixing=str(tmp_path / name) if "http" not in name else name)
 
 
 def test_rows_that_sum_to_one_weigh_workers_as_the_matrix_says():
-    with pytest.warns(UserWarning, match="its rows sum to one, its columns do not"):
+    with warns_with(UserWarning, "protocol.mixing", "columns"):
         result = dpsgd(named("path", n=4), Rounds(mixing=UNEQUAL))
     np.testing.assert_allclose(np.asarray(result.final.x)[:, 0], by_hand(UNEQUAL, 5), rtol=1e-12)
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "mixing", "words"),
+    ("algorithm", "mixing", "rejected"),
     [
-        (DPSGD(optimizer=STEP), UNEQUAL.T, "its columns sum to one, its rows do not.* Give its transpose"),
-        (DPSGD(optimizer=STEP), Schedule("mine", 4, (UNEQUAL.T,)), "Give its transpose"),
-        (SGP(optimizer=STEP), UNEQUAL, "its rows sum to one, its columns do not.* Give its transpose"),
-        (GradientTracking(learning_rate=0.1), UNEQUAL, "rows and columns that sum to one"),
-        (EXTRA(learning_rate=0.1), UNEQUAL, "a symmetric matrix"),
-        (DPSGD(optimizer=STEP), RING, "worker 0 hears from worker 3'; allowed: weights on the links of path"),
-        (DPSGD(optimizer=STEP), RING[:3, :3], "rows that sum to 0.75 ... 1"),
-        (DPSGD(optimizer=STEP), RING[:3], "a square matrix"),
-        (DPSGD(optimizer=STEP), "ring", r"a known schedule, or a \.npy"),
+        (DPSGD(optimizer=STEP), UNEQUAL.T, raises_invalid("protocol.mixing", "transpose")),
+        (
+            DPSGD(optimizer=STEP),
+            Schedule("mine", 4, (UNEQUAL.T,)),
+            raises_invalid("protocol.mixing", "mine", "transpose"),
+        ),
+        (SGP(optimizer=STEP), UNEQUAL, raises_invalid("protocol.mixing", "push-sum", "transpose")),
+        (GradientTracking(learning_rate=0.1), UNEQUAL, raises_invalid("protocol.mixing", "'metropolis'")),
+        (EXTRA(learning_rate=0.1), UNEQUAL, raises_invalid("protocol.mixing", "symmetric")),
+        (DPSGD(optimizer=STEP), RING, raises_invalid("protocol.mixing", 0, 3)),
+        (DPSGD(optimizer=STEP), RING[:3, :3], raises_invalid("protocol.mixing", "0.75", 1)),
+        (DPSGD(optimizer=STEP), RING[:3], raises_invalid("protocol.mixing", "(3, 4)")),
+        (DPSGD(optimizer=STEP), "ring", raises_invalid("protocol.mixing", got="ring")),
     ],
 )
-def test_matrices_of_another_convention_are_refused(algorithm, mixing, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_matrices_of_another_convention_are_refused(algorithm, mixing, rejected):
+    with rejected:
         simulate(targets(4), named("path", n=4), algorithm, Rounds(mixing=mixing), stop=1.0)
 
 
 def test_a_matrix_that_nobody_asks_for_is_told():
-    with pytest.warns(UserWarning, match=r"protocol\.mixing is not used: .* do not meet by its weights"):
+    with warns_with(UserWarning, "protocol.mixing"):
         simulate(targets(4), named("ring", n=4), LocalSGD(optimizer=STEP), Rounds(mixing=RING), stop=2.0)
 
 
 def test_senders_in_rows_are_told_on_a_directed_graph():
     ring = named_directed("directed_ring", n=4)
     shares = (np.eye(4) + np.roll(np.eye(4), 1, axis=1)) / 2  # networkx has i -> j in row i
-    with pytest.raises(
-        InvalidInput, match=r"worker 0 hears from worker 1.*Give its transpose: rows are receivers"
-    ):
+    with raises_invalid("protocol.mixing", 0, 1, "transpose"):
         run(Rounds(mixing=shares), requirements("push_sum"), topology=ring)
     assert run(Rounds(mixing=shares.T), requirements("push_sum"), topology=ring).counts["mix"] == 10
 
@@ -587,9 +596,7 @@ def test_one_worker_is_plain_gradient_descent(algorithm, protocol):
 
 
 def test_constants_of_one_worker_are_asked_for():
-    with pytest.raises(
-        InvalidInput, match=r"one alone has no chi_1\. Give what follows from it, e\.g\. optimizer"
-    ):
+    with raises_invalid("topology.n", "chi_1", "e.g", got=1):
         simulate(targets(1), Topology.from_graph(nx.empty_graph(1)), Gossip(), stop=1.0)
     assert named("ring", n=1).summary()["chi_1"] is None
 
@@ -600,7 +607,7 @@ def test_a_protocol_that_does_not_fit_names_those_that_do(name):
     requirements = ALGORITHMS[name]().requirements(Environment(named("ring", n=4)))
     with pytest.raises(InvalidInput) as caught:
         requirements.choose("none", ())
-    typed = caught.value.advice.removeprefix("Use ").partition(";")[0].split(" or ")
+    typed = re.findall(r"\b[A-Z]\w+\([^)]*\)", caught.value.advice)
     rooms = {
         kind.__name__: kind
         for kind in (AllReduce, Federated, Mailbox, Overlapped, Pipeline, Poisson, Rendezvous, Rounds, Server)
@@ -614,9 +621,9 @@ def test_a_protocol_that_does_not_fit_names_those_that_do(name):
 def test_a_sum_that_has_to_stay_needs_columns_that_sum_to_one():
     rows = np.array([[0.5, 0.5, 0.0], [0.25, 0.5, 0.25], [0.0, 0.5, 0.5]])
     rounds = Rounds(mixing=rows)
-    with pytest.warns(UserWarning, match="weighted mean"):
+    with warns_with(UserWarning, "protocol.mixing", "columns"):
         rounds.environment(named("path", n=3), Requirements(patterns=("mix",)))
-    with pytest.raises(InvalidInput, match="rows and columns that sum to one"):
+    with raises_invalid("protocol.mixing", "'metropolis'"):
         rounds.environment(named("path", n=3), Requirements(patterns=("mix",), conserved_sum=True))
 
 
@@ -629,5 +636,5 @@ def test_clients_that_sit_out_do_not_hear_a_mean_through_a_partition():
         ]
         == 2
     )
-    with pytest.raises(InvalidInput, match="where workers crash"):
+    with raises_invalid("protocol.participants"):
         protocol.environment(named("ring", n=4), asked, Cluster(faults=Faults(crash_every_s=9.0, down_s=1.0)))

@@ -5,7 +5,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral import InvalidInput
 from decentral.analysis.activity import bytes_per_link, utilization
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
@@ -18,6 +17,7 @@ from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.topology import named
 from tests.helpers.cases import durations_ns
+from tests.helpers.errors import raises_invalid
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
 REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=1000)
@@ -149,7 +149,7 @@ def test_crashes_abandon_what_is_under_way():
         *((2.0, "push"), (2.0, "pull"), (2.0, "abandon"))
     ]
     forever = Faults(down=((0, 1.5, float("inf")),), partitions=((0.5, float("inf"), 1),))
-    with pytest.raises(RunFailed, match="no worker ever computes again"):
+    with pytest.raises(RunFailed, match=r"^server: .*worker \d.* s\b"):
         run(Server(), Cluster(faults=forever), 2)
 
 
@@ -287,10 +287,10 @@ def test_stops_and_clocks():
     "arguments", [{"batch": 0}, {"max_delay": 0}, {"batch": 2, "max_delay": 3}, {"batch": 1.5}]
 )
 def test_bad_arguments_are_refused(arguments):
-    with pytest.raises(InvalidInput, match="protocol"):
+    with raises_invalid(f"protocol.{list(arguments)[-1]}"):
         Server(**arguments)
 
 
 def test_gossip_is_refused():
-    with pytest.raises(InvalidInput, match="workers meet as the algorithm needs"):
+    with raises_invalid("protocol", got="server"):
         Server().environment(named("ring", n=8), Requirements())

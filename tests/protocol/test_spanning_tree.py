@@ -26,6 +26,7 @@ from decentral.timing.bounds import batch_times, link_seconds
 from decentral.timing.compute import LogNormal
 from decentral.topology import named, named_directed
 from paper_figures.methods._lower_bounds import bounds_of
+from tests.helpers.errors import raises_invalid
 
 N = 6
 FAULTS = Faults(loss=0.2, crash_every_s=30.0, down_s=2.0, partitions=((20.0, 25.0, 2),))
@@ -109,15 +110,19 @@ def test_one_worker_is_its_own_root():
 
 
 @pytest.mark.parametrize(
-    ("protocol", "graph", "words"),
+    ("protocol", "graph", "rejected"),
     [
-        (SpanningTree(root=N), named("ring", n=N), "protocol.root"),
-        (SpanningTree(batch=10**9), named("ring", n=N), "protocol.batch"),
-        (SpanningTree(), named_directed("random_digraph", n=N), "an undirected graph"),
+        (SpanningTree(root=N), named("ring", n=N), raises_invalid("protocol.root")),
+        (SpanningTree(batch=10**9), named("ring", n=N), raises_invalid("protocol.batch", got=1000000000)),
+        (
+            SpanningTree(),
+            named_directed("random_digraph", n=N),
+            raises_invalid("topology", got="random_digraph"),
+        ),
     ],
 )
-def test_refused(protocol, graph, words):
-    with pytest.raises(InvalidInput, match=words):
+def test_refused(protocol, graph, rejected):
+    with rejected:
         protocol.environment(graph, REQUIREMENTS)
 
 

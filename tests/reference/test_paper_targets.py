@@ -13,11 +13,11 @@ import decentral
 from decentral import DADAO, A2CiD2, Environment, Gossip, Poisson, Record, StopAtTime
 from decentral.algorithm.moments import second_moment_decay, stationary_consensus
 from decentral.engine.trace import merge
-from decentral.errors import InvalidInput
 from decentral.problem import Quadratic, quadratic
 from decentral.topology import named
 from paper_figures.a2cid2 import table_chi
 from paper_figures.dadao import table_communications, theorem_rate
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -139,12 +139,12 @@ def test_what_a2cid2_helps_against(source, momentum, n, ratio, within):
 
 
 def test_exact_moments_refuse_what_they_cannot_do():
-    with pytest.raises(InvalidInput, match="at most 50 workers of 2 numbers"):
+    with raises_invalid("topology.n", 50, 2, got=51):
         gossip_decay(A2CiD2, "ring", 51)
-    with pytest.raises(InvalidInput, match="one of persistent, white"):
+    with raises_invalid("source"):
         stationary(Gossip, 4, "pink")
     clocks = Environment(named("ring", n=4))
-    with pytest.raises(InvalidInput, match="none, or 4"):
+    with raises_invalid("curvatures", 4):
         second_moment_decay(Gossip(optimizer=SGD).resolve(None, clocks), clocks.topology, [1.0])
 
 

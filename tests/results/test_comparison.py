@@ -13,7 +13,8 @@ import tomli_w
 
 import decentral
 from decentral.analysis import final_metrics, mean_interval
-from decentral.errors import InvalidInput
+from decentral.errors import NotHeld
+from tests.helpers.errors import raises_invalid, raises_with
 
 SEEDS = np.array([0.0, 10.0, 20.0, 30.0])
 
@@ -206,9 +207,9 @@ def test_columns_in_the_order_asked_for_under_the_names_given(tmp_path):
     assert lines[4] == r"Gossip \& SGD & $1 \pm 0$ & $4 \pm 0$ & $\mathbf{15 \pm 21}$ \\"
     (row, _) = json.loads(runs.table("time_s", format="json"))
     assert row == {"algorithm": "a", "time_s": {"mean": 4.0, "half_width": 0.0}}
-    with pytest.raises(InvalidInput, match=r"columns: got 'los, x'.*Did you mean 'loss'\? Allowed: .*time_s"):
+    with raises_invalid("columns", "'loss'", "time_s"):
         runs.table("los,seconds,x")
-    with pytest.raises(InvalidInput, match=r"names: got 'gossip'.*Allowed: a, b"):
+    with raises_invalid("names", got="gossip"):
         runs.table(names={"gossip": "Gossip"})
 
 
@@ -217,7 +218,7 @@ def test_what_a_run_lacks_is_told_with_its_folder(tmp_path):
     summary = json.loads((runs[1] / "summary.json").read_text())
     del summary["algorithms"]["b"]["seeds"]
     (runs[1] / "summary.json").write_text(json.dumps(summary))
-    with pytest.raises(InvalidInput, match=r"1/summary\.json.*It lacks 'seeds'"):
+    with raises_invalid("summary", 1, "summary.json", "'seeds'"):
         decentral.load(*runs)
 
 
@@ -227,13 +228,13 @@ def test_what_a_folder_does_not_hold_is_said_when_it_is_asked_for(tmp_path):
     runs = decentral.load(*paths)
     assert list(runs.results) == ["x: a", "b", "y: a"]
     assert list(runs.only("b", "x: a").results) == ["b", "x: a"]
-    with pytest.raises(InvalidInput, match="names: got 'a'"):
+    with raises_invalid("names", got="a"):
         runs.only("a")
     result = runs["x: a"]
     assert result.trace is None
     assert result.idle_share is None
-    for name, words in (("final", "final states"), ("problems", "data"), ("algorithm", "hyper_param")):
-        with pytest.raises(decentral.DecentralError, match=f"x does not hold .*{words}"):
+    for name in ("final", "problems", "algorithm"):
+        with raises_with(NotHeld, tmp_path / "x"):
             getattr(result, name)
 
 

@@ -16,9 +16,10 @@ from pathlib import Path
 import pytest
 
 from decentral import sweep
-from decentral.errors import InvalidInput, RunFailed
+from decentral.errors import RunFailed
 from decentral.runner.launchers import Answer, launcher_from, run_tasks
 from tests.helpers import executor_tasks as tasks
+from tests.helpers.errors import mentions, raises_invalid, raises_with
 from tests.helpers.paths import ROOT
 
 
@@ -49,28 +50,28 @@ def test_in_processes_of_this_machine(tmp_path):
         assert "decentral" in cache
         died, lived = answers(opened, "die", (), (str(tmp_path / "marker"),))
         assert died.died
-        assert "the process died 3 times" in died.error
+        assert mentions(died.error, "process", 3)
         assert lived == Answer("alive")
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("words", "rejected"),
     [
-        ("spwan", "allowed: one like inline, spawn:4"),
-        ("spawn:0", "allowed: one like"),
-        ("dask:4", "allowed: one like"),
-        ("submitit?jobs=many", "allowed: one like"),
-        ("submitit?minutes=5", "submitit says: .*minutes"),
+        ("spwan", raises_invalid("launcher", 4, got="spwan")),
+        ("spawn:0", raises_invalid("launcher", got="spawn:0")),
+        ("dask:4", raises_invalid("launcher", got="dask:4")),
+        ("submitit?jobs=many", raises_invalid("launcher", got="submitit?jobs=many")),
+        ("submitit?minutes=5", raises_invalid("launcher", got="submitit?{'minutes': 5}")),
     ],
 )
-def test_bad_names_are_refused(words, message, tmp_path):
-    with pytest.raises(InvalidInput, match=message), launcher_from(words, tmp_path):
+def test_bad_names_are_refused(words, rejected, tmp_path):
+    with rejected, launcher_from(words, tmp_path):
         pass
 
 
 def test_a_pool_that_forks_is_refused():
     pool = ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork"))
-    with pytest.raises(InvalidInput, match='get_context\\("spawn"\\)'), launcher_from(pool, Path()):
+    with raises_invalid("launcher", "get_context", '"spawn"'), launcher_from(pool, Path()):
         pass
 
 
@@ -151,7 +152,7 @@ def test_an_executor_that_takes_no_more(tmp_path):
         def submit(self, function, /, *arguments):
             raise RuntimeError("closed for today")
 
-    with pytest.raises(RunFailed, match=r"takes no more tasks \(closed for today\)"):
+    with raises_with(RunFailed, "closed for today"):
         sweep(TINY, {RATE: [0.1, 0.2]}, out=tmp_path / "there", launcher=Closed())
 
 
@@ -195,7 +196,7 @@ def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
 def test_nobody_at_an_address(monkeypatch, tmp_path):
     monkeypatch.setattr("decentral.runner.launchers.ANSWER_S", 0.5)
     with (
-        pytest.raises(InvalidInput, match="a scheduler that can be reached"),
+        raises_invalid("launcher", got="dask:tcp://127.0.0.1:9"),
         launcher_from("dask:tcp://127.0.0.1:9", tmp_path),
     ):
         pass

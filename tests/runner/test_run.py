@@ -24,7 +24,14 @@ from matplotlib.figure import Figure
 
 import decentral
 from decentral.engine.trace import Trace
-from decentral.errors import Interrupted, InvalidInput, InvalidInputs, MissingExtra, RunFailed
+from decentral.errors import (
+    DivergenceWarning,
+    Interrupted,
+    InvalidInput,
+    InvalidInputs,
+    MissingExtra,
+    RunFailed,
+)
 from decentral.results import folder as folders
 from decentral.runner.checkpoints import Checkpoints
 from decentral.runner.output import manifest_events
@@ -35,6 +42,7 @@ from decentral.simulation.simulation import Simulation
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec
 from decentral.testing import AlgorithmCheckFailed
+from tests.helpers.errors import mentions, raises_invalid, raises_with
 
 RECORDS = 9
 GOSSIP = {"kind": "gossip", "optimizer": {"learning_rate": 0.1}}
@@ -181,7 +189,7 @@ def test_targets(tmp_path):
         assert target["time_s"]["reached"] == 2
     # The step is beyond 2 / L: the loss only rises, and everybody would have reached its best at 0 s.
     wild = {"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 10.0}}
-    with pytest.warns(decentral.RunWarning, match="the run diverged"):
+    with pytest.warns(DivergenceWarning):
         done = run(
             tables(algorithm=[wild], seeds=1, stop={"kind": "time", "time_s": 5.0}), out=tmp_path / "run"
         )
@@ -264,10 +272,10 @@ def test_killed_and_resumed(whole, tmp_path):
     assert manifest_of(folder)["status"] == "finished"
     assert len(manifest_of(folder)["resumed"]) == 1
     before = contents(folder)
-    with pytest.raises(InvalidInput, match=r"allowed: a run that is not finished\. This one is finished"):
+    with raises_invalid("DIR", got=str(folder)):
         resume(folder)
     assert contents(folder) == before
-    with pytest.raises(InvalidInput, match=r"allowed: a run folder \(one with a manifest.json\)"):
+    with raises_invalid("DIR", "manifest.json"):
         resume(tmp_path)
 
 
@@ -305,9 +313,7 @@ def test_killed_before_the_first_checkpoint(whole, tmp_path):
     (folder / "trace_gossip.npz").unlink()
     spec = (folder / "spec.toml").read_bytes()
     (folder / "spec.toml").unlink()
-    with pytest.raises(
-        InvalidInput, match=r"cut off before it began. Start it again: decentral run SPEC --out DIR"
-    ):
+    with raises_invalid("DIR", "decentral run", "SPEC", "--out"):
         resume(folder)
     (folder / "spec.toml").write_bytes(spec)
     resume(folder)
@@ -367,15 +373,12 @@ def test_a_damaged_checkpoint_is_told_and_the_advice_works(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     checkpoint = folder / "checkpoint" / "gossip.npz"
     good = checkpoint.read_bytes()
-    for name, damage in DAMAGE.items():
+    for damage in DAMAGE.values():
         checkpoint.write_bytes(good)
         damage(checkpoint)
         before = contents(folder)
-        with pytest.raises(InvalidInput) as caught:
+        with raises_invalid("checkpoint", "decentral resume", got=str(checkpoint)):
             resume(folder)
-        words = str(caught.value)
-        assert words.startswith(f"checkpoint: got '{checkpoint}'; allowed: a"), name
-        assert "Delete it, and decentral resume starts that algorithm again from its beginning." in words
         assert contents(folder) == before
     checkpoint.unlink()
     assert resume(folder).results["gossip"].metrics["loss"].shape == (2, RECORDS)
@@ -385,22 +388,20 @@ def test_what_would_change_the_numbers_is_refused(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     manifest, spec = manifest_of(folder), (folder / "spec.toml").read_text()
 
-    def refused(words: str, text: str = spec, **changes) -> None:
+    def refused(rejected: raises_invalid, text: str = spec, **changes) -> None:
         (folder / "spec.toml").write_text(text)
         folders.write_json(folder / "manifest.json", manifest | changes)
         before = contents(folder)
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             resume(folder)
         assert contents(folder) == before
 
-    refused(
-        "trace_hash: got .*Start a new run, or go back to its versions: .*'jax'", trace_hash={"gossip": ["0"]}
-    )
-    refused("spec.toml: got 'another text'; .* Put it back", spec.replace("rate = 0.1", "rate = 0.2"))
-    refused(r"jax_enable_x64: got True; allowed: False\. Set JAX_ENABLE_X64=0 as", flags={"x64": False})
+    refused(raises_invalid("trace_hash", "'jax'"), trace_hash={"gossip": ["0"]})
+    refused(raises_invalid("spec.toml"), spec.replace("rate = 0.1", "rate = 0.2"))
+    refused(raises_invalid("jax_enable_x64", "JAX_ENABLE_X64=0", got=True), flags={"x64": False})
     for content in ("{", "[]", ""):
         (folder / "manifest.json").write_text(content)
-        with pytest.raises(InvalidInput, match=r"manifest: .*It is missing or damaged"):
+        with raises_invalid("manifest"):
             resume(folder)
 
 
@@ -409,7 +410,7 @@ def test_one_process_at_a_time(cut, tmp_path):
     before = contents(folder)
     with folders.exclusive(folder):
         for attempt in (lambda: resume(folder), lambda: run(tables(), out=folder, overwrite=True)):
-            with pytest.raises(InvalidInput, match=r"a run that no other process works on\. Wait until"):
+            with raises_invalid("DIR", got=str(folder)):
                 attempt()
     assert contents(folder) == before
 
@@ -450,15 +451,14 @@ def test_a_run_that_diverges(tmp_path):
     with pytest.raises(decentral.Diverged) as caught:
         run(tables(algorithm=wild, stop=stop, record=record), out=folder)
     error, words = caught.value, str(caught.value)
-    whose = f"gossip: the state of worker {error.worker} (seed {error.seed}) became NaN or infinite"
-    assert words.startswith(f"{whose} between 0.2 and 60 s. The steps are probably too large. Try a smaller")
-    assert f"What was recorded before is in {folder / 'metrics.npz'}." in words
+    assert mentions(words, "gossip", f"worker {error.worker}", f"seed {error.seed}", "NaN", "0.2", "60 s")
+    assert mentions(words, folder / "metrics.npz")
     with np.load(folder / "metrics.npz") as metrics:
         assert {key.split("/")[0] for key in metrics.files} == {"gossip"}
         assert metrics["gossip/loss"].shape == (2, 3)  # all records before it, and no other
         assert np.isfinite(metrics["gossip/loss"]).all()
     assert manifest_of(folder)["status"] == "failed"
-    assert "became NaN or infinite" in manifest_of(folder)["error"]
+    assert mentions(manifest_of(folder)["error"], "gossip", "NaN")
     assert manifest_of(folder)["diverged"] is True
     assert not (folder / "summary.json").exists()
     kept = (folder / "metrics.npz").read_bytes()
@@ -476,7 +476,7 @@ def test_a_loss_that_overflows_before_the_state_does(tmp_path):
     wild = [GOSSIP | {"optimizer": {"learning_rate": 1e3}}]
     problem = {"kind": "quadratic", "d": 3, "dtype": "float32"}
     stop, record = {"kind": "time", "time_s": 12.0}, {"count": 24}
-    with pytest.raises(decentral.Diverged, match=r"became too large for a finite loss between"):
+    with raises_with(decentral.Diverged, "loss"):
         run(tables(algorithm=wild, problem=problem, stop=stop, record=record), out=tmp_path / "run")
     with np.load(tmp_path / "run" / "metrics.npz") as metrics:
         assert metrics["gossip/loss"].shape[1] > 3
@@ -488,7 +488,7 @@ def test_interrupted(whole, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         stop_at(patch, 4, KeyboardInterrupt(), algorithm="a2cid2")
         with (
-            pytest.raises(Interrupted, match=f"^Interrupted. To go on: decentral resume {folder}$"),
+            raises_with(Interrupted, f"decentral resume {folder}"),
             contextlib.suppress(Exception),  # A loop that tolerates failed runs must not swallow Ctrl-C.
         ):
             run(tables(), out=folder)
@@ -500,7 +500,7 @@ def test_interrupted(whole, tmp_path, monkeypatch):
     # What a start recorded stays, even if the next one does not come as far.
     with monkeypatch.context() as patch:
         patch.setattr(Simulation, "warm_up", lambda self: (_ for _ in ()).throw(KeyboardInterrupt()))
-        with pytest.raises(Interrupted, match=r"^Interrupted"):
+        with pytest.raises(Interrupted):
             resume(folder)
     assert (folder / "metrics.npz").read_bytes() == recorded
     resume(folder)
@@ -533,7 +533,7 @@ def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Simulation, "step", step)
     monkeypatch.setattr(sys, "unraisablehook", lambda dropped: None)
-    with pytest.raises(Interrupted, match=r"^Interrupted"):
+    with pytest.raises(Interrupted):
         run(tables(), out=tmp_path / "run")
     assert manifest_of(tmp_path / "run")["status"] == "interrupted"
 
@@ -553,9 +553,7 @@ def test_a_full_disk(room, whole, tmp_path, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(folders.np, "savez", savez)
-        with pytest.raises(
-            RunFailed, match=r"No space left on device\nWhen there is room again: decentral resume"
-        ):
+        with raises_with(RunFailed, "No space left on device", "decentral resume"):
             run(tables(record={"count": RECORDS - 1, "trace": False}), out=folder, checkpoint_every_s=0)
     assert manifest_of(folder)["status"] == "failed"
     assert "No space left" in manifest_of(folder)["error"]
@@ -606,16 +604,15 @@ def test_folders_are_counted_even_if_many_begin_at_once(tmp_path, monkeypatch):
 def test_a_folder_that_is_taken(whole, tmp_path):
     (tmp_path / "notes.txt").write_text("precious")
     before = contents(tmp_path), contents(whole)
-    for out, words, overwrite in (
-        (tmp_path, "allowed: a folder that is new or empty. Choose another one, or add --overwrite.", False),
-        (tmp_path, "allowed: a run folder. This one has", True),
-        (tmp_path / "notes.txt", "allowed: a folder. There is a file of this name.", False),
-        (tmp_path / "notes.txt" / "run", "allowed: a folder that can be written.", False),
-        (whole, "allowed: a folder that is new or empty.", False),
+    for out, rejected, overwrite in (
+        (tmp_path, raises_invalid("--out", "--overwrite"), False),
+        (tmp_path, raises_invalid("--overwrite"), True),
+        (tmp_path / "notes.txt", raises_invalid("--out", "notes.txt"), False),
+        (tmp_path / "notes.txt" / "run", raises_invalid("--out", "notes.txt/run", "Errno 20"), False),
+        (whole, raises_invalid("--out", "--overwrite"), False),
     ):
-        with pytest.raises(InvalidInput) as caught:
+        with rejected:
             run(tables(algorithm=[GOSSIP]), out=out, overwrite=overwrite)
-        assert words in str(caught.value)
     assert (contents(tmp_path), contents(whole)) == before
 
 
@@ -660,31 +657,31 @@ def test_files_appear_whole_and_json_has_no_nan(tmp_path):
 def test_bad_input_leaves_nothing_behind(tmp_path):
     momentum = GOSSIP | {"optimizer": {"learning_rate": 0.1, "momentum": "much"}}
     rare = {"gradients_per_s": 1e-9, "exchanges_per_time_unit": 1e-9}
-    for changes, words in (
-        ({"record": {"times_s": [1.0, 17.0]}}, "record.times_s: got 17.0; allowed: at most the horizon, 16.0 s"),
-        ({"record": {"events": [10**9]}}, "record.events: got 1000000000; allowed: at most the"),
+    for changes, rejected in (
+        ({"record": {"times_s": [1.0, 17.0]}}, raises_invalid("record.times_s", "16.0", got=17.0)),
+        ({"record": {"events": [10**9]}}, raises_invalid("record.events", got=1000000000)),
         # DADAO asks for more exchanges, so its trace is longer than that of gossip.
         (
             {"topology": {"kind": "ring", "n": 8}, "algorithm": [{"kind": "dadao"}, GOSSIP], "record": {"events": [480]}},
-            "record.events: got 480; allowed: at most the",
+            raises_invalid("record.events", got=480),
         ),
-        ({"record": {"target_metric": "sub_optimality"}}, "a recorded metric. Did you mean 'suboptimality'?"),
-        ({"record": {"target_metric": "loss", "evaluate": False}}, "record.target_metric: got 'loss'"),
-        ({"algorithm": [momentum]}, "optimizer.momentum: got 'much'; allowed: a number"),
-        ({"algorithm": [{"kind": "dadao"}], "protocol": {"gradients_per_s": 2.0}}, "algorithm dadao: protocol.gradients_per_s:"),
-        ({"problem": {"kind": "digits"}, "topology": {"kind": "ring", "n": 1500}}, "no samples for 62 of 1500 workers"),
-        ({"problem": {"kind": "quadratic", "d": 10**6, "structure": "dense"}}, "problem.d: got 1000000; allowed: what fits in"),
-        ({"topology": {"kind": "erdos_renyi", "n": 12, "probability": 0.25}, "seed": 0, "seeds": 8}, "seed 2: graph: got"),
-        ({"protocol": rare, "stop": {"kind": "gradients", "gradients": 100}}, "simulated seconds'; allowed: at most 9.2e+09"),
+        ({"record": {"target_metric": "sub_optimality"}}, raises_invalid("record.target_metric", "'suboptimality'")),
+        ({"record": {"target_metric": "loss", "evaluate": False}}, raises_invalid("record.target_metric", got="loss")),
+        ({"algorithm": [momentum]}, raises_invalid("algorithm.gossip.optimizer.momentum", got="much")),
+        ({"algorithm": [{"kind": "dadao"}], "protocol": {"gradients_per_s": 2.0}},
+         raises_invalid("protocol.gradients_per_s", got=2.0)),
+        ({"problem": {"kind": "digits"}, "topology": {"kind": "ring", "n": 1500}}, raises_invalid("problem data", 62, 1500)),
+        ({"problem": {"kind": "quadratic", "d": 10**6, "structure": "dense"}}, raises_invalid("problem.d", got=1000000)),
+        ({"topology": {"kind": "erdos_renyi", "n": 12, "probability": 0.25}, "seed": 0, "seeds": 8}, raises_invalid("graph", 2)),
+        ({"protocol": rare, "stop": {"kind": "gradients", "gradients": 100}}, raises_invalid("stop", "9.2e+09")),
     ):  # fmt: skip
-        with pytest.raises(InvalidInput) as caught:
+        with rejected:
             run(tables(**changes), out=tmp_path / "run")
-        assert words in str(caught.value)
     # Beyond 1,024 workers the graph is built with the data, once.
     wrong = tables(topology={"kind": "exponential", "n": 1500}, problem={"kind": "digits"})
     with pytest.raises(InvalidInputs) as caught:
         run(wrong, out=tmp_path / "run")
-    assert [problem.split(":")[0] for problem in caught.value.problems] == ["topology.n", "problem data"]
+    assert caught.value.names == ("topology.n", "problem data")
     assert not list(tmp_path.iterdir())
 
 
@@ -693,26 +690,23 @@ def test_what_does_not_fit_into_memory_is_refused_with_numbers_before_it_is_buil
     for changes, words in (
         ({"topology": {"kind": "ring", "n": 10**7}, "stop": {"kind": "time", "time_s": 10_000.0}}, "for 3e+11 events"),
         ({"stop": {"kind": "time", "time_s": 1e9}}, "for 1.2e+10 events"),
-        ({"stop": {"kind": "gradients", "gradients": 2 * 10**9}}, "for 6e+09 events"),
-        ({"seeds": 10**9}, "for 9.6e+10 events"),
-        ({"topology": {"kind": "ring", "n": 2 * 10**9}, "stop": {"kind": "time", "time_s": 1e-9}}, "for a graph of 2,000,000,"),
+        ({"stop": {"kind": "gradients", "gradients": 2 * 10**9}}, "6e+09"),
+        ({"seeds": 10**9}, "9.6e+10"),
+        ({"topology": {"kind": "ring", "n": 2 * 10**9}, "stop": {"kind": "time", "time_s": 1e-9}}, "2,000,000,"),
     ):  # fmt: skip
-        with pytest.raises(
-            InvalidInput, match=r"memory: got 'about [\d,.]+ GiB .* GiB that are free"
-        ) as caught:
+        with raises_invalid("memory") as caught:
             run(tables(**changes), out=tmp_path / "run")
         assert words in str(caught.value)
     assert time.perf_counter() - began < 20
     monkeypatch.setattr(memory, "available_bytes", lambda: 500e3)
-    with pytest.raises(InvalidInput, match=r"0.0 for the state of 8 workers, 0.0 for data"):
+    with raises_invalid("memory", "0.0", 8):
         run(tables(problem={"kind": "quadratic", "d": 1000, "structure": "scalar"}), out=tmp_path / "run")
     assert not list(tmp_path.iterdir())
 
 
 def test_float64_where_the_environment_says_no(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_ENABLE_X64", "0")
-    words = r"problem.dtype: got 'float64'; .*JAX_ENABLE_X64=1; or ask for float32"
-    with jax.enable_x64(False), pytest.raises(InvalidInput, match=words):
+    with jax.enable_x64(False), raises_invalid("problem.dtype", "JAX_ENABLE_X64=1", "float32", got="float64"):
         run(tables(), out=tmp_path / "run")
     assert not list(tmp_path.iterdir())
 

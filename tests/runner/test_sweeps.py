@@ -17,7 +17,7 @@ import decentral
 from decentral import Sweep
 from decentral.cli import main as cli
 from decentral.config.grid import parse_axes, points_of, read_points
-from decentral.errors import InvalidInput, InvalidInputs
+from decentral.errors import InvalidInput, InvalidInputs, RunWarning
 from decentral.results.folder import exclusive, write_json
 from decentral.runner import batch as merging
 from decentral.runner import sweep as sweeps
@@ -25,6 +25,7 @@ from decentral.runner.launchers import Answer
 from decentral.simulation.simulation import Simulation
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
 
 RATE = "algorithm.optimizer.learning_rate"
 BASE = {
@@ -119,18 +120,18 @@ def test_random_points():
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["--set", "topology.n=16,,8"], "a TOML value"),
-        (["--set", "topology.n=8", "topology.n=16"], "each key once"),
+        (["--set", "topology.n=16,,8"], "--set topology.n"),
+        (["--set", "topology.n=8", "topology.n=16"], "'topology.n=16'"),
         (["--set", "topology.n"], "KEY=VALUE"),
-        (["--set", f"{RATE}=0..1:log"], "above 0"),
+        (["--set", f"{RATE}=0..1:log"], "'0..1:log'"),
         (["--set", f"{RATE}=2..1"], "LOW < HIGH"),
         (["--set", f"{RATE}=0.1..0.2"], "--random N"),
-        (["--random", "3", "--set", "topology.n=8"], "a key to draw"),
-        (["--random", "0", "--set", "topology.n=8,16"], "a whole number, from 1"),
-        (["--set", "topology.m=1,2"], "unknown key"),
-        (["--set", "topology.n=0,2,1"], "At topology.n = 0"),
-        (["--list", "nothing.csv"], "Reading it failed"),
-        (["--launcher", "fork", "--set", "topology.n=8"], "one like inline, spawn:4"),
+        (["--random", "3", "--set", "topology.n=8"], "--set KEY"),
+        (["--random", "0", "--set", "topology.n=8,16"], "10000"),
+        (["--set", "topology.m=1,2"], "topology.m"),
+        (["--set", "topology.n=0,2,1"], "topology.n = 0"),
+        (["--list", "nothing.csv"], "'nothing.csv'"),
+        (["--launcher", "fork", "--set", "topology.n=8"], "spawn:4"),
     ],
 )
 def test_what_is_wrong_is_told_before_anything_is_written(arguments, words, capsys):
@@ -144,7 +145,7 @@ def test_all_problems_at_once_in_the_words_of_a_single_run():
         sweeps.plan_sweep(BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]})
     assert len(caught.value.problems) == 2  # one in the tables, one found where graph and problem are built
     tables = BASE | {"record": {"count": 4, "target_metric": "sub_optimality"}}
-    with pytest.raises(InvalidInput, match="Did you mean 'suboptimality'") as alone:
+    with raises_invalid("record.target_metric", "'suboptimality'") as alone:
         decentral.run(tables)
     with pytest.raises(InvalidInput) as together:
         decentral.sweep(tables, {RATE: [0.1, 0.2]})
@@ -230,28 +231,30 @@ def test_runs_of_a_file_that_has_changed_are_replaced():
 def test_a_folder_is_of_one_sweep():
     decentral.sweep(BASE, {RATE: [0.1, 0.2]}, out="there", launcher=Workers())
     before = Path("there/sweep.json").read_bytes()
-    with pytest.raises(InvalidInput, match="differs in: problem"):
+    with raises_invalid("--out", "problem"):
         decentral.sweep(BASE | {"problem": {"kind": "quadratic", "d": 4}}, {RATE: [0.1]}, out="there")
     # A file where a folder is needed stands for a file system that is read only, which root would not notice.
     Path("there/checkpoint").touch()
     assert len(decentral.sweep(BASE, {RATE: [0.2, 0.1]}, out="there").having("finished")) == 2
-    with pytest.raises(InvalidInput, match="'there'; allowed: a folder that can be written"):
+    with raises_invalid("--out", "Errno", got="there"):
         decentral.sweep(BASE, {RATE: [0.3]}, out="there")
     Path("there/checkpoint").unlink()
-    with exclusive(Path("there")), pytest.raises(InvalidInput, match="no other process"):
+    with exclusive(Path("there")), raises_invalid("DIR", got="there"):
         decentral.sweep(BASE, {RATE: [0.3]}, out="there")
     assert Path("there/sweep.json").read_bytes() == before
     Path("else").mkdir()
     Path("else/mine").touch()
-    with pytest.raises(InvalidInput, match="new or empty"):
+    with raises_invalid("--out", got="else"):
         decentral.sweep(BASE, {RATE: [0.1]}, out="else")
 
 
 def test_a_run_that_kills_its_process_fails_alone_and_is_told_at_once(capsys):
     found = decentral.sweep(BASE, {RATE: [0.1, 0.2, 13.0, 0.4]}, launcher=Workers(deaths=2))
     assert [run.status for run in found.runs] == ["finished", "finished", "failed", "finished"]
-    assert "the process died 3 times" in found.runs[2].failure["message"]
-    assert f"failed: run {found.runs[2].id} ({RATE} = 13.0): the process died" in capsys.readouterr().err
+    assert mentions(found.runs[2].failure["message"], "process", 3)
+    assert mentions(
+        capsys.readouterr().err, f"{found.runs[2].id} ({RATE} = 13.0)", found.runs[2].failure["message"]
+    )
 
 
 WARNS = BASE | {  # too few exchanges for DADAO
@@ -263,14 +266,14 @@ WARNS = BASE | {  # too few exchanges for DADAO
 
 
 def test_what_runs_warn_of_is_told_once_with_a_name_and_kept():
-    with pytest.warns(UserWarning, match="DADAO needs") as caught:
+    with pytest.warns(UserWarning, match="chi_1 chi_2") as caught:
         found = decentral.sweep(WARNS, {"seed": [3, 4]})
     for run in found.runs:
         warned = json.loads((run.folder / "manifest.json").read_text())["warnings"]
-        assert any("DADAO needs" in words for words in warned)
-    told = [str(one.message) for one in caught if "DADAO needs" in str(one.message)]
+        assert any("chi_1 chi_2" in words for words in warned)
+    told = [str(one.message) for one in caught if "chi_1 chi_2" in str(one.message)]
     assert len(told) == 1
-    assert told[0].startswith(f"run {found.runs[0].id} (seed = 3): DADAO needs")
+    assert mentions(told[0], found.runs[0].id, "seed = 3")
 
 
 def test_a_run_that_cannot_begin_spares_its_group():
@@ -281,22 +284,22 @@ def test_a_run_that_cannot_begin_spares_its_group():
         "cluster": {"faults": {"down": [[1, 1.5, math.inf]]}},
         "stop": {"kind": "time", "time_s": 50.0},
     }
-    with pytest.warns(UserWarning, match="The likely cause is workers that are down"):
+    with warns_with(RunWarning, "down"):
         found = decentral.sweep(tables, {"protocol.wait": [False, True]})
     assert [run.status for run in found.runs] == ["finished", "failed"]
     assert len(groups_of(found.folder)) == 1
-    assert found.runs[1].failure["message"].startswith("rendezvous: from 2 s on nothing happens any more")
+    assert mentions(found.runs[1].failure["message"], "rendezvous", "2 s")
 
 
 def test_not_a_sweep(tmp_path):
-    with pytest.raises(InvalidInput, match="a sweep folder"):
+    with raises_invalid("DIR", "sweep.json", got=str(tmp_path)):
         Sweep.load(tmp_path)
     for record in (
         {"runs": [{}]},
         {"name": "a", "source": {}, "search": "grid", "provenance": {}, "runs": [{"id": ".."}]},
     ):
         write_json(tmp_path / "sweep.json", record)
-        with pytest.raises(InvalidInput, match="damaged"):
+        with raises_invalid("sweep.json"):
             Sweep.load(tmp_path)
 
 
@@ -308,7 +311,7 @@ def test_one_of_a_group_that_diverges_harms_nobody():
     """Three rates in one trace, one without bounds. Bits of the others do not depend on that; it says what it would alone."""
     wild = decentral.sweep(BASE, {RATE: [0.1, 0.2, 1e30]}, out="wild")
     assert [run.status for run in wild.runs] == ["finished", "finished", "failed"]
-    assert "became NaN or infinite between" in wild.runs[2].failure["message"]
+    assert "NaN" in wild.runs[2].failure["message"]
     tame = decentral.sweep(BASE, {RATE: [0.1, 0.2, 0.3]}, out="tame")
     for one, other in zip(wild.runs[:2], tame.runs[:2], strict=True):
         for name in ("metrics.npz", "summary.json"):
@@ -323,7 +326,7 @@ def test_one_of_a_group_that_diverges_harms_nobody():
         [f"gossip: the best optimizer.learning_rate, {rate}, is the {end} that was tried"]
         for rate, end in ((0.1, "smallest"), (0.2, "largest"))
     )
-    with pytest.raises(InvalidInput, match="failed"):
+    with raises_invalid("DIR", "(failed)"):
         decentral.load(wild.runs[2].folder)
 
 
@@ -346,7 +349,7 @@ def test_a_sweep_cut_off_anywhere_ends_as_one_that_was_not(monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(Simulation, "step", interrupted)
-        with pytest.raises(KeyboardInterrupt, match=r"4 of 8 runs are done.*the same command again"):
+        with raises_with(KeyboardInterrupt, "4 of 8", "cut"):
             decentral.sweep(tables, axes, out="cut")
     for place in (0, 3):
         shutil.rmtree(Path("cut/runs", whole.runs[place].id))
@@ -398,7 +401,7 @@ def test_the_command_line_tells_what_it_would_do_does_it_and_finds_it_again(caps
     said = capsys.readouterr()
     assert "2 runs: 0 finished, 0 failed, 2 to do" in said.out
     assert "MiB" in said.out
-    assert "DADAO needs" in said.err
+    assert "chi_1 chi_2" in said.err
     assert not Path("there").exists()
     assert cli.main(words) == 0
     said = capsys.readouterr().out
@@ -409,7 +412,7 @@ def test_the_command_line_tells_what_it_would_do_does_it_and_finds_it_again(caps
     assert cli.main(["compare", "there", "--format", "json"]) == 0
     assert [row["topology.n"] for row in json.loads(capsys.readouterr().out)] == [4, 6]
     assert cli.main(["resume", "there"]) == 2
-    assert "asked for again" in capsys.readouterr().err
+    assert "decentral sweep" in capsys.readouterr().err
 
 
 def test_runs_computed_together_report_their_own_message_sizes():

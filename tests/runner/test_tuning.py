@@ -11,11 +11,12 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.errors import Interrupted, InvalidInput, InvalidInputs, RunFailed
+from decentral.errors import GridEdgeWarning, Interrupted, RunFailed
 from decentral.plotting.tuning import plot_tuning
 from decentral.runner.resume import resume
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
 
 pytestmark = pytest.mark.slow
 
@@ -48,13 +49,15 @@ def tuning_of(folder: Path) -> dict:
     return json.loads((folder / "tuning.json").read_text())
 
 
-def tuned(source: dict, folder: Path, warning: str = "") -> dict:
+def tuned(source: dict, folder: Path, *warning: str) -> dict:
     """What ``tuning.json`` says of the first algorithm after a run that warned of one thing, or of nothing."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         record = tuning_of(decentral.run(source, out=folder).folder)
-    told = [str(one.message) for one in caught if "grid" in str(one.message) or "tried" in str(one.message)]
-    assert [warning in words for words in told] == [True] * bool(warning), told
+    told = [
+        str(one.message) for one in caught if one.category is GridEdgeWarning or "grid" in str(one.message)
+    ]
+    assert [mentions(words, *warning) for words in told] == [True] * bool(warning), told
     return next(iter(record["algorithms"].values()))
 
 
@@ -77,32 +80,32 @@ NUMBERS = [0.001 * k for k in range(1, 40)]
 
 
 @pytest.mark.parametrize(
-    ("grid", "tune", "words"),
+    ("grid", "tune", "rejected"),
     [
-        ({"gossip": rates(0.1, 0.2), "a2cid2": rates(0.1)}, {}, "trials: 2 for gossip, 1 for a2cid2"),
-        (rates(), {}, "tune.algorithm.optimizer.learning_rate: got []; allowed: a list of values to try"),
-        ({"optimizer": {"learning_rate": 0.1}}, {}, "got 0.1; allowed: a list of values to try"),
-        (rates(0.1, 0.1), {}, "allowed: each value once"),
-        ({"gosip": rates(0.1)}, {}, "Did you mean 'gossip'"),
-        (rates(0.1, -1.0), {}, "learning_rate: got -1.0; allowed: a finite number, at least 0"),
-        ({"ete": [0.1, 0.2]}, {}, "algorithm.gossip.ete: unknown key"),
-        ({"kind": ["a2cid2", "gossip"]}, {}, "hyper-parameters"),
-        ({}, {}, "e.g. [tune] and below it algorithm.optimizer.learning_rate = [0.05, 0.1, 0.2]"),
-        ({"optimizer": {"learning_rate": NUMBERS, "momentum": NUMBERS, "weight_decay": NUMBERS}}, {}, "59,319 for gossip"),
-        (rates(0.1), {"seeds": 0}, "tune.seeds: got 0; allowed: a whole number, at least 1"),
-        (rates(0.1), {"seed": 1}, "tune.seed: unknown key"),
-        (rates(0.1), {"metric": 3}, "tune.metric: got 3; allowed: a string"),
-        (rates(0.1), {"seeds": 2**31 - 4}, "seeds up to 2**31 - 1"),
+        ({"gossip": rates(0.1, 0.2), "a2cid2": rates(0.1)}, {}, raises_invalid("tune.algorithm", 2, 1, "a2cid2")),
+        (rates(), {}, raises_invalid("tune.algorithm.optimizer.learning_rate", got=[])),
+        ({"optimizer": {"learning_rate": 0.1}}, {}, raises_invalid("tune.algorithm.optimizer.learning_rate", got=0.1)),
+        (rates(0.1, 0.1), {}, raises_invalid("tune.algorithm.optimizer.learning_rate", got=[0.1, 0.1])),
+        ({"gosip": rates(0.1)}, {}, raises_invalid("algorithm.gosip", "'gossip'")),
+        (rates(0.1, -1.0), {}, raises_invalid("algorithm.gossip.optimizer.learning_rate", got=-1.0)),
+        ({"ete": [0.1, 0.2]}, {}, raises_invalid("algorithm.gossip.ete")),
+        ({"kind": ["a2cid2", "gossip"]}, {}, raises_invalid("tune.algorithm.kind")),
+        ({}, {}, raises_invalid("tune.algorithm", "e.g", "[tune]", "algorithm.optimizer.learning_rate", "0.05", got={})),
+        ({"optimizer": {"learning_rate": NUMBERS, "momentum": NUMBERS, "weight_decay": NUMBERS}}, {},
+         raises_invalid("tune.algorithm", "59,319")),
+        (rates(0.1), {"seeds": 0}, raises_invalid("tune.seeds", got=0)),
+        (rates(0.1), {"seed": 1}, raises_invalid("tune.seed")),
+        (rates(0.1), {"metric": 3}, raises_invalid("tune.metric", got=3)),
+        (rates(0.1), {"seeds": 2**31 - 4}, raises_invalid("tune.seeds", 2, 31, 1, got=2147483644)),
     ],
 )  # fmt: skip
-def test_what_is_refused(grid, tune, words):
-    with pytest.raises(InvalidInputs) as caught:
+def test_what_is_refused(grid, tune, rejected):
+    with rejected:
         load_spec(tables(grid, "gossip", "a2cid2", tune=tune))
-    assert words in str(caught.value)
 
 
 def test_a_metric_that_is_not_recorded_leaves_nothing_behind(tmp_path):
-    with pytest.raises(InvalidInput, match=r"tune\.metric: got 'test_accuracy'; allowed: a recorded metric"):
+    with raises_invalid("tune.metric", got="test_accuracy"):
         decentral.run(tables(rates(0.1, 0.2), tune={"metric": "test_accuracy"}), out=tmp_path / "run")
     assert not list(tmp_path.iterdir())
 
@@ -117,7 +120,7 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     """
     grid = {"alpha": [0.3, 0.5], **rates(0.1, 0.2, 1e30)}
     source = tables(grid, topology={"kind": "random_geometric", "n": 6})
-    entry = tuned(source, tmp_path / "run", "gossip: the best alpha, 0.5, is the largest")
+    entry = tuned(source, tmp_path / "run", "tune.algorithm.gossip.alpha", "0.5", "largest")
     assert tuning_of(tmp_path / "run")["seeds"] == [5, 6]  # the run's own are 3 and 4
     assert [trial["score"] is None for trial in entry["trials"]] == [False, False, True] * 2
     spec = load_spec(source)
@@ -136,7 +139,7 @@ def test_values_that_are_no_numbers_make_runs_of_their_own(tmp_path):
     """Local steps are part of the program, and move the rounds: other events."""
     local = {"kind": "local_sgd", "optimizer": {"learning_rate": 0.1}, "protocol": {"kind": "rounds"}}
     source = tables({"local_steps": [1, 4], **rates(1e-4, 2e-4)}, algorithm=[local], record={"count": 2})
-    with pytest.warns(UserWarning, match="of those tried"):
+    with pytest.warns(GridEdgeWarning):
         entry = tuning_of(decentral.run(source, out=tmp_path / "run").folder)["algorithms"]["local_sgd"]
     assert [tuple(trial["values"].values()) for trial in entry["trials"]] == [
         (1, 1e-4), (1, 2e-4), (4, 1e-4), (4, 2e-4),
@@ -146,7 +149,7 @@ def test_values_that_are_no_numbers_make_runs_of_their_own(tmp_path):
 
 
 def test_every_point_diverges(tmp_path):
-    with pytest.raises(RunFailed, match=r"all 2 points of its grid diverged\. Try smaller step sizes"):
+    with raises_with(RunFailed, "gossip", "2 points"):
         decentral.run(tables(rates(1e29, 1e30)), out=tmp_path / "run")
     assert json.loads((tmp_path / "run" / "manifest.json").read_text())["status"] == "failed"
 
@@ -162,7 +165,7 @@ def test_time_to_a_target_decides(tmp_path):
     assert entry["chosen"] == best["values"]
     # Where nobody gets there the end decides.
     source = tables(rates(0.01, 0.02, 5.0), problem=BOWL, tune={"target": 1e-30})
-    entry = tuned(source, tmp_path / "far", "every point of its grid did not reach suboptimality 1e-30")
+    entry = tuned(source, tmp_path / "far", "suboptimality", "1e-30")
     assert entry["chosen"] == {RATE: 0.02}
 
 
@@ -172,14 +175,14 @@ def test_more_is_better_where_it_is_accuracy(tmp_path):
     source = tables(
         rates(0.0, 0.05), problem={"kind": "breast_cancer", "seed": 0}, tune={"metric": "test_accuracy"}
     )
-    with pytest.warns(UserWarning, match="held-out samples decide that are then reported"):
+    with pytest.warns(GridEdgeWarning), warns_with(UserWarning, "tune.metric", "'test_accuracy'"):
         folder = decentral.run(source, out=tmp_path / "run").folder
     entry = tuning_of(folder)["algorithms"]["gossip"]
     assert entry["edges"] == [RATE]
     assert entry["chosen"] == {RATE: 0.05}
     assert entry["trials"][1]["score"] > 0.85 > entry["trials"][0]["score"]
     told = json.loads((folder / "manifest.json").read_text())["warnings"]
-    assert len([words for words in told if "of those tried" in words or "held-out" in words]) == 2
+    assert len([words for words in told if "tune.algorithm.gossip" in words or "tune.metric" in words]) == 2
 
 
 # -- files -------------------------------------------------------------------------------------------------------------
@@ -236,7 +239,7 @@ def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_cut_off(tmp_pat
 def test_a_damaged_record_of_tuning(tmp_path):
     (tmp_path / "manifest.json").write_text('{"status": "interrupted", "flags": {"x64": true}}')
     (tmp_path / "tuning.json").write_text("{}")
-    with pytest.raises(InvalidInputs, match="name: got None"):
+    with raises_invalid("name", got=None):
         resume(tmp_path)
 
 

@@ -30,6 +30,7 @@ from decentral.runner import run as running
 from decentral.spec.spec import load_spec
 from decentral.timing.compute import RecordedTimes
 from decentral.topology import load_network
+from tests.helpers.errors import raises_invalid
 from tests.helpers.run_folders import make_run
 
 ORDERS = "\x1b]0;title\x07"
@@ -85,24 +86,24 @@ def test_what_a_file_declares_is_held_against_its_size(tmp_path):
     """A few bytes can say ten trillion numbers, one line the two billionth worker or feature."""
     path = tmp_path / "x.npz"
     npz_of(path, b"{'descr': '<f8', 'fortran_order': False, 'shape': (10000000000000,)}\n")
-    with pytest.raises(InvalidInput, match=r"\(10000000000000,\).* has 0 bytes"):
+    with raises_invalid("trace file", "(10000000000000,)", 0):
         Trace.load(path)
     (tmp_path / "x.csv").write_text("time_s,op,worker\n0,gradient,2147483646")
-    with pytest.raises(InvalidInput, match="no 0"):
+    with raises_invalid("worker", 0):
         import_trace(tmp_path / "x.csv")
     (tmp_path / "x.svm").write_text("1 2147483646:1\n2 1:1\n")
-    with pytest.raises(InvalidInput, match="too many"):
+    with raises_invalid("problem.path", "2,147,483,646"):
         libsvm(path=str(tmp_path / "x.svm"))
 
 
 def test_files_that_expand_beyond_measure(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "EXPANDED_BYTES", 1000)
     np.savez_compressed(tmp_path / "x.npz", np.zeros(10**6))
-    with pytest.raises(InvalidInput, match="more than 100 times its own"):
+    with raises_invalid("x", 100):
         files.read_arrays(tmp_path / "x.npz", "x", "an npz")
     for depth in (100, 900):
         (tmp_path / "deep.toml").write_text(f"a = {'[' * depth}{']' * depth}")
-        with pytest.raises(InvalidInput, match="Reading it failed"):
+        with raises_invalid("SPEC", "deep.toml", 64):
             read_tables(tmp_path / "deep.toml")
 
 
@@ -118,12 +119,12 @@ def test_nothing_is_written_through_a_link(tmp_path):
     assert not (run / "report.html").is_symlink()
     assert "<html" in (run / "report.html").read_text()
     (run / "checkpoint").symlink_to(mine)
-    with pytest.raises(InvalidInput, match="link"), folders.exclusive(run):
+    with raises_invalid("DIR", "run/checkpoint"), folders.exclusive(run):
         pass
     (run / "checkpoint").unlink()
     (run / "checkpoint").mkdir()
     (run / "checkpoint" / "lock").symlink_to(mine / "lock")
-    with pytest.raises(InvalidInput, match="link"), folders.exclusive(run):
+    with raises_invalid("DIR", "Errno"), folders.exclusive(run):
         pass
     assert [path.name for path in mine.iterdir()] == ["lock"]
     assert (mine / "lock").read_text() == "precious"
@@ -155,7 +156,7 @@ def test_a_run_that_finished_meanwhile_stays(tmp_path, monkeypatch):
         return alone(folder)
 
     monkeypatch.setattr(folders, "exclusive", late)
-    with pytest.raises(InvalidInput, match="new or empty"):
+    with raises_invalid("--out", "--overwrite"):
         folders.create(tmp_path / "run", "second", {"status": "running"})
     assert folders.read_manifest(tmp_path / "run") == {"status": "finished"}
 
@@ -200,8 +201,8 @@ def test_a_terminal_takes_no_orders(tmp_path, capsys):
     assert said.splitlines()[-1].endswith(r"hours on cpu\n\input{x}\x1b]0;title\x07")
     (tmp_path / "s.toml").write_text(f'{json.dumps(ORDERS)} = 1\nname = "x"\n')
     assert main(["run", str(tmp_path / "s.toml")]) == 2
-    assert r"- \x1b]0;title\x07: unknown key" in capsys.readouterr().err
-    with pytest.raises(InvalidInput, match=r"\\x1b\]0;title\\x07"):
+    assert r"- \x1b]0;title\x07:" in capsys.readouterr().err
+    with raises_invalid("\x1b]0;title\x07"):
         load_spec(tmp_path / "s.toml")
 
 

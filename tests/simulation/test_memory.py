@@ -5,10 +5,11 @@ from functools import partial
 import jax
 import pytest
 
-from decentral import ADPSGD, Cluster, InvalidInput, Links, Record, problem, replay, simulate, topology
+from decentral import ADPSGD, Cluster, Links, Record, problem, replay, simulate, topology
 from decentral.engine import stream
 from decentral.protocol import Mailbox
 from decentral.simulation import memory
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is saturated")
 
@@ -37,7 +38,7 @@ def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch
     run(100 * MODEL_BYTES, trace=kind != "streamed")
     again = partial(replay, result.trace, QUADRATIC, ALGORITHM)
     saturated = again if kind == "replayed" else partial(run, slow, trace=kind == "kept")
-    with pytest.raises(InvalidInput, match=rf"memory: .* for {peak} message buffers in flight") as caught:
+    with raises_invalid("memory", 366) as caught:
         saturated()
     assert caught.traceback  # Keeps the frames of the failed run, and so its arrays, alive.
     assert (peak, D) not in [array.shape for array in jax.live_arrays()]

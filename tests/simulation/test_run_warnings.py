@@ -23,6 +23,7 @@ from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.timing.compute import LogNormal
 from paper_figures._lib.runs import Experiment
+from tests.helpers.errors import mentions, raises_with
 
 RELEASED_PAIRING = Rendezvous(pairing="released")
 """The pairing of the A2CiD2 authors' code, which starves fast edges."""
@@ -67,8 +68,8 @@ def descend(objective, learning_rate, stop=20.0, **options):
 )
 def test_finite_divergence_is_reported_whichever_points_are_recorded(record):
     result, message = warning_of(lambda: descend(bowl(), 3.0, record=record, name="wild"))
-    assert message.startswith("wild: the run diverged in 1 of 1 seeds")
-    assert f"loss grew from 0.5 to {4.0**20 / 2:.2g} within 20 s" in message
+    assert mentions(message, "wild:", "1 of 1")
+    assert mentions(message, "loss", "0.5", f"{4.0**20 / 2:.2g}", "20 s")
     assert "optimizer.learning_rate" in message
     assert result.warnings == (message,)
     assert result.diverged_seeds == (0,)
@@ -76,7 +77,7 @@ def test_finite_divergence_is_reported_whichever_points_are_recorded(record):
 
 def test_divergence_is_reported_without_any_error_metric():
     _, message = warning_of(lambda: descend(bowl(), 3.0, stop=50.0, record=Record(evaluate=False)))
-    assert f"the largest entry of the state grew to {2.0**50:.2g}" in message
+    assert mentions(message, "state", f"{2.0**50:.2g}")
 
 
 def test_divergence_is_reported_in_any_units():
@@ -88,7 +89,7 @@ def test_only_the_seeds_that_diverge_are_named():
     trace = prepare(bowl(), RING, Gossip(sgd(0.1)), stop=20.0, seeds=[3, 5, 7]).trace
     methods = [Gossip(sgd(rate)) for rate in (0.1, 4.0, 0.1)]
     result, message = warning_of(lambda: decentral.replay(trace, bowl(), methods))
-    assert "1 of 3 seeds. In seed 5," in message
+    assert mentions(message, "1 of 3", "seed 5")
     assert result.diverged_seeds == (5,)
 
 
@@ -98,7 +99,7 @@ def test_a_known_optimum_and_a_streamed_run(monkeypatch):
     for record in (Record(evaluate=False), Record(evaluate=False, trace=False)):
         _, message = warning_of(lambda: simulate(quadratic, RING, Gossip(sgd(4.0)), stop=30.0, record=record))  # noqa: B023
         messages.append(message)
-    assert "distance_to_optimum grew from" in messages[0]
+    assert "distance_to_optimum" in messages[0]
     assert messages[0] == messages[1]
 
 
@@ -140,7 +141,7 @@ def test_a_noise_floor_far_above_the_start_is_no_divergence(start, record):
 def test_negative_losses():
     assert descend(bowl(offset=-0.5), 0.5).metrics["loss"][0, [0, -1]] == pytest.approx([0.0, -0.5])
     _, message = warning_of(lambda: descend(bowl(offset=-2.5), 3.0))
-    assert "loss grew from -2 " in message
+    assert mentions(message, "loss", -2)
 
 
 def test_an_overshoot_that_recovers_is_no_divergence():
@@ -178,7 +179,7 @@ def test_starved_edges_are_named(monkeypatch):
     assert len(named) == 4
     assert all(i % 2 == 0 and j == i + 1 for i, j in named)
     assert "and 4 more" in message
-    assert "slow links, on which a message takes up to 2 s" in message
+    assert mentions(message, "links", "2 s")
     assert 'pairing="released"' in message
     events(arguments[0], Rendezvous(), *arguments[2:])  # The remedy works.
 
@@ -192,25 +193,23 @@ def test_a_worker_that_is_down_is_named_by_its_label():
     graph = topology.Topology.from_graph(nx.complete_graph(["Oslo", "Rome", "Bern", "Riga"]))
     cluster = Cluster(compute=NOISY_COMPUTE, faults=Faults(down=((2, 0.0, np.inf),)))
     _, message = warning_of(lambda: events(graph, Rendezvous(), cluster))
-    assert re.search(
-        r"is disconnected.* Starved workers.*: Bern \(0 of \d+\)\. .*workers that are down", message
-    )
+    assert re.search(r"disconnected.*Bern \(0 of \d+\).*down", message)
 
 
-@pytest.mark.parametrize(("from_s", "finding"), [(0.0, "is disconnected"), (3.0, "times more slowly")])
-def test_a_partition_of_a_dense_graph(from_s, finding):
+@pytest.mark.parametrize(("from_s", "disconnected"), [(0.0, True), (3.0, False)])
+def test_a_partition_of_a_dense_graph(from_s, disconnected):
     cluster = Cluster(compute=NOISY_COMPUTE, faults=Faults(partitions=((from_s, np.inf, 10),)))
     _, message = warning_of(lambda: events(topology.named("complete", n=40), Rendezvous(), cluster, 150.0))
-    assert finding in message
-    assert "Workers 0, 1, 2, 3 and 6 more had" in message
-    assert "a network partition" in message
+    assert mentions(message, "disconnected") == disconnected
+    assert mentions(message, "0, 1, 2, 3", 6)
+    assert "partition" in message
 
 
 def test_heavy_losses_in_synchronous_rounds():
     cluster, method = Cluster(faults=Faults(loss=0.97)), decentral.DPSGD(sgd(0.01))
     _, message = warning_of(lambda: events(RING, decentral.Rounds(), cluster, method=method))
-    assert "All workers are starved" in message
-    assert "the loss of 97% of all messages" in message
+    assert "starved" in message
+    assert "97%" in message
 
 
 @pytest.mark.parametrize(
@@ -230,7 +229,7 @@ def test_stragglers_are_reported_only_if_mixing_is_ten_times_worse():
     events(RING, Rendezvous(), cluster(8.0))
     events(RING, decentral.Rounds(), cluster(100.0), 10_000.0, decentral.DPSGD(sgd(0.01)))
     _, message = warning_of(lambda: events(RING, Rendezvous(), cluster(100.0)))
-    assert "100 times slower than others" in message
+    assert mentions(message, "100 times")
 
 
 # -- protocols, run folders and many runs ------------------------------------------------------------------------------
@@ -260,7 +259,7 @@ def test_saturation_reaches_the_result():
             bowl(), RING, Gossip(sgd(0.1)), decentral.Mailbox(), cluster=cluster, stop=200.0, seeds=2
         )
     )
-    assert re.match("gossip: .* is saturated", message)
+    assert re.match("gossip: .* bytes/s", message)
     assert result.warnings == (message,)
 
 
@@ -298,7 +297,7 @@ def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
     trials = json.loads((tmp_path / "run/tuning.json").read_text())["algorithms"]["gossip"]["trials"]
     assert [trial["score"] is None for trial in trials] == [False, False, True]
     tables["tune"]["algorithm"]["optimizer"]["learning_rate"] = [4.0, 5.0]
-    with pytest.raises(decentral.RunFailed, match="all 2 points of its grid diverged"):
+    with raises_with(decentral.RunFailed, "2 points"):
         decentral.run(tables, out=tmp_path / "wild")
 
 

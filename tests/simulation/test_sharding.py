@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from decentral import Devices, InvalidInput
+from decentral import Devices
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import raises_invalid
 
 SPEC = {
     "name": "spread",
@@ -24,14 +25,14 @@ SPEC = {
 def test_a_spec_says_its_devices():
     assert load_spec(SPEC | {"devices": {"count": 4}}).devices_object() == Devices(4)
     assert "devices" not in load_spec(SPEC).as_dict()
-    for table, words in (
-        ({"count": 0}, "devices.count: got 0"),
-        ({"count": 3}, "devices.count: got 3; allowed: a divisor of 16"),
-        ({"processes": 2}, "devices.processes: unknown key"),  # of versions before
+    for table, rejected in (
+        ({"count": 0}, raises_invalid("devices.count", got=0)),
+        ({"count": 3}, raises_invalid("devices.count", 16, got=3)),
+        ({"processes": 2}, raises_invalid("devices.processes")),  # of versions before
     ):
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             load_spec(SPEC | {"devices": table})
-    with pytest.raises(InvalidInput, match=r"which JAX has.*xla_force_host_platform_device_count"):
+    with raises_invalid("devices.count", "JAX", "xla_force_host_platform_device_count", got=64):
         Devices(64).chosen()
 
 

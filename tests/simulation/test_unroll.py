@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import Cluster, Faults, InvalidInput, Links, Poisson, Record, Simulation, StopAtGradients
+from decentral import Cluster, Faults, Links, Poisson, Record, Simulation, StopAtGradients
 from decentral.apps.meta_training.tasks import trace_task
 from decentral.engine.trace import merge
 from decentral.learned.meta_parameters import load_meta_parameters
@@ -20,6 +20,7 @@ from decentral.simulation.unroll import Unroll
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
 from tests.helpers.chains import reversible_mlp
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -135,12 +136,12 @@ def test_what_cannot_be_unrolled():
     trace = prepared(algorithm, gradients=12).trace
     eager = Simulation(replay_setup(trace, noisy(), algorithm, executor="eager"))
     nothing = Simulation(replay_setup(trace, noisy(), algorithm, record=Record(events=(0,))))
-    for words, call in (
-        ("allowed: 'batched'", lambda: Unroll(eager)),
-        ("nothing after the first event", lambda: Unroll(nothing)),
-        ("steps: got 900; allowed: at most the", lambda: small_task(steps=900)),
-        ("Nothing else has meta-parameters", lambda: small_task(algorithm)),
-        ("problem", lambda: small_task(problem=noisy(4))),
+    for rejected, call in (
+        (raises_invalid("simulation.executor", "'batched'"), lambda: Unroll(eager)),
+        (raises_invalid("record"), lambda: Unroll(nothing)),
+        (raises_invalid("steps", got=900), lambda: small_task(steps=900)),
+        (raises_invalid("algorithm", '"learned"", got="Gossip'), lambda: small_task(algorithm)),
+        (raises_invalid("problem", got="quadratic"), lambda: small_task(problem=noisy(4))),
     ):
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             call()

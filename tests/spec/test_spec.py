@@ -15,12 +15,13 @@ from hypothesis import strategies as st
 import decentral
 from decentral.algorithm import ALGORITHMS
 from decentral.config.overrides import find_spec, packaged, parse_override, read_tables
-from decentral.errors import InvalidInput, InvalidInputs
+from decentral.errors import InvalidInputs
 from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS
 from decentral.simulation.record import Record
 from decentral.spec.spec import Spec, load_spec, validate
 from decentral.topology import TOPOLOGIES
+from tests.helpers.errors import raises_invalid
 
 
 def tables(**changes) -> dict:
@@ -38,10 +39,10 @@ def tables(**changes) -> dict:
     return {key: value for key, value in (base | changes).items() if value is not None}
 
 
-def problems_of(source: dict, **options) -> tuple[str, ...]:
+def rejected_keys(source: dict, **options) -> tuple[str, ...]:
     with pytest.raises(InvalidInputs) as caught:
         load_spec(source, **options)
-    return caught.value.problems
+    return caught.value.names
 
 
 def set_(*overrides: str, **changes) -> Spec:
@@ -95,7 +96,7 @@ def test_every_field_of_record_is_reachable_but_states():
     assert load_spec(tables(record={"events": [1, 2]})).record_object() == Record(events=(1, 2))
     named = {field.name for field in dataclasses.fields(Record)}
     assert named - set(values) - {"times_s", "events"} == {"states"}
-    assert "record.states: unknown key" in problems_of(tables(record={"states": True}))[0]
+    assert rejected_keys(tables(record={"states": True})) == ("record.states",)
 
 
 def test_what_may_be_left_out():
@@ -199,16 +200,13 @@ def test_everything_that_is_wrong_at_once():
         record={"count": 0},
         algorithm=[{"kind": "gossip", "alhpa": 0.5}, {"kind": "a2cid2", "order": "sd"}, {"kind": "adao"}],
     )
-    assert sorted(problem.split(":")[0] for problem in problems_of(wrong)) == sorted(
+    assert sorted(rejected_keys(wrong)) == sorted(
         [
             "colour", "name", "seed", "seeds", "topology.m", "topology.n", "problem.dim", "stop.time_s",
             "protocol.gradients_per_s", "record.count", "algorithm.gossip.alhpa", "algorithm.a2cid2.order",
             "algorithm.adao.kind",
         ]
     )  # fmt: skip
-    with pytest.raises(InvalidInputs, match=r"^spec: 13 problems\n- ") as caught:
-        load_spec(wrong)
-    assert len(str(caught.value).splitlines()) == 14
 
 
 NAN = float("nan")
@@ -219,64 +217,66 @@ def gossip(**keys) -> dict:
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "rejected"),
     [
         # near misses
-        ({"topolgy": {"kind": "ring"}}, "topolgy: unknown key. Did you mean 'topology'?"),
-        ({"topology": {"kind": "rng", "n": 4}}, "topology.kind: got 'rng'. Did you mean 'ring'? Allowed: barbell,"),
-        ({"topology": {"kind": "torus", "n": 4, "row": 2}}, "topology.row: unknown key of 'torus'. Did you mean 'rows'?"),
-        ({"record": {"spacing": "lag"}}, "record.spacing: got 'lag'; allowed: a spacing of record times. Did you mean 'log'?"),
-        ({"algorithm": [{"kind": "acid"}]}, "algorithm.acid.kind: got 'acid'. Did you mean 'a2cid2'?"),
-        (gossip(alhpa=1.0), "algorithm.gossip.alhpa: unknown key of 'gossip'. Did you mean 'alpha'?"),
-        (gossip(optimizer={"kind": "sdg"}), "algorithm.gossip.optimizer.kind: got 'sdg'"),
-        (gossip(optimizer={"momentun": 1}), "Did you mean 'momentum'?"),
+        ({"topolgy": {"kind": "ring"}}, raises_invalid("topolgy", "'topology'")),
+        ({"topology": {"kind": "rng", "n": 4}}, raises_invalid("topology.kind", "'ring'", got="rng")),
+        ({"topology": {"kind": "torus", "n": 4, "row": 2}}, raises_invalid("topology.row", "'torus'", "'rows'")),
+        ({"record": {"spacing": "lag"}}, raises_invalid("record.spacing", "'log'", got="lag")),
+        ({"algorithm": [{"kind": "acid"}]}, raises_invalid("algorithm.acid.kind", "'a2cid2'", got="acid")),
+        (gossip(alhpa=1.0), raises_invalid("algorithm.gossip.alhpa", "'gossip'", "'alpha'")),
+        (gossip(optimizer={"kind": "sdg"}), raises_invalid("algorithm.gossip.optimizer.kind", got="sdg")),
+        (gossip(optimizer={"momentun": 1}), raises_invalid("algorithm.gossip.optimizer.momentun", "'momentum'")),
         # types are strict
-        ({"topology": {"kind": "ring", "n": "16"}}, "topology.n: got '16'; allowed: an integer."),
-        ({"topology": {"kind": "ring", "n": True}}, "topology.n: got True; allowed: an integer."),
-        ({"topology": {"kind": "ring", "n": 4.0}}, "topology.n: got 4.0; allowed: an integer."),
-        ({"topology": {"kind": "exponential", "n": 4, "doubled": 1}}, "topology.doubled: got 1; allowed: true or false."),
-        ({"topology": 3}, "topology: got 3; allowed: a table with kind and its arguments."),
-        ({"topology": {"kind": 3, "n": 4}}, "topology.kind: got 3. Allowed:"),
-        ({"stop": {"kind": "time", "time_s": "10"}}, "stop.time_s: got '10'; allowed: a number."),
-        ({"record": {"times_s": 3}}, "record.times_s: got 3; allowed: a list."),
-        ({"record": {"times_s": [1, "2"]}}, "record.times_s.1: got '2'; allowed: a number."),
-        ({"problem": {"kind": "quadratic", "d": 3, "dtype": 64}}, "problem.dtype: got 64; allowed: a string."),
-        ({"seed": 1.0}, "seed: got 1.0; allowed: a whole number, at least 0."),
-        ({"name": 3}, "name: got 3; allowed: a string of letters"),
-        ({"algorithm": 3}, "algorithm: none; write [[algorithm]] and kind = one of: " + ", ".join(sorted(ALGORITHMS))),
-        ({"algorithm": [3]}, "algorithm.0: got 3; allowed: a table with kind and its arguments."),
-        (gossip(name=3), "algorithm.0.name: got 3; allowed: a string."),
-        (gossip(optimizer="adam"), "algorithm.gossip.optimizer: got 'adam'; allowed: a table."),
-        (gossip(optimizer={"kind": 3}), "algorithm.gossip.optimizer.kind: got 3;"),
-        (gossip(optimizer={"learning_rate": True}), "optimizer.learning_rate: got True;"),
+        ({"topology": {"kind": "ring", "n": "16"}}, raises_invalid("topology.n", got="16")),
+        ({"topology": {"kind": "ring", "n": True}}, raises_invalid("topology.n", got=True)),
+        ({"topology": {"kind": "ring", "n": 4.0}}, raises_invalid("topology.n", got=4.0)),
+        ({"topology": {"kind": "exponential", "n": 4, "doubled": 1}}, raises_invalid("topology.doubled", got=1)),
+        ({"topology": 3}, raises_invalid("topology", got=3)),
+        ({"topology": {"kind": 3, "n": 4}}, raises_invalid("topology.kind", got=3)),
+        ({"stop": {"kind": "time", "time_s": "10"}}, raises_invalid("stop.time_s", got="10")),
+        ({"record": {"times_s": 3}}, raises_invalid("record.times_s", got=3)),
+        ({"record": {"times_s": [1, "2"]}}, raises_invalid("record.times_s.1", got="2")),
+        ({"problem": {"kind": "quadratic", "d": 3, "dtype": 64}}, raises_invalid("problem.dtype", got=64)),
+        ({"seed": 1.0}, raises_invalid("seed", got=1.0)),
+        ({"name": 3}, raises_invalid("name", got=3)),
+        ({"algorithm": 3}, raises_invalid("algorithm", "[[algorithm]]", *ALGORITHMS)),
+        ({"algorithm": [3]}, raises_invalid("algorithm.0", got=3)),
+        (gossip(name=3), raises_invalid("algorithm.0.name", got=3)),
+        (gossip(optimizer="adam"), raises_invalid("algorithm.gossip.optimizer", got="adam")),
+        (gossip(optimizer={"kind": 3}), raises_invalid("algorithm.gossip.optimizer.kind", got=3)),
+        (gossip(optimizer={"learning_rate": True}), raises_invalid("algorithm.gossip.optimizer.learning_rate", got=True)),
         # what is missing
-        ({"name": None}, "name: got None; allowed: a string of letters"),
-        ({"topology": None}, "topology.kind: missing. Allowed: barbell, "),
-        ({"topology": {"kind": "ring"}}, "topology.n: missing; 'ring' needs it."),
-        ({"algorithm": None}, "algorithm: none; write [[algorithm]]"),
-        ({"algorithm": [{"alpha": 1.0}]}, "algorithm.0.kind: missing. Allowed: a2cid2, "),
+        ({"name": None}, raises_invalid("name", got=None)),
+        ({"topology": None}, raises_invalid("topology.kind", "barbell")),
+        ({"topology": {"kind": "ring"}}, raises_invalid("topology.n", "'ring'")),
+        ({"algorithm": None}, raises_invalid("algorithm", "[[algorithm]]")),
+        ({"algorithm": [{"alpha": 1.0}]}, raises_invalid("algorithm.0.kind", "a2cid2", "a2cid2")),
         # values
-        ({"topology": {"kind": "ring", "n": -4}}, "topology.n: got -4; allowed: a whole number, at least 1."),
-        ({"topology": {"kind": "hypercube", "n": 12}}, "topology.n: got 12; allowed: a power of two"),
-        ({"topology": {"kind": "erdos_renyi", "n": 6, "probability": 0.01}}, "got '6 components; the smallest: {0} (1 of 6);"),
-        ({"topology": {"kind": "erdos_renyi", "n": 6, "probability": NAN}}, "topology.probability: got nan; allowed: a finite"),
+        ({"topology": {"kind": "ring", "n": -4}}, raises_invalid("topology.n", got=-4)),
+        ({"topology": {"kind": "hypercube", "n": 12}}, raises_invalid("topology.n", got=12)),
+        ({"topology": {"kind": "erdos_renyi", "n": 6, "probability": 0.01}}, raises_invalid("topology", 6, 0, 1)),
+        ({"topology": {"kind": "erdos_renyi", "n": 6, "probability": NAN}},
+         raises_invalid("topology.probability", got=float("nan"))),
         ({"protocol": {"exchanges_per_time_unit": float("inf")}},
-            "protocol.exchanges_per_time_unit: got inf; allowed: a finite number."),
-        ({"stop": {"kind": "time", "time_s": 1e300}}, "stop.time_s: got 1e+300; allowed: 0, or a size from"),
-        ({"stop": {"kind": "gradients", "gradients": 0}}, "stop.gradients: got 0; allowed: a whole number, at least 1"),
-        ({"record": {"times_s": [1], "events": [1]}}, "record: got 'times_s and events'; allowed: one of them."),
-        ({"seed": 2**31}, "seed: got 2147483648; allowed: a whole number, from 0 to 2147483647."),
-        ({"seed": 2**31 - 1, "seeds": 2}, "seeds: got '2147483647 ... 2147483648'; allowed: seeds up to 2**31 - 1."),
-        ({"name": "../up"}, "name: got '../up'; allowed:"),
-        ({"name": "a" * 101}, "at most 100 of them"),
-        (gossip(name="a/b"), "algorithm.name: got 'a/b'; allowed: a string of letters"),
-        ({"algorithm": [{"kind": "gossip", "name": "A"}, {"kind": "gossip", "name": "a"}]}, "algorithm.a: 2 algorithms of this"),
-        (gossip(optimizer={"learning_rate": -1}), "algorithm.gossip.optimizer.learning_rate: got -1;"),
+            raises_invalid("protocol.exchanges_per_time_unit", got=float("inf"))),
+        ({"stop": {"kind": "time", "time_s": 1e300}}, raises_invalid("stop.time_s", 0, got=1e+300)),
+        ({"stop": {"kind": "gradients", "gradients": 0}}, raises_invalid("stop.gradients", got=0)),
+        ({"record": {"times_s": [1], "events": [1]}}, raises_invalid("record", "times_s")),
+        ({"seed": 2**31}, raises_invalid("seed", 2147483647, got=2147483648)),
+        ({"seed": 2**31 - 1, "seeds": 2}, raises_invalid("seeds", 2, 31, 1, got="2147483647 ... 2147483648")),
+        ({"name": "../up"}, raises_invalid("name", got="../up")),
+        ({"name": "a" * 101}, raises_invalid("name", 100)),
+        (gossip(name="a/b"), raises_invalid("algorithm.name", got="a/b")),
+        ({"algorithm": [{"kind": "gossip", "name": "A"}, {"kind": "gossip", "name": "a"}]}, raises_invalid("algorithm.a", 2)),
+        (gossip(optimizer={"learning_rate": -1}), raises_invalid("algorithm.gossip.optimizer.learning_rate", got=-1)),
     ],
 )  # fmt: skip
-def test_one_problem_is_one_line_with_name_value_and_what_is_allowed(changes, words):
-    (problem,) = problems_of(tables(**changes))
-    assert words in problem
+def test_one_problem_is_one_line_with_name_value_and_what_is_allowed(changes, rejected):
+    with rejected as caught:
+        load_spec(tables(**changes))
+    assert len(caught.value.problems) == 1
 
 
 def test_the_graph_that_is_looked_at_is_the_run_s_own():
@@ -301,21 +301,17 @@ def test_files_are_utf_8_and_packaged_ones_are_found_by_name(tmp_path, monkeypat
     file = tmp_path / "quickstart"
     file.write_bytes(("# χ₁ of the ring\n" + tomli_w.dumps(tables())).encode())
     assert load_spec("quickstart") == load_spec(tables())  # a file of one's own comes first
-    for content, words in (
-        (b"name = ", "Reading it failed: Invalid value"),
-        (b"\xff\xfe", "Reading it failed:"),
-    ):
+    for content in (b"name = ", b"\xff\xfe"):
         file.write_bytes(content)
-        with pytest.raises(InvalidInput, match=f"quickstart'; allowed: a TOML file. {words}"):
+        with raises_invalid("SPEC", got=str(file)):
             load_spec(file)
-    for name, words in (
-        ("quikstart", "one of the packaged experiments. Did you mean 'quickstart'?"),
-        ("star300", "Did you mean 'dadao/star300'?"),
-        (".", "SPEC: got '.'; allowed: a TOML file"),
+    for name, rejected in (
+        ("quikstart", raises_invalid("SPEC", "'quickstart'", got="quikstart")),
+        ("star300", raises_invalid("SPEC", "'dadao/star300'", got="star300")),
+        (".", raises_invalid("SPEC", got=".")),
     ):
-        with pytest.raises(InvalidInput) as caught:
+        with rejected:
             find_spec(name)
-        assert words in str(caught.value)
 
 
 # -- overrides and smoke -----------------------------------------------------------------------------------------------
@@ -345,7 +341,7 @@ def test_an_override_is_a_dotted_key_and_a_toml_value_or_a_bare_word():
         "a=b=c",
         "smoke.seeds=3",
     ):
-        with pytest.raises(InvalidInput, match=r"--set.*allowed: "):
+        with raises_invalid("--set"):
             parse_override(text)
 
 
@@ -364,20 +360,19 @@ def test_overrides_of_tables_and_algorithms():
 
 
 @pytest.mark.parametrize(
-    ("override", "words"),
+    ("override", "rejected"),
     [
-        ("topology.n.x=3", "--set topology.n.x: got 3; allowed: a key of a table (n is a value)"),
-        ('topology.n="6"', "topology.n: got '6'; allowed: an integer."),
-        ("algorithm.gosip.alpha=1.0", "algorithm.gossip.gosip: unknown key"),
-        ("algorithm.gosip.alpha=1.0", "algorithm.NAME.X for one. Did you mean 'gossip'?"),
-        ("algorithm.gossip=1.0", "algorithm.NAME.X for one"),
-        ("algorithm.eta=0.1", "algorithm.gossip.eta: unknown key of 'gossip'"),
+        ("topology.n.x=3", raises_invalid("--set topology.n.x", got=3)),
+        ('topology.n="6"', raises_invalid("topology.n", got="6")),
+        ("algorithm.gosip.alpha=1.0", raises_invalid("algorithm.gossip.gosip")),
+        ("algorithm.gosip.alpha=1.0", raises_invalid("algorithm.gosip", "algorithm.NAME.X", "'gossip'")),
+        ("algorithm.gossip=1.0", raises_invalid("--set algorithm.gossip", "algorithm.NAME.X")),
+        ("algorithm.eta=0.1", raises_invalid("algorithm.gossip.eta", "'gossip'")),
     ],
 )  # fmt: skip
-def test_overrides_that_lead_nowhere(override, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_overrides_that_lead_nowhere(override, rejected):
+    with rejected:
         set_(override)
-    assert words in str(caught.value)
 
 
 def test_smoke_applies_its_overrides_before_all_others():
@@ -397,13 +392,14 @@ def test_smoke_applies_its_overrides_before_all_others():
 
 
 def test_what_smoke_refuses():
-    assert "topology.m: unknown key" in problems_of(tables(smoke={"topology": {"m": 6}}), smoke=True)[0]
-    for source, words in (
-        (tables(smoke={"algorithm": {"gosip": {"alpha": 1.0}}}), "algorithm.gosip: got .*mean 'gossip'"),
-        (tables(smoke=3), "smoke: got 3; allowed: a table"),
-        (tables(), r"--smoke: got 'a spec without \[smoke\]'"),
+    assert rejected_keys(tables(smoke={"topology": {"m": 6}}), smoke=True) == ("topology.m",)
+    for source, rejected in (
+        (tables(smoke={"algorithm": {"gosip": {"alpha": 1.0}}}),
+         raises_invalid("algorithm.gosip", "'gossip'", got={"alpha": 1.0})),
+        (tables(smoke=3), raises_invalid("smoke", got=3)),
+        (tables(), raises_invalid("--smoke", "[smoke]")),
     ):  # fmt: skip
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             load_spec(source, smoke=True)
     assert read_tables(tables(anything={"goes": [1]})) == tables(anything={"goes": [1]}), "validates nothing"
 

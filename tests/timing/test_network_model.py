@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import Cluster, Faults, InvalidInput, Links, Node, NodeProtocol
+from decentral import Cluster, Faults, Links, Node, NodeProtocol
 from decentral.protocol.federated import Federated
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.pipeline import Pipeline
@@ -27,6 +27,7 @@ from decentral.timing.sharing import finish_times_ns
 from decentral.timing.transport import LinkTable
 from decentral.topology import load_network, named
 from decentral.topology.networks import network_tables
+from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.fair_sharing import reference_finish_s
 from tests.helpers.paths import DATA
 from tests.helpers.pipelines import shapes
@@ -354,16 +355,16 @@ def test_a_network_file_sets_nics_and_wide_area_costs():
     ],
 )  # fmt: skip
 def test_invalid_settings_are_rejected(settings):
-    with pytest.raises(InvalidInput, match=f"cluster.links.{next(iter(settings))}"):
+    with raises_invalid(f"cluster.links.{next(iter(settings))}"):
         Links(**settings)
 
 
 @pytest.mark.parametrize(
     ("links", "message"),
     [
-        (Links(tcp_window_bytes=1e6), "tcp_window_bytes .* needs a latency"),
-        (Links(0.1, tcp_streams=4), "tcp_streams .* needs a finite tcp_window_bytes"),
-        (Links(0.1, 1e6, duplex="half"), "duplex .* needs a finite nic_bytes_per_s"),
+        (Links(tcp_window_bytes=1e6), "tcp_window_bytes .*latency"),
+        (Links(0.1, tcp_streams=4), "tcp_streams .*tcp_window_bytes"),
+        (Links(0.1, 1e6, duplex="half"), "duplex .*nic_bytes_per_s"),
     ],
 )
 def test_settings_without_effect_are_reported(links, message):
@@ -386,7 +387,7 @@ def test_messages_between_workers_without_an_edge_warn_if_edges_have_a_bandwidth
         topology = decentral.Topology.from_graph(graph)
         timeline(protocol, topology, linked(None, topology), 5.0, **SIZES, **requirements)
 
-    with pytest.warns(UserWarning, match="workers that have no edge") as caught:
+    with warns_with(UserWarning, "bandwidth_bytes_per_s", "SpanningTree") as caught:
         run(Server(), nx.path_graph(9), "bandwidth_bytes_per_s", patterns=("gradient",))
     assert len(caught) == 1
     with warnings.catch_warnings(action="error"):
@@ -397,7 +398,7 @@ def test_messages_between_workers_without_an_edge_warn_if_edges_have_a_bandwidth
 
 @pytest.mark.parametrize("links", [Links(nic_bytes_per_s=1e-9), Links(0.0, 1e-9), Links(1e12)])
 def test_a_server_names_a_network_that_is_too_slow(links):
-    with pytest.raises(decentral.RunFailed, match="the network is so slow"):
+    with pytest.raises(decentral.RunFailed, match=r"^server: .*e\+\d+ s"):
         timeline(Server(), RING, Cluster(links=links), 10.0, patterns=("gradient",), **SIZES)
 
 
@@ -407,12 +408,12 @@ def test_a_server_names_a_network_that_is_too_slow(links):
 @pytest.mark.parametrize(
     ("graph", "links", "message"),
     [
-        ("star", Links(0.0, 50.0), r"link from worker 1 to worker 0 .* 100 bytes/s, which is 2 times its capacity of 50"),
-        ("star", Links(nic_bytes_per_s=400.0), r"incoming NIC of worker 0 .* 1\.2\d times .* raise the NIC's rate"),
-        ("ring", Links(up_bytes_per_s=(1e3, 1e3, 1e3, 1e3, 80.0, 1e3)), r"outgoing NIC of worker 4 .* 1\.2\d times"),
-        ("ring", Links(nic_bytes_per_s=150.0, duplex="half"), r"half-duplex NIC of worker \d .* 1\.3\d times"),
-        ("ring", NodeLinks(3, nic_bytes_per_s=50.0), r"NIC of worker \d \(shared with 1 more\) is saturated"),
-        ("star", Links(1.0, tcp_window_bytes=100.0), r"link from worker 1 to worker 0 .* tcp_streams"),
+        ("star", Links(0.0, 50.0), r"worker 1\D*worker 0\D*100 bytes/s\D*2\D*50"),
+        ("star", Links(nic_bytes_per_s=400.0), r"incoming NIC\D*0 .* 1\.2\d"),
+        ("ring", Links(up_bytes_per_s=(1e3, 1e3, 1e3, 1e3, 80.0, 1e3)), r"outgoing NIC\D*4 .* 1\.2\d"),
+        ("ring", Links(nic_bytes_per_s=150.0, duplex="half"), r"half-duplex NIC\D*\d .* 1\.3\d"),
+        ("ring", NodeLinks(3, nic_bytes_per_s=50.0), r"NIC\D*\d \(\D*1\D*\)"),
+        ("star", Links(1.0, tcp_window_bytes=100.0), r"worker 1\D*worker 0 .* tcp_streams"),
     ],
 )  # fmt: skip
 def test_the_warning_names_the_saturated_resource(graph, links, message):
@@ -423,7 +424,7 @@ def test_the_warning_names_the_saturated_resource(graph, links, message):
 @pytest.mark.parametrize(("n", "nic_bytes_per_s", "stop_s"), [(64, 100.0, 60.0), (200, 500.0, 20.0)])
 def test_an_overload_is_found_although_no_link_holds_two_messages(n, nic_bytes_per_s, stop_s):
     cluster = Cluster(links=Links(nic_bytes_per_s=nic_bytes_per_s))
-    with pytest.warns(UserWarning, match="NIC of worker .* is saturated"):
+    with warns_with(UserWarning, "NIC", "bytes/s"):
         timeline(Mailbox(peer="cyclic"), named("complete", n=n), cluster, stop_s, message_bytes=1000)
 
 
@@ -431,13 +432,13 @@ def test_an_overload_is_found_although_no_link_holds_two_messages(n, nic_bytes_p
 def test_an_overload_is_found_although_it_ends_early(nic_bytes_per_s):
     faults = Faults(down=tuple((worker, 45.0, math.inf) for worker in range(N)))
     cluster = Cluster(links=Links(nic_bytes_per_s=nic_bytes_per_s), faults=faults)
-    with pytest.warns(UserWarning, match="NIC of worker .* is saturated"):
+    with warns_with(UserWarning, "NIC", "bytes/s"):
         timeline(Mailbox(), RING, cluster, 100.0, message_bytes=1000)
 
 
 def test_a_protocol_of_the_user_is_warned_too():
     script = tuple((0.5 * k, 0, 1, True) for k in range(100))
-    with pytest.warns(UserWarning, match="The link from worker 0 to worker 1 is saturated"):
+    with pytest.warns(UserWarning, match=r"worker 0\D*worker 1\b.*bytes/s"):
         timeline(Scripted(script), RING, Cluster(links=Links(0.0, 100.0)), 50.0, message_bytes=100)
 
 

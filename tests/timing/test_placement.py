@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import AllReduce, Cluster, Faults, Federated, InvalidInput, Links, Server, StopAtTime
+from decentral import AllReduce, Cluster, Faults, Federated, Links, Server, StopAtTime
 from decentral.protocol import Requirements
 from decentral.timing import NodeLinks, TableLinks, cluster_from
 from decentral.topology import named
+from tests.helpers.errors import raises_invalid, warns_with
 
 TABLE = ((0.0, 0.1, 0.4), (0.1, 0.0, 0.2), (0.4, 0.2, 0.0))
 
@@ -140,36 +141,51 @@ class TestServers:
 
 
 @pytest.mark.parametrize(
-    ("build", "message"),
+    ("build", "rejected"),
     [
-        (lambda: NodeLinks(), "either node_size or placement"),
-        (lambda: NodeLinks(2, placement=(0, 0)), "either node_size or placement"),
-        (lambda: TableLinks(TABLE, placement=(0, 3)), "placement.*from 0 to 2"),
-        (lambda: TableLinks(TABLE, placement=1), "the site of each worker"),
-        (lambda: TableLinks(((0.3, 0.1), (0.1, 0.3))), "zeros on the diagonal.*same_latency_s"),
-        (lambda: TableLinks(TABLE, site_nic_bytes_per_s=(1.0, 2.0)), r"site_nic_bytes_per_s.*\(3,\)"),
+        (lambda: NodeLinks(), raises_invalid("cluster.links.node_size", got=None)),
+        (lambda: NodeLinks(2, placement=(0, 0)), raises_invalid("cluster.links.node_size", got=2)),
+        (lambda: TableLinks(TABLE, placement=(0, 3)), raises_invalid("cluster.links.placement", 2, got=3)),
+        (lambda: TableLinks(TABLE, placement=1), raises_invalid("cluster.links.placement", got=1)),
+        (
+            lambda: TableLinks(((0.3, 0.1), (0.1, 0.3))),
+            raises_invalid("cluster.links.latency_s", "same_latency_s"),
+        ),
+        (
+            lambda: TableLinks(TABLE, site_nic_bytes_per_s=(1.0, 2.0)),
+            raises_invalid("cluster.links.site_nic_bytes_per_s", "(3,)"),
+        ),
         (
             lambda: upload_s(
                 Server(), Cluster(links=TableLinks(TABLE, nic_bytes_per_s=(1e3, 1e4)), server_site=2), 2
             ),
-            "server_nic_bytes_per_s.*site 2 has no worker",
+            raises_invalid("cluster.server_nic_bytes_per_s", 2, got=None),
         ),
-        (lambda: Cluster(server_nic_bytes_per_s=0.0), "server_nic_bytes_per_s"),
+        (
+            lambda: Cluster(server_nic_bytes_per_s=0.0),
+            raises_invalid("cluster.server_nic_bytes_per_s", got=0.0),
+        ),
         (
             lambda: environment_of(Server(), Cluster(links=NodeLinks(placement=(0, 1))), 3),
-            "length 2.*each of the 3 workers",
+            raises_invalid("cluster.links.placement", 2, 3),
         ),
-        (lambda: environment_of(Server(), Cluster(server_site=1), 3), "server_site.*from 0 to 0"),
+        (
+            lambda: environment_of(Server(), Cluster(server_site=1), 3),
+            raises_invalid("cluster.server_site", 0),
+        ),
         (
             lambda: environment_of(Federated(), Cluster(links=TableLinks(TABLE), server_site=3), 3),
-            "from 0 to 2",
+            raises_invalid("cluster.server_site", 0, 2),
         ),
-        (lambda: regions_of(NodeLinks(2), 6, 4), "protocol.regions.*at 3 sites"),
-        (lambda: regions_of(NodeLinks(placement=(0, 1, 1, 1)), 4, 4), "protocol.regions.*at 2 sites"),
+        (lambda: regions_of(NodeLinks(2), 6, 4), raises_invalid("protocol.regions", 3, got=4)),
+        (
+            lambda: regions_of(NodeLinks(placement=(0, 1, 1, 1)), 4, 4),
+            raises_invalid("protocol.regions", 2, got=4),
+        ),
     ],
 )
-def test_contradictions_are_rejected(build, message):
-    with pytest.raises(InvalidInput, match=message):
+def test_contradictions_are_rejected(build, rejected):
+    with rejected:
         build()
 
 
@@ -188,7 +204,5 @@ def test_server_settings_without_a_server_warn():
     )
     options = {"cluster": Cluster(server_nic_bytes_per_s=1e3), "stop": 3.0}
     decentral.simulate(*run, Server(), **options)
-    with pytest.warns(
-        UserWarning, match="server_nic_bytes_per_s = .* is not used: this protocol has no server"
-    ):
+    with warns_with(UserWarning, "server_nic_bytes_per_s"):
         decentral.simulate(*run, AllReduce(), **options)

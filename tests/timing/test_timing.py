@@ -46,6 +46,7 @@ from decentral.timing.compute import (
 from decentral.timing.faults import Partitions
 from decentral.timing.transport import Link, LinkTable
 from tests.helpers.cases import durations_ns
+from tests.helpers.errors import raises_invalid
 
 LOG = (0.5, 2.0, 1.0, 4.0, 0.25)
 MODELS = {
@@ -179,25 +180,25 @@ def test_recorded_files(tmp_path, form):
         np.savetxt(path, log, delimiter=",", header="first,second" if form == "header" else "", comments="")
     model = RecordedTimes(str(path))
     np.testing.assert_array_equal(model.draw(0, [0, 1], 0, 4, 2), [1.0, 3, 5, 1, 2, 4, 6, 2])
-    with pytest.raises(InvalidInput, match="one column, or 3"):
+    with raises_invalid("cluster.compute.path", 3):
         model.draw(0, 0, 0, 1, 3)
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "rejected"),
     [
-        ("1.0\n-2.0\n", "Row 1, column 0"),
-        ("1.0,2.0\n3.0,\n", "Row 1, column 1"),
-        ("1.0,2.0\n3.0\n", "readable"),
-        ("", "at least one time"),
-        ("a,b\n", "at least one time"),
-        ("0.0\n", "positive"),
+        ("1.0\n-2.0\n", raises_invalid("cluster.compute.path", 1, 0, got=-2.0)),
+        ("1.0,2.0\n3.0,\n", raises_invalid("cluster.compute.path", 1, got=float("nan"))),
+        ("1.0,2.0\n3.0\n", raises_invalid("cluster.compute.path", "log.csv")),
+        ("", raises_invalid("cluster.compute.path", "(0, 1)")),
+        ("a,b\n", raises_invalid("cluster.compute.path", "(0, 2)")),
+        ("0.0\n", raises_invalid("cluster.compute.path", got=0.0)),
     ],
 )
-def test_bad_logs_are_refused(tmp_path, text, words):
+def test_bad_logs_are_refused(tmp_path, text, rejected):
     path = tmp_path / "log.csv"
     path.write_text(text)
-    with pytest.raises(InvalidInput, match=words):
+    with rejected:
         RecordedTimes(str(path))
 
 
@@ -206,7 +207,7 @@ def test_unreadable_logs_are_refused(tmp_path):
         (tmp_path / name).write_bytes(b"")
     np.savez(tmp_path / "two.npz", a=[1.0], b=[1.0])
     for path in ("missing.csv", "log.npy", "log.npz", "two.npz", "log.txt"):
-        with pytest.raises(InvalidInput, match=r"compute\.path"):
+        with raises_invalid("cluster.compute.path", "missing.csv"):
             RecordedTimes(str(tmp_path / path))
     for arguments in ({}, {"path": "a.csv", "values": (1.0,)}, {"values": ()}, {"values": ("x",)}):
         with pytest.raises(InvalidInput):
@@ -524,15 +525,15 @@ def test_bad_faults_are_refused(arguments):
 
 
 def test_faults_that_fit_no_cluster_of_this_size_are_refused():
-    with pytest.raises(InvalidInput, match="from 0 to 2"):
+    with raises_invalid("cluster.faults.down", 2, got=3):
         Faults(down=((3, 0.0, 1.0),)).outages(0, 3, 10.0)
-    with pytest.raises(InvalidInput, match="from 1 to 3"):
+    with raises_invalid("cluster.faults.partitions", 3, got=4):
         Partitions(Faults(partitions=((0.0, 1.0, 4),)), 4)
     everyone = Faults(down=((0, 3.0, math.inf), (1, 2.0, 7.0), (1, 6.0, 50.0)))
     assert everyone.outages(0, 2, 10.0)[0].tolist() == [0, 1, 2], "all are down at the end"
     assert everyone.outages(0, 3, 10.0)[0].tolist() == [0, 1, 2, 2], "one is left"
     assert everyone.outages(0, 2, 100.0)[0].tolist() == [0, 1, 2], "one returns"
-    with pytest.raises(InvalidInput, match="draws"):
+    with raises_invalid("cluster.faults.crash_every_s", got=1e-06):
         Faults(crash_every_s=1e-6).outages(0, 100, 1e4)
 
 
@@ -588,25 +589,24 @@ def test_clusters_from_tables():
 
 
 @pytest.mark.parametrize(
-    ("table", "words"),
+    ("table", "rejected"),
     [
-        ({"speed": [1.0]}, "'speeds'"),
-        ({"kind": "uniforn"}, "'uniform'"),
-        ({"compute": {"kind": "lognormal"}}, "'log_normal'"),
-        ({"compute": {}}, "Allowed: constant"),
-        ({"compute": {"kind": "gamma", "mean_s": 1.0}}, "compute.shape"),
-        ({"compute": {"kind": "constant", "mean": 1.0}}, "'mean_s'"),
-        ({"compute": 3}, "a table"),
-        ({"links": {"latncy_s": 1.0}}, "'latency_s'"),
-        ({"links": {"kind": "node"}}, "'nodes'"),
-        ({"faults": {"los": 0.1}}, "'loss'"),
-        ([], "a table"),
+        ({"speed": [1.0]}, raises_invalid("cluster.speed", "'speeds'")),
+        ({"kind": "uniforn"}, raises_invalid("cluster.kind", "'uniform'")),
+        ({"compute": {"kind": "lognormal"}}, raises_invalid("cluster.compute.kind", "'log_normal'")),
+        ({"compute": {}}, raises_invalid("cluster.compute.kind")),
+        ({"compute": {"kind": "gamma", "mean_s": 1.0}}, raises_invalid("cluster.compute.shape")),
+        ({"compute": {"kind": "constant", "mean": 1.0}}, raises_invalid("cluster.compute.mean", "'mean_s'")),
+        ({"compute": 3}, raises_invalid("cluster.compute")),
+        ({"links": {"latncy_s": 1.0}}, raises_invalid("cluster.links.latncy_s", "'latency_s'")),
+        ({"links": {"kind": "node"}}, raises_invalid("cluster.links.kind", "'nodes'")),
+        ({"faults": {"los": 0.1}}, raises_invalid("cluster.faults.los", "'loss'")),
+        ([], raises_invalid("cluster", got=[])),
     ],
 )
-def test_bad_tables_are_refused_with_the_nearest_name(table, words):
-    with pytest.raises(InvalidInput, match="cluster") as caught:
+def test_bad_tables_are_refused_with_the_nearest_name(table, rejected):
+    with rejected:
         cluster_from(table)
-    assert words in str(caught.value)
 
 
 @pytest.mark.parametrize(

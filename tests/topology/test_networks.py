@@ -11,9 +11,10 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from decentral.errors import InvalidInput, MissingExtra
+from decentral.errors import MissingExtra
 from decentral.topology import TOPOLOGIES, Topology, load_network, named, network_graph, network_names
 from decentral.topology.networks import TAGS, _build, _from_node_link
+from tests.helpers.errors import raises_invalid, raises_with, warns_with
 
 MINE = """
 name = "mine"
@@ -155,15 +156,15 @@ def test_both_ways_to_a_collections_network_agree():
 
 def test_an_unknown_topohub_network_names_the_nearest():
     pytest.importorskip("topohub")
-    with pytest.raises(InvalidInput, match=r"Did you mean 'topozoo/Geant2012'\? Groups: .*sndlib"):
+    with raises_invalid("network", "'topozoo/Geant2012'", got="topohub:topozoo/Geant2013"):
         load_network("topohub:topozoo/Geant2013")
-    with pytest.raises(InvalidInput, match=r"topohub:\.\./\.\./secret"):
+    with raises_invalid("network", got="topohub:../../secret"):
         load_network("topohub:../../secret")
 
 
 def test_without_topohub_the_message_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "topohub", None)
-    with pytest.raises(MissingExtra, match=r"needs the package topohub.*decentral\[networks\]"):
+    with raises_with(MissingExtra, "topohub", "decentral[networks]"):
         load_network("topohub:topozoo/Geant2012")
 
 
@@ -178,9 +179,7 @@ def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
             {"source": 4, "target": 4, "dist": 1.0},
         ],
     }
-    with pytest.warns(
-        UserWarning, match="x is disconnected: taking 3 of 5 nodes, the largest of 2 components"
-    ):
+    with warns_with(UserWarning, "x", "3 of 5", "2 components"):
         network = _build(_from_node_link("x", data), None)
     assert network.sites == ("None (0)", "None (1)", "city 4")
     np.testing.assert_allclose(network.links["latency_s"] * 200_000, [[0, 0, 20], [0, 0, 20], [20, 20, 0]])
@@ -191,71 +190,89 @@ def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "rejected"),
     [
-        (("jean_zay",), ["network", "'jean_zay'", "Did you mean 'jean_zay_a100'?"]),
-        (("jean_zay_a100", 12), ["topology.n", "12", "multiple of 8"]),
-        (("wan_five", 6), ["topology.n", "6", "5, the number of sites"]),
-        (("home_broadband", 3), ["topology.degree"]),
+        (("jean_zay",), raises_invalid("network", "'jean_zay_a100'", got="jean_zay")),
+        (("jean_zay_a100", 12), raises_invalid("topology.n", 8, got=12)),
+        (("wan_five", 6), raises_invalid("topology.n", 5, got=6)),
+        (("home_broadband", 3), raises_invalid("topology.degree", got=4)),
     ],
 )
-def test_networks_that_cannot_be(arguments, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_networks_that_cannot_be(arguments, rejected):
+    with rejected:
         load_network(*arguments)
-    assert [word for word in words if word not in str(caught.value)] == []
 
 
 @pytest.mark.parametrize(
-    ("name", "old", "new", "words"),
+    ("name", "old", "new", "rejected"),
     [
-        (None, "km = [1000, 200, 4000, 3000]", "", ["links", "either latency_s"]),
-        (None, "[1000, 200, 4000, 3000]", "[1000]", ["links.km", "(1,)", "(4,)"]),
-        (None, "[1000, 200, 4000, 3000]", "[1000, 200, -1, 1]", ["links.km", "-1.0"]),
-        (None, '["b", "c"]', '["b", "x"]', ["graph.edges", "graph.sites"]),
-        (None, 'edges = [["a", "b"], ["b", "c"], ["a", "c"], ["c", "a"]]', "", ["graph.edges", "links.km"]),
-        (None, '"c"]\n', '"b"]\n', ["graph.sites", "different"]),
+        (None, "km = [1000, 200, 4000, 3000]", "", raises_invalid("links", "latency_s")),
+        (None, "[1000, 200, 4000, 3000]", "[1000]", raises_invalid("links.km", "(1,)", "(4,)")),
+        (None, "[1000, 200, 4000, 3000]", "[1000, 200, -1, 1]", raises_invalid("links.km", got=-1.0)),
+        (None, '["b", "c"]', '["b", "x"]', raises_invalid("graph.edges", "graph.sites")),
+        (
+            None,
+            'edges = [["a", "b"], ["b", "c"], ["a", "c"], ["c", "a"]]',
+            "",
+            raises_invalid("graph.edges", "links.km"),
+        ),
+        (None, '"c"]\n', '"b"]\n', raises_invalid("graph.sites")),
         (
             None,
             '["b", "c"], ["a", "c"], ["c", "a"]',
             '["a", "b"], ["a", "b"], ["b", "a"]',
-            ["connect all sites"],
+            raises_invalid("graph.edges"),
         ),
-        (None, 'kind = "sites"\nkm', 'kind = "site"\nkm', ["links.kind", "Did you mean 'sites'?"]),
+        (None, 'kind = "sites"\nkm', 'kind = "site"\nkm', raises_invalid("links.kind", "'sites'")),
         (
             None,
             "bandwidth_bytes_per_s = 1e9",
             "bandwidth_byte_per_s = 1e9",
-            ["links.bandwidth_byte_per_s", "Did you mean 'bandwidth_bytes_per_s'?"],
+            raises_invalid("links.bandwidth_byte_per_s", "'bandwidth_bytes_per_s'"),
         ),
-        (None, "bandwidth_bytes_per_s = 1e9", "", ["links.bandwidth_bytes_per_s", "nothing"]),
+        (None, "bandwidth_bytes_per_s = 1e9", "", raises_invalid("links.bandwidth_bytes_per_s")),
         (
             None,
             "bandwidth_bytes_per_s = 1e9",
             "bandwidth_bytes_per_s = 0",
-            ["links.bandwidth_bytes_per_s", "above 0"],
+            raises_invalid("links.bandwidth_bytes_per_s", got=0.0),
         ),
-        (None, "assumed: for", "guessed: for", ["sources.links.km", "guessed", "recalled"]),
-        ("wan_five", "[0.0, 0.0282", "[0.1, 0.0282", ["links.latency_s", "zeros on the diagonal"]),
-        ("nvlink_node", "node_size = 8\n", "node_size = 0\n", ["links.node_size", "at least 1"]),
-        ("nvlink_node", 'kind = "nodes"\nn = 8', 'kind = "ring"\nn = 8', ["graph.kind", "nodes"]),
-        ("nvlink_node", "efficiency = 0.46", "efficiency = 46", ["hardware.efficiency", "46", "at most 1"]),
+        (None, "assumed: for", "guessed: for", raises_invalid("sources.links.km")),
+        ("wan_five", "[0.0, 0.0282", "[0.1, 0.0282", raises_invalid("links.latency_s")),
+        ("nvlink_node", "node_size = 8\n", "node_size = 0\n", raises_invalid("links.node_size", 1)),
+        (
+            "nvlink_node",
+            'kind = "nodes"\nn = 8',
+            'kind = "ring"\nn = 8',
+            raises_invalid("graph.kind", got="ring"),
+        ),
+        (
+            "nvlink_node",
+            "efficiency = 0.46",
+            "efficiency = 46",
+            raises_invalid("hardware.efficiency", 1, got=46),
+        ),
         (
             "home_broadband",
             "random_regular",
             "random_regula",
-            ["graph.kind", "Did you mean 'random_regular'?"],
+            raises_invalid("graph.kind", "'random_regular'", got="random_regula"),
         ),
-        ("home_broadband", "degree = 4", "degre = 4", ["graph", "degre", "an argument of random_regular"]),
-        ("home_broadband", "[62.5e6, 5e6, 2.5e6, 2.5e6]", "[1e6, 0]", ["links.up_bytes_per_s", "above 0"]),
+        ("home_broadband", "degree = 4", "degre = 4", raises_invalid("graph.degre", "random_regular")),
+        (
+            "home_broadband",
+            "[62.5e6, 5e6, 2.5e6, 2.5e6]",
+            "[1e6, 0]",
+            raises_invalid("links.up_bytes_per_s", 0),
+        ),
     ],
 )
-def test_files_that_are_not_networks(name, old, new, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_files_that_are_not_networks(name, old, new, rejected):
+    with rejected:
         _build(changed((old, new), name=name), None)
-    assert [word for word in words if word not in str(caught.value)] == []
 
 
 def test_a_file_that_is_not_toml(tmp_path):
     (tmp_path / "x.toml").write_text("name = ")
-    with pytest.raises(InvalidInput, match="a TOML file"):
+    with raises_invalid("network", "x.toml"):
         load_network(tmp_path / "x.toml")

@@ -16,9 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.cli.main import main
-from decentral.errors import InvalidInput
 from decentral.topology import RATES, TOPOLOGIES, Topology, named, named_directed
 from decentral.topology.rates import MAX_OPTIMAL_N, optimal_shares
+from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 
@@ -197,17 +197,17 @@ def test_default_is_uniform():
 
 @pytest.mark.parametrize("kind", ["barbell", "complete"])
 def test_other_names_are_refused(kind):
-    with pytest.raises(InvalidInput, match=r"topology\.rates: got 'optimum'.*Did you mean 'optimal'"):
+    with raises_invalid("topology.rates", "'optimal'", got="optimum"):
         named(kind, n=8, rates="optimum")
 
 
 def test_too_large_a_graph_is_refused():
-    with pytest.raises(InvalidInput, match=f"at most {MAX_OPTIMAL_N} workers"):
+    with raises_invalid("topology.rates", 512):
         named("path", n=MAX_OPTIMAL_N + 1, rates="optimal")
 
 
 def test_directed_graphs_have_no_rates():
-    with pytest.raises(InvalidInput, match=r"topology\.rates"):
+    with raises_invalid("topology.rates", got="optimal"):
         named_directed("directed_ring", n=8, rates="optimal")
 
 
@@ -217,7 +217,7 @@ def test_lollipop_is_a_clique_with_a_path():
         (named("lollipop", n=9, clique=4), nx.lollipop_graph(4, 5)),
     ):
         np.testing.assert_array_equal(topology.edges, Topology.from_graph(graph).edges)
-    with pytest.raises(InvalidInput, match=r"topology\.clique"):
+    with raises_invalid("topology.clique"):
         named("lollipop", n=4, clique=5)
 
 

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import scipy.sparse as sp
 
-from decentral.errors import InvalidInput
 from decentral.topology import (
     DIRECTED,
     SCHEDULES,
@@ -21,6 +20,7 @@ from decentral.topology import (
     named_directed,
     neighbors,
 )
+from tests.helpers.errors import raises_invalid
 
 
 def product(schedule: Schedule) -> np.ndarray:
@@ -188,13 +188,13 @@ def test_graphs_of_your_own():
         [[0, 1], [2, 3]],
     ]
     assert schedule.matchings_only
-    with pytest.raises(InvalidInput, match="connected graph"):
+    with raises_invalid("edge_rates", "{0, 1}", "{2, 3}"):
         schedule.topologies()
     arcs = [nx.DiGraph([(0, 1), (0, 2)]), nx.DiGraph([(1, 0), (2, 1)])]
     directed = SCHEDULES["list"](3, arcs)
     assert not directed.row_stochastic
     np.testing.assert_allclose(directed[0].toarray()[:, 0], 1 / 3)
-    with pytest.raises(InvalidInput, match="symmetric"):
+    with raises_invalid("schedule", got="list"):
         directed.pairs(0)
 
 
@@ -263,77 +263,97 @@ def test_neighbours_of_an_undirected_topology_are_those_of_edges_in_use():
 
 
 @pytest.mark.parametrize(
-    ("call", "words"),
+    ("call", "rejected"),
     [
         (
             lambda: SCHEDULES["list"](5, [[(0, 1)], [(2, 3), (3, 4)]]),
-            ["never connects", "2 components", "{0, 1} (2 of 5)"],
+            raises_invalid("schedule", 2, 0, 1, 5),
         ),
-        (lambda: SCHEDULES["list"](3, [nx.DiGraph([(0, 1), (1, 2)])]), ["never connects", "3 components"]),
-        (lambda: SCHEDULES["list"](3, []), ["schedule.rounds", "at least one"]),
-        (lambda: SCHEDULES["list"](3, [[(0, 3)]]), ["schedule.graphs[0]", "0 .. 2"]),
-        (lambda: SCHEDULES["list"](3, [[(1, 1)]]), ["schedule.graphs[0]", "different"]),
-        (lambda: SCHEDULES["list"](3, [[(0, 1, 2)] * 2]), ["schedule.graphs[0]"]),
-        (lambda: SCHEDULES["list"](3, [["ab"]]), ["schedule.graphs[0]"]),
+        (lambda: SCHEDULES["list"](3, [nx.DiGraph([(0, 1), (1, 2)])]), raises_invalid("schedule", 3)),
+        (lambda: SCHEDULES["list"](3, []), raises_invalid("schedule.rounds")),
+        (lambda: SCHEDULES["list"](3, [[(0, 3)]]), raises_invalid("schedule.graphs[0]", 2)),
+        (lambda: SCHEDULES["list"](3, [[(1, 1)]]), raises_invalid("schedule.graphs[0]")),
+        (lambda: SCHEDULES["list"](3, [[(0, 1, 2)] * 2]), raises_invalid("schedule.graphs[0]")),
+        (lambda: SCHEDULES["list"](3, [["ab"]]), raises_invalid("schedule.graphs[0]")),
         (
             lambda: SCHEDULES["list"](2, [[(0, 1)], nx.DiGraph([(0, 1)])]),
-            ["schedule.graphs", "all directed or"],
+            raises_invalid("schedule.graphs"),
         ),
-        (lambda: SCHEDULES["one_peer_exponential"](6), ["topology.n", "6", "power of two", "base_k"]),
-        (lambda: SCHEDULES["one_peer_exponential"](8, directed=1), ["schedule.directed", "true or false"]),
-        (lambda: SCHEDULES["base_k"](6, k=6), ["schedule.k", "from 1 to 5"]),
-        (lambda: SCHEDULES["base_k"](1), ["topology.n", "at least 2"]),
-        (lambda: SCHEDULES["matcha"](named("ring", n=4), budget=0), ["schedule.budget", "above 0"]),
+        (lambda: SCHEDULES["one_peer_exponential"](6), raises_invalid("topology.n", "base_k", got=6)),
+        (lambda: SCHEDULES["one_peer_exponential"](8, directed=1), raises_invalid("schedule.directed")),
+        (lambda: SCHEDULES["base_k"](6, k=6), raises_invalid("schedule.k", 1, 5)),
+        (lambda: SCHEDULES["base_k"](1), raises_invalid("topology.n", 2, got=1)),
+        (lambda: SCHEDULES["matcha"](named("ring", n=4), budget=0), raises_invalid("schedule.budget", got=0)),
         (
             lambda: SCHEDULES["matcha"](named("ring", n=64), budget=0.1, rounds=1),
-            ["never connects", "more rounds"],
+            raises_invalid("schedule", 64),
         ),
-        (lambda: SCHEDULES["matchings"](named_directed("directed_ring", n=4)), ["topology", "undirected"]),
-        (lambda: SCHEDULES["matchings"](4), ["topology", "int", "undirected"]),
-        (lambda: SCHEDULES["metropolis"](4), ["topology", "int", "undirected"]),
-        (lambda: SCHEDULES["push_sum"](named("ring", n=4)), ["topology", "DirectedTopology"]),
-        (lambda: Schedule("mine", 2, (sp.eye_array(3),)), ["schedule.rounds[0]", "(3, 3)", "(2, 2)"]),
+        (
+            lambda: SCHEDULES["matchings"](named_directed("directed_ring", n=4)),
+            raises_invalid("topology", got="DirectedTopology"),
+        ),
+        (lambda: SCHEDULES["matchings"](4), raises_invalid("topology", got="int")),
+        (lambda: SCHEDULES["metropolis"](4), raises_invalid("topology", got="int")),
+        (
+            lambda: SCHEDULES["push_sum"](named("ring", n=4)),
+            raises_invalid("topology", "DirectedTopology", got="Topology"),
+        ),
+        (
+            lambda: Schedule("mine", 2, (sp.eye_array(3),)),
+            raises_invalid("schedule.rounds[0]", "(3, 3)", "(2, 2)"),
+        ),
         (
             lambda: Schedule("mine", 2, (sp.csr_matrix([[1, 1], [1, 1]]),)),
-            ["schedule.rounds[0]", "summing to 1"],
+            raises_invalid("schedule.rounds[0]", 1),
         ),
         (
             lambda: Schedule("mine", 2, (sp.csr_matrix([[2, -1], [-1, 2]]),)),
-            ["schedule.rounds[0]", "at least 0"],
+            raises_invalid("schedule.rounds[0]", "-1"),
         ),
-        (lambda: Schedule("mine", 2, (sp.csr_matrix([[np.nan, 1], [1, 0]]),)), ["schedule.rounds[0]"]),
-        (lambda: Schedule("mine", 2, (sp.csr_matrix((2, 2)),)), ["schedule.rounds[0]"]),
-        (lambda: named_directed("directed_rign", n=4), ["topology.kind", "Did you mean 'directed_ring'?"]),
+        (
+            lambda: Schedule("mine", 2, (sp.csr_matrix([[np.nan, 1], [1, 0]]),)),
+            raises_invalid("schedule.rounds[0]", "nan"),
+        ),
+        (lambda: Schedule("mine", 2, (sp.csr_matrix((2, 2)),)), raises_invalid("schedule.rounds[0]")),
+        (
+            lambda: named_directed("directed_rign", n=4),
+            raises_invalid("topology.kind", "'directed_ring'", got="directed_rign"),
+        ),
         (
             lambda: named_directed("random_digraph", n=4, degre=2),
-            ["topology.degre", "Did you mean 'degree'?"],
+            raises_invalid("topology.degre", "'degree'", got=2),
         ),
-        (lambda: named_directed("random_digraph", n=4, degree=4), ["topology.degree", "from 1 to 3"]),
+        (
+            lambda: named_directed("random_digraph", n=4, degree=4),
+            raises_invalid("topology.degree", 3, got=4),
+        ),
         (
             lambda: DirectedTopology.from_graph(nx.path_graph(3)),
-            ["graph", "Graph", "directed", "to_directed"],
+            raises_invalid("graph", "to_directed", got="Graph"),
         ),
-        (lambda: DirectedTopology.from_graph(nx.DiGraph()), ["0 node(s)"]),
-        (lambda: DirectedTopology.from_graph(nx.DiGraph([(0, 0), (0, 1)])), ["self loop"]),
+        (lambda: DirectedTopology.from_graph(nx.DiGraph()), raises_invalid("graph", 0)),
+        (
+            lambda: DirectedTopology.from_graph(nx.DiGraph([(0, 0), (0, 1)])),
+            raises_invalid("graph", "selfloop_edges"),
+        ),
         (
             lambda: DirectedTopology.from_graph(nx.DiGraph([("a", "b"), ("b", "a"), ("c", "a")])),
-            ["{c} (1 of 3)", "strongly connected"],
+            raises_invalid("arcs", 1, 3),
         ),
         (
             lambda: DirectedTopology.from_graph(nx.DiGraph([(0, 1), (1, 0), (0, 2)])),
-            ["{2} (1 of 3)"],
+            raises_invalid("arcs", 2, 1, 3),
         ),
         (
             lambda: DirectedTopology("mine", 3, np.array([[1, 2], [0, 1], [2, 0]])),
-            ["arcs", "lexicographically"],
+            raises_invalid("arcs", got=[[1, 2], [0, 1], [2, 0]]),
         ),
-        (lambda: DirectedTopology("mine", 2, np.array([[0.0, 1.0]])), ["arcs", "integer array"]),
+        (lambda: DirectedTopology("mine", 2, np.array([[0.0, 1.0]])), raises_invalid("arcs", "float64")),
     ],
 )
-def test_what_cannot_be_is_refused_with_what_can(call, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_what_cannot_be_is_refused_with_what_can(call, rejected):
+    with rejected:
         call()
-    assert [word for word in words if word not in str(caught.value)] == []
 
 
 def test_a_directed_topology_cannot_be_changed_by_accident():

@@ -16,7 +16,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.errors import InvalidInput
 from decentral.topology import (
     SCHEDULES,
     TOPOLOGIES,
@@ -29,6 +28,7 @@ from decentral.topology import (
     ring,
     spectra,
 )
+from tests.helpers.errors import raises_invalid, warns_with
 
 # kind, n, chi_1, chi_2 as printed (rate 1)
 TABLE = [
@@ -442,13 +442,13 @@ def test_workers_are_the_nodes_in_the_graphs_own_order_and_keep_their_names():
     assert (topology.name, topology.labels) == ("mine", ("10", 2, (1, 2), "a"))
     np.testing.assert_array_equal(topology.edges, [[0, 1], [1, 2], [2, 3]])
     assert topology.in_order({"a": 4, (1, 2): 3, "10": 1, 2: 2}) == [1, 2, 3, 4]
-    with pytest.raises(InvalidInput, match=r"no value for \['10'\]"):
+    with raises_invalid("values", "'10'"):
         topology.in_order({"a": 4, (1, 2): 3, 10: 1, 2: 2})
     assert named("ring", n=4).labels == ()
 
 
 def test_numbers_in_another_order_are_told():
-    with pytest.warns(UserWarning, match="worker 1 is node 2"):
+    with warns_with(UserWarning, "worker 1", "node 2"):
         topology = Topology.from_graph(graph := nx.Graph([(0, 2), (2, 1)]))
     assert topology.labels == (0, 2, 1)
     assert Topology.from_graph(nx.compose(nx.empty_graph(3), graph)).edges.tolist() == [[0, 2], [1, 2]]
@@ -492,7 +492,7 @@ def test_latency_and_bandwidth_of_edges_reach_workers_without_an_edge_too():
     np.testing.assert_allclose(links["latency_s"], [[0, 0.1, 0.3], [0.1, 0, 0.2], [0.3, 0.2, 0]])
     np.testing.assert_array_equal(links["bandwidth_bytes_per_s"][0], [math.inf, 5, 4])
     del graph.edges["b", "c", 0]["latency_s"]
-    with pytest.raises(InvalidInput, match="1 of 3 edges without it'; allowed: the edge attribute latency_s"):
+    with raises_invalid("graph", 1, 3, "latency_s"):
         Topology.from_graph(graph)
 
 
@@ -548,100 +548,97 @@ def test_summary_survives_json():
 
 
 @pytest.mark.parametrize(
-    ("kind", "arguments", "words"),
+    ("kind", "arguments", "rejected"),
     [
-        ("rign", {}, ["topology.kind", "'rign'", "Did you mean 'ring'?"]),
-        (7, {}, ["topology.kind", "got 7", "ring"]),
-        ("ring", {"n": 0}, ["topology.n", "got 0", "at least 1"]),
-        ("ring", {"n": "many"}, ["topology.n", "'many'", "whole number"]),
-        ("ring", {"n": True}, ["topology.n", "True", "whole number"]),
-        ("complete", {"n": 0}, ["topology.n", "got 0", "at least 1"]),
-        ("complete", {"n": 100_000}, ["topology.n", "100000", "GB"]),
-        ("barbell", {"n": 20_000}, ["topology.n", "20000", "GB"]),
-        ("ring", {"rate": -1.0}, ["topology.rate", "-1.0", "above 0"]),
-        ("complete", {"rate": float("nan")}, ["topology.rate", "nan", "finite"]),
-        ("ring", {"degree": 3}, ["topology.degree", "got 3", "an argument of ring"]),
-        ("random_regular", {"degre": 3}, ["topology.degre", "Did you mean 'degree'?"]),
-        ("exponential", {"n": 12}, ["topology.n", "12", "power of two", "8 and 16"]),
-        ("exponential", {"doubled": "no"}, ["topology.doubled", "'no'", "true or false"]),
-        ("hypercube", {"n": 12}, ["topology.n", "12", "power of two"]),
-        ("barbell", {"n": 7}, ["topology.n", "7", "even"]),
-        ("grid", {"n": 13}, ["topology.n", "13", "divisor", "path"]),
-        ("grid", {"rows": 5}, ["topology.rows", "5", "divisor of n = 16"]),
-        ("random_regular", {"n": 15, "degree": 3}, ["topology.degree", "3", "even"]),
-        ("random_regular", {"degree": 16}, ["topology.degree", "16", "from 1 to 15"]),
-        ("watts_strogatz", {"degree": 3}, ["topology.degree", "3", "even"]),
+        ("rign", {}, raises_invalid("topology.kind", "'ring'", got="rign")),
+        (7, {}, raises_invalid("topology.kind", "ring", got=7)),
+        ("ring", {"n": 0}, raises_invalid("topology.n", got=0)),
+        ("ring", {"n": "many"}, raises_invalid("topology.n", got="many")),
+        ("ring", {"n": True}, raises_invalid("topology.n", got=True)),
+        ("complete", {"n": 0}, raises_invalid("topology.n", got=0)),
+        ("complete", {"n": 100_000}, raises_invalid("topology.n", "GB", got=100000)),
+        ("barbell", {"n": 20_000}, raises_invalid("topology.n", "GB", got=20000)),
+        ("ring", {"rate": -1.0}, raises_invalid("topology.rate", got=-1.0)),
+        ("complete", {"rate": float("nan")}, raises_invalid("topology.rate", got=float("nan"))),
+        ("ring", {"degree": 3}, raises_invalid("topology.degree", got=3)),
+        ("random_regular", {"degre": 3}, raises_invalid("topology.degre", "'degree'", got=3)),
+        ("exponential", {"n": 12}, raises_invalid("topology.n", 8, 16, got=12)),
+        ("exponential", {"doubled": "no"}, raises_invalid("topology.doubled", got="no")),
+        ("hypercube", {"n": 12}, raises_invalid("topology.n", got=12)),
+        ("barbell", {"n": 7}, raises_invalid("topology.n", got=7)),
+        ("grid", {"n": 13}, raises_invalid("topology.n", got=13)),
+        ("grid", {"rows": 5}, raises_invalid("topology.rows", 16, got=5)),
+        ("random_regular", {"n": 15, "degree": 3}, raises_invalid("topology.degree", 15, got=3)),
+        ("random_regular", {"degree": 16}, raises_invalid("topology.degree", 15, got=16)),
+        ("watts_strogatz", {"degree": 3}, raises_invalid("topology.degree", "watts_strogatz", got=3)),
         (
             "watts_strogatz",
             {"rewiring_probability": 1.5},
-            ["topology.rewiring_probability", "1.5", "at most 1"],
+            raises_invalid("topology.rewiring_probability", 1, got=1.5),
         ),
-        ("erdos_renyi", {"probability": 0}, ["topology.probability", "0", "above 0"]),
-        ("erdos_renyi", {"seed": -1}, ["topology.seed", "-1", "at least 0"]),
-        ("random_geometric", {"radius": -0.1}, ["topology.radius", "-0.1", "above 0"]),
-        ("random_geometric", {"connect": 1}, ["topology.connect", "got 1", "true or false"]),
-        ("erdos_renyi", {"probability": 0.01}, ["graph", "components", "connected", "another seed"]),
+        ("erdos_renyi", {"probability": 0}, raises_invalid("topology.probability", got=0)),
+        ("erdos_renyi", {"seed": -1}, raises_invalid("topology.seed", got=-1)),
+        ("random_geometric", {"radius": -0.1}, raises_invalid("topology.radius", got=-0.1)),
+        ("random_geometric", {"connect": 1}, raises_invalid("topology.connect", got=1)),
+        ("erdos_renyi", {"probability": 0.01}, raises_invalid("graph", 16)),
     ],
 )
-def test_bad_arguments_are_named_with_what_is_allowed(kind, arguments, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_bad_arguments_are_named_with_what_is_allowed(kind, arguments, rejected):
+    with rejected:
         named(kind, **({"n": 16} | arguments))
-    assert [word for word in words if word not in str(caught.value)] == []
 
 
 @pytest.mark.parametrize(
-    ("graph", "words"),
+    ("graph", "rejected"),
     [
-        ([(0, 1)], ["graph", "list", "networkx"]),
-        (nx.DiGraph([(0, 1), (1, 2)]), ["graph", "directed", "to_undirected"]),
-        (nx.empty_graph(0), ["0 node", "at least 1"]),
-        (nx.Graph([("a", "b"), ("b", "b")]), ["self loop", "'b'", "selfloop_edges"]),
+        ([(0, 1)], raises_invalid("graph", got="list")),
+        (nx.DiGraph([(0, 1), (1, 2)]), raises_invalid("graph", "to_undirected", got="DiGraph")),
+        (nx.empty_graph(0), raises_invalid("graph", 0, 1)),
+        (nx.Graph([("a", "b"), ("b", "b")]), raises_invalid("graph", "'b'", "selfloop_edges")),
         (
             nx.Graph([("a", "b"), ("c", "d"), ("d", "e")]),
-            ["2 components", "{a, b} (2 of 5)", "{c, d, e}", "connected"],
+            raises_invalid("graph", 2, 5),
         ),
         (
             nx.disjoint_union(nx.path_graph(9), nx.path_graph(8)),
-            ["2 components", "{9, 10, 11, 12, 13, ...} (8 of 17)"],
+            raises_invalid("graph", 2, 9, 10, 11),
         ),
-        (nx.Graph([(0, 1, {"multiplicity": -2})]), ["multiplicity", "-2", "above 0"]),
-        (nx.Graph([(0, 1, {"multiplicity": "two"})]), ["multiplicity", "'two'", "finite number"]),
+        (nx.Graph([(0, 1, {"multiplicity": -2})]), raises_invalid("multiplicity", got=-2)),
+        (nx.Graph([(0, 1, {"multiplicity": "two"})]), raises_invalid("multiplicity", got="two")),
     ],
 )
-def test_unusable_graphs_are_refused(graph, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_unusable_graphs_are_refused(graph, rejected):
+    with rejected:
         Topology.from_graph(graph)
-    assert [word for word in words if word not in str(caught.value)] == []
 
 
 @pytest.mark.parametrize(
-    ("rates", "words"),
+    ("rates", "rejected"),
     [
-        ([1, 1, 1], ["edge_rates", "(3,)", "(4,)"]),
-        ([1, 1, -2, 1], ["edge_rates", "-2.0", "at least 0", "Edge 2 = (1, 2)"]),
-        ([1, float("nan"), 1, 1], ["edge_rates", "nan", "finite"]),
-        ([1, float("inf"), 1, 1], ["edge_rates", "inf", "finite"]),
-        ([1, 0, 1, 0], ["edge_rates", "2 components", "{3} (1 of 4)", "connected"]),
-        (["fast"] * 4, ["edge_rates", "fast", "numbers"]),
+        ([1, 1, 1], raises_invalid("edge_rates", "(3,)", "(4,)")),
+        ([1, 1, -2, 1], raises_invalid("edge_rates", 2, "(1, 2)", got=-2.0)),
+        ([1, float("nan"), 1, 1], raises_invalid("edge_rates", got=float("nan"))),
+        ([1, float("inf"), 1, 1], raises_invalid("edge_rates", got=float("inf"))),
+        ([1, 0, 1, 0], raises_invalid("edge_rates", 2, 3, 1, 4)),
+        (["fast"] * 4, raises_invalid("edge_rates", got=["fast", "fast", "fast", "fast"])),
     ],
 )
-def test_unusable_rates_are_refused(rates, words):
-    with pytest.raises(InvalidInput) as caught:
+def test_unusable_rates_are_refused(rates, rejected):
+    with rejected:
         named("ring", n=4).with_edge_rates(rates)
-    assert [word for word in words if word not in str(caught.value)] == []
 
 
 @pytest.mark.parametrize(
     "edges", [[[1, 0], [1, 2]], [[1, 2], [0, 1]], [[0, 1], [0, 1], [1, 2]], [[0, 1], [1, 3]], [[0, 1, 2]]]
 )
 def test_edges_out_of_order_or_range_are_refused(edges):
-    with pytest.raises(InvalidInput, match="edges"):
+    with raises_invalid("edges"):
         Topology("mine", 3, np.array(edges), np.ones(len(edges)))
 
 
 def test_other_numbers_out_of_range_are_refused():
     topology = named("ring", n=4)
-    with pytest.raises(InvalidInput, match="total_rate: got 0"):
+    with raises_invalid("total_rate", got=0):
         topology.with_total_rate(0)
 
 
@@ -649,9 +646,9 @@ def test_rates_too_uneven_for_float64_are_refused_instead_of_giving_noise():
     topology = named("barbell", n=20)
     bridge = (topology.edges == (9, 10)).all(axis=1)
     uneven = topology.with_edge_rates(np.where(bridge, 1e-18, 1.0))
-    with pytest.raises(InvalidInput, match=r"edge_rates: got 'rates from 1e-18 to 1'"):
+    with raises_invalid("edge_rates", "1e-18", 1):
         _ = uneven.chi_1
-    with pytest.raises(InvalidInput, match="edge_rates"):
+    with raises_invalid("edge_rates", "1e-18"):
         _ = uneven.chi_2
 
 

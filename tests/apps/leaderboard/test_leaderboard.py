@@ -11,6 +11,7 @@ import pytest
 import decentral
 from decentral.apps.leaderboard.run import leaderboard
 from decentral.apps.leaderboard.table import Leaderboard, Score
+from tests.helpers.errors import raises_invalid
 
 SPEC = """
 name = "small"
@@ -76,15 +77,15 @@ def test_the_table_tells_the_best_the_edge_and_the_failed():
 
 
 @pytest.mark.parametrize(
-    ("changes", "only", "words"),
+    ("changes", "only", "rejected"),
     [
-        ({}, ["slw"], "Did you mean 'slow'"),
-        ({"leaderboard": {"cluster": 3}}, [], "leaderboard.AXIS.SETTING"),
-        ({"leaderboard": {"cluster": {"odd": {"cluster": {"sped": 1}}}}}, [], "odd.*cluster.sped"),
+        ({}, ["slw"], raises_invalid("--only", "'slow'")),
+        ({"leaderboard": {"cluster": 3}}, [], raises_invalid("leaderboard", "leaderboard.AXIS.SETTING")),
+        ({"leaderboard": {"cluster": {"odd": {"cluster": {"sped": 1}}}}}, [], raises_invalid("cluster.sped")),
     ],
 )
-def test_refused_before_anything_runs(changes, only, words, tmp_path, monkeypatch):
+def test_refused_before_anything_runs(changes, only, rejected, tmp_path, monkeypatch):
     monkeypatch.setattr("decentral.config.plugins._registered", {})  # what other tests left would take part
-    with pytest.raises(decentral.InvalidInput, match=words):
+    with rejected:
         leaderboard(tomllib.loads(SPEC) | changes, only=only, out=tmp_path / "out")
     assert not (tmp_path / "out").exists()

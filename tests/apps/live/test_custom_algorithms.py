@@ -4,21 +4,21 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import InvalidInput, problem, topology
+from decentral import problem, topology
 from decentral.protocol import Mailbox, Rounds
 from tests.helpers.custom_algorithms import (
     QUADRATIC,
     RING,
-    TRUNCATED,
     AddsOnUpdate,
     AveragesRanks,
     KeepsKey,
     assert_keys_advanced,
 )
+from tests.helpers.errors import raises_invalid
 
 
 def test_float_update_of_an_integer_state_raises_in_a_live_run():
-    with pytest.raises(InvalidInput, match=TRUNCATED):
+    with raises_invalid("state['seen']", "int64[]", got="float64[]"):
         decentral.live(QUADRATIC, RING, AddsOnUpdate("int"), stop=1.0)
 
 

@@ -32,6 +32,7 @@ from decentral.cli.main import main
 from decentral.timing.cluster import from_file
 from decentral.timing.compute import Constant, Gamma
 from decentral.timing.links import TableLinks
+from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
 from tests.helpers.paths import ROOT
 
 N = 3
@@ -282,7 +283,7 @@ def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_p
     kind, protocol = WAYS[way]
     with (
         meanwhile(1, tmp_path, psutil.Process.kill),
-        pytest.warns(UserWarning, match="worker 1 died") as told,
+        warns_with(UserWarning, "worker 1") as told,
     ):
         trace = checked(
             Patient(), kind(MOMENTUM), protocol, stop=d.StopAtGradients(1000), folder=tmp_path
@@ -300,9 +301,9 @@ def no_room(process):
 @pytest.mark.parametrize(
     ("node", "deed", "words"),
     [
-        (1, psutil.Process.kill, "the server died"),
-        (0, psutil.Process.suspend, "no word from worker 0"),
-        (0, no_room, "worker 0 failed.*File too large"),
+        (1, psutil.Process.kill, "server"),
+        (0, psutil.Process.suspend, r"worker 0 .*\d s\b"),
+        (0, no_room, "worker 0.*File too large"),
     ],
 )
 def test_a_clear_end_and_no_process_left(node, deed, words, tmp_path):
@@ -338,7 +339,7 @@ def test_no_process_outlives_a_killed_coordinator(tmp_path, capsys):
     assert all(child.status() == "zombie" for child in psutil.wait_procs(children, timeout=30)[1])
     assert json.loads((tmp_path / "manifest.json").read_text())["status"] == "running"
     assert main(["resume", str(tmp_path)]) == main(["verify", str(tmp_path)]) == 2
-    assert "has to start again" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "DIR", "live")
 
 
 @slow
@@ -360,28 +361,34 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
     ) as cluster:
         launcher = f"dask:{cluster.scheduler_address}"
         assert d.verify(run(2, launcher=launcher), launcher=launcher)
-        with pytest.raises(d.RunFailed, match="of 3 processes"):
+        with raises_with(d.RunFailed, "3 processes"):
             run(3, launcher=launcher, wait_s=3.0)
     assert d.verify(run(2, launcher="submitit?cluster=local&timeout_min=5", folder=tmp_path))
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "rejected"),
     [
-        ({"protocol.kind": "poisson"}, "cluster.compute"),
-        ({"protocol.kind": "spanning_tree", "algorithm.kind": "sgd", "algorithm.lr": 0.1}, "in a live run"),
-        ({"protocol.messages": "atomic"}, "'paired' or 'stale'"),
-        ({"protocol": {"kind": "rounds", "round_s": 1.0}}, "protocol.round_s"),
-        ({"algorithm.constants": "realized"}, "when a live run is over"),
-        ({"record.trace": False}, "record.trace"),
+        ({"protocol.kind": "poisson"}, raises_invalid("cluster", "cluster.compute", got=None)),
+        (
+            {"protocol.kind": "spanning_tree", "algorithm.kind": "sgd", "algorithm.lr": 0.1},
+            raises_invalid("protocol", got="spanning_tree"),
+        ),
+        (
+            {"protocol.messages": "atomic"},
+            raises_invalid("protocol.messages", "'paired'", "'stale'", got="atomic"),
+        ),
+        ({"protocol": {"kind": "rounds", "round_s": 1.0}}, raises_invalid("protocol.round_s", got=1.0)),
+        ({"algorithm.constants": "realized"}, raises_invalid("algorithm.a2cid2.constants")),
+        ({"record.trace": False}, raises_invalid("record.trace")),
         (
             {"topology.n": 10_000, "algorithm.kind": "gossip", "algorithm.lr": 0.1},
-            "processes that this machine's memory holds",
+            raises_invalid("topology.n", got=10000),
         ),
     ],
 )
-def test_what_cannot_run_live_is_refused_before_anything_is_written(changes, words, tmp_path):
-    with pytest.raises(d.InvalidInput, match=words):
+def test_what_cannot_run_live_is_refused_before_anything_is_written(changes, rejected, tmp_path):
+    with rejected:
         d.run(SPEC, out=tmp_path / "run", live=d.Processes(), **changes)
     assert not (tmp_path / "run").exists()
 
@@ -389,7 +396,7 @@ def test_what_cannot_run_live_is_refused_before_anything_is_written(changes, wor
 def test_an_occupied_port_is_refused(tmp_path):
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
-        pytest.raises(d.InvalidInput, match="already in use"),
+        raises_invalid("listen"),
     ):
         d.run(SPEC, out=tmp_path, live=d.Processes(listen=f"127.0.0.1:{taken.getsockname()[1]}"))
 
@@ -440,7 +447,7 @@ def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
     again = events(from_file(str(tmp_path / "mine.toml")))
     np.testing.assert_allclose(again.gradients_of_workers, trace.gradients_of_workers, atol=1)
     assert summary_of(again)["message_s_mean"] == pytest.approx(summary_of(trace)["message_s_mean"], rel=0.01)
-    with pytest.raises(d.InvalidInput, match="a new file"):
+    with raises_invalid("--cluster"):
         write_cluster(trace, tmp_path / "mine.toml")
 
 
@@ -454,7 +461,7 @@ def test_a_trace_knows_the_unit_of_its_time_or_a_replay_says_that_it_does_not(tm
         again = d.replay(trace, result.problems, result.algorithm, environment=environment)
         np.testing.assert_array_equal(again.metrics["loss"], result.metrics["loss"])
     unknown = dataclasses.replace(trace, replicas=(dataclasses.replace(trace.replicas[0], unit_s=None),))
-    with pytest.warns(UserWarning, match="no unit of time"):
+    with warns_with(UserWarning, "with_time_unit"):
         d.replay(unknown, result.problems, result.algorithm)
-    with pytest.raises(d.InvalidInput, match="simulated"):
+    with raises_invalid("run"):
         d.verify(result)

@@ -5,6 +5,7 @@ import pytest
 import decentral as d
 from decentral import problem, topology
 from decentral.timing.compute import Constant
+from tests.helpers.errors import raises_with
 from tests.helpers.node_protocols import SGD, Pull, protocol_of, times_of, trace_of
 
 
@@ -36,9 +37,7 @@ def test_a_mistake_in_a_live_run_names_the_node_and_the_time():
     protocol = protocol_of(
         on_gradient_done=lambda self: self.ctx.compute() if self.ctx.rank != 1 else self.missing
     )
-    with pytest.raises(
-        d.RunFailed, match=r"Custom: worker 1 failed at time \S+ s in <lambda>.*AttributeError"
-    ):
+    with raises_with(d.RunFailed, "Custom", "worker 1", "<lambda>", "AttributeError"):
         run_live(protocol)
 
 

@@ -29,6 +29,7 @@ from decentral.engine import ops
 from decentral.engine.groups import Groups
 from decentral.runner.launchers import launcher_from, run_tasks, submit
 from decentral.timing.compute import Constant
+from tests.helpers.errors import raises_invalid
 
 slow = pytest.mark.slow
 SGD = {"kind": "sgd", "learning_rate": 0.02}
@@ -196,7 +197,7 @@ def test_classes_from_a_script_a_cell_and_an_imported_file_reach_the_workers(tmp
 
 
 def test_an_argument_that_cannot_be_pickled_is_reported(pool):
-    with pytest.raises(d.InvalidInput, match=r"cannot pickle '_thread\.lock'"):
+    with raises_invalid("task argument", "'_thread.lock'"):
         list(run_tasks(pool, 1, "operator:call", {0: ([threading.Lock()],)}))
 
 
@@ -445,9 +446,9 @@ def test_a_stalled_coordinator_or_a_death_is_not_a_frozen_worker():
 @pytest.mark.parametrize(
     ("freeze_at", "resume_at", "message"),
     [
-        (0.0, 0.9, "worker 1 did not respond for"),
-        (0.0, None, "worker 1 did not respond for"),
-        (1.0, None, "worker 1 did not respond to the stop"),
+        (0.0, 0.9, r"worker 1 .*\d s\b"),
+        (0.0, None, r"worker 1 .*\d s\b"),
+        (1.0, None, "worker 1 .*stop"),
     ],
 )
 def test_a_frozen_worker_fails_the_run(pool, tmp_path, monkeypatch, freeze_at, resume_at, message):

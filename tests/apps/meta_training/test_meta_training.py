@@ -28,10 +28,10 @@ from decentral import (
 from decentral.apps.meta_training.pes import pes_gradient
 from decentral.apps.meta_training.run import load_meta_spec, resume_meta_training, run_meta_training
 from decentral.apps.meta_training.trainer import MetaTraining
-from decentral.errors import InvalidInput, InvalidInputs
 from decentral.learned.meta_parameters import HAND_MADE, SHIPPED, load_meta_parameters, provenance
 from decentral.problem.pytrees import pytree, static
 from decentral.spec.spec import load_spec
+from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA
 
 pytestmark = pytest.mark.slow
@@ -170,9 +170,7 @@ def test_a_gradient_that_is_none_stops_it_and_keeps_what_is_good(toy):
         x, *rest = second.ends
         broken = second._replace(ends=(x.at[0, 1].set(jnp.nan), *rest), length=second.length + 99)
         toy.state = kept._replace(episodes=(first, broken))
-        with pytest.raises(
-            MetaTrainingFailed, match=rf"outer step {good + 1}: .* NaN.*learning_rate"
-        ) as failed:
+        with raises_with(MetaTrainingFailed, f"step {good + 1}", "NaN", "learning_rate") as failed:
             toy.step()
         so_far = failed.value.so_far
         assert np.isfinite(so_far.meta_parameters["log_rate"])
@@ -185,26 +183,32 @@ def test_what_meta_training_refuses():
     small = problem.quadratic(n=1, d=3, dtype="float32")
     task = ProblemTask(small, {"kind": "learned", "meta_parameters": "hand_made"})
     mup = Optimizer("learned", meta_parameters="hand_made", parametrization="mup")
-    for words, call in (
-        ("perturbations: got 7; allowed: an even number.*antithetic pairs", lambda: PES(perturbations=7)),
-        (r"episode_steps: got .*3, 9.*truncation = 4", lambda: PES(truncation=4, episode_steps=(3, 9))),
-        ("the shortest and the longest", lambda: PES(episode_steps=(900, 500))),
-        ("the shortest and the longest", lambda: PES(episode_steps=9)),
-        ("std: got 0.0", lambda: PES(std=0.0)),
-        ("outer_steps: got 0", lambda: PES(outer_steps=0)),
-        ("warmup_steps: .* fewer than outer_steps = 40", lambda: PES(outer_steps=40, warmup_steps=40)),
-        ("learning_rate: got nan", lambda: PES(learning_rate=float("nan"))),
-        ("clip: got -1.0", lambda: PES(clip=-1.0)),
-        ("at least one task", lambda: meta_train([], TOY)),
-        (r"tasks: got 1; allowed: tasks\. E\.g\. decentral\.ProblemTask", lambda: meta_train([1])),
-        ("at most the 8 steps of bowl", lambda: meta_train(Bowl(max_steps=8), TOY)),
-        ("devices: got 3; allowed: a divisor of the 4 pairs", lambda: meta_train(Bowl(), TOY, devices=3)),
-        ("initial: got 'mulo_small'", lambda: meta_train(task, initial="mulo_small")),
-        ("seed: got -1", lambda: meta_train(task, seed=-1)),
-        ("Only a learned optimizer", lambda: ProblemTask(small, Optimizer("sgd", learning_rate=0.1))),
-        ("whose tensors have no roles", lambda: ProblemTask(small, mup)),
+    for rejected, call in (
+        (raises_invalid("perturbations", got=7), lambda: PES(perturbations=7)),
+        (raises_invalid("episode_steps", 4, got=(3, 9)), lambda: PES(truncation=4, episode_steps=(3, 9))),
+        (raises_invalid("episode_steps", got=(900, 500)), lambda: PES(episode_steps=(900, 500))),
+        (raises_invalid("episode_steps", got=9), lambda: PES(episode_steps=9)),
+        (raises_invalid("std", got=0.0), lambda: PES(std=0.0)),
+        (raises_invalid("outer_steps", got=0), lambda: PES(outer_steps=0)),
+        (raises_invalid("warmup_steps", "outer_steps", got=40), lambda: PES(outer_steps=40, warmup_steps=40)),
+        (raises_invalid("learning_rate", got=float("nan")), lambda: PES(learning_rate=float("nan"))),
+        (raises_invalid("clip", got=-1.0), lambda: PES(clip=-1.0)),
+        (raises_invalid("tasks"), lambda: meta_train([], TOY)),
+        (raises_invalid("tasks", "E.g", "decentral.ProblemTask", got=1), lambda: meta_train([1])),
+        (raises_invalid("episode_steps", 8, got=[4, 9]), lambda: meta_train(Bowl(max_steps=8), TOY)),
+        (raises_invalid("devices", 4, got=3), lambda: meta_train(Bowl(), TOY, devices=3)),
+        (raises_invalid("initial", got="mulo_small"), lambda: meta_train(task, initial="mulo_small")),
+        (raises_invalid("seed", got=-1), lambda: meta_train(task, seed=-1)),
+        (
+            raises_invalid("task.optimizer.kind"),
+            lambda: ProblemTask(small, Optimizer("sgd", learning_rate=0.1)),
+        ),
+        (
+            raises_invalid("optimizer.parametrization", "quadratic", got="mup"),
+            lambda: ProblemTask(small, mup),
+        ),
     ):
-        with pytest.raises(InvalidInput, match=words):
+        with rejected:
             call()
 
 
@@ -226,24 +230,24 @@ def with_task(**changes) -> dict:
 def test_what_a_spec_refuses():
     two = [{"kind": "sgd", "name": name, "optimizer": LEARNED} for name in ("sgd", "again")]
     stale = load_meta_spec("mulo_stale").task[0] | {"algorithm": two}
-    for tables, words in (
-        (spec(pes={"perturbations": 5}), "pes.perturbations: got 5; allowed: an even number"),
-        (spec(pes={"sigma": 0.1}), r"pes.sigma: .* Allowed: .*std"),
-        (spec(task=[]), "task: none"),
-        (spec(topology={"kind": "ring"}), "topology: not of a meta-training.*decentral run"),
-        (spec(hiden=4), "Did you mean 'hidden'"),
-        (with_task(optimizer=LEARNED | {"step_multiplier": -1}), "task.0.optimizer.step_multiplier: got -1"),
-        (with_task(optimizer=LEARNED | {"meta_parameters": "x"}), "task.0.optimizer.meta_parameters: .*initial="),
-        (with_task(problem={"kind": "mpl"}), r"task.0.problem.kind: got 'mpl'. Did you mean 'mlp'"),
-        (with_task(problem=None), "task.0.problem: got 'nothing'"),
-        (with_task(width=3), "task.0.width"),
-        (with_task(kind="trace"), "task.0.steps: got None"),
-        (with_task(kind="tarce"), "Did you mean 'trace'"),
-        (spec(task=[stale]), r"task.0.algorithm: got \['sgd', 'again'\]; allowed: one algorithm"),
+    for tables, rejected in (
+        (spec(pes={"perturbations": 5}), raises_invalid("pes.perturbations", got=5)),
+        (spec(pes={"sigma": 0.1}), raises_invalid("pes.sigma")),
+        (spec(task=[]), raises_invalid("task")),
+        (spec(topology={"kind": "ring"}), raises_invalid("topology", "decentral run")),
+        (spec(hiden=4), raises_invalid("hiden", "'hidden'")),
+        (with_task(optimizer=LEARNED | {"step_multiplier": -1}), raises_invalid("task.0.optimizer.step_multiplier", got=-1)),
+        (with_task(optimizer=LEARNED | {"meta_parameters": "x"}), raises_invalid("task.0.optimizer.meta_parameters")),
+        (with_task(problem={"kind": "mpl"}), raises_invalid("task.0.problem.kind", "'mlp'", got="mpl")),
+        (with_task(problem=None), raises_invalid("task.0.problem", "'nothing'")),
+        (with_task(width=3), raises_invalid("task.0.width")),
+        (with_task(kind="trace"), raises_invalid("task.0.steps", got=None)),
+        (with_task(kind="tarce"), raises_invalid("task.0.kind", "'trace'")),
+        (spec(task=[stale]), raises_invalid("task.0.algorithm", got=["sgd", "again"])),
     ):  # fmt: skip
-        with pytest.raises(InvalidInputs, match=words):
+        with rejected:
             load_meta_spec(tables)
-    with pytest.raises(InvalidInputs, match="decentral meta-train SPEC"):
+    with raises_invalid("pes", "decentral meta-train", "SPEC"):
         load_spec(spec())
 
 
@@ -295,7 +299,7 @@ def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
     gossip = Gossip(optimizer=LEARNED | {"meta_parameters": path})
     result = simulate(students, topology.named("path", n=2), gossip, stop=2.0)
     assert np.isfinite(result.metrics["loss"]).all()
-    with pytest.raises(InvalidInput, match="not finished"):
+    with raises_invalid("DIR", got=str(finished.folder)):
         resume_meta_training(finished.folder)
 
 
@@ -315,7 +319,7 @@ def test_cut_off_and_resumed_the_files_are_the_same(finished, tmp_path, monkeypa
     assert load_meta_parameters(path / "meta_parameters.npz").hidden == 4, "there are some already"
     before = (path / "spec.toml").read_text()
     (path / "spec.toml").write_text(before + "\n")
-    with pytest.raises(InvalidInput, match=r"spec\.toml"):
+    with raises_invalid("spec.toml"):
         resume_meta_training(path)
     (path / "spec.toml").write_text(before)
     resumed = resume_meta_training(path)

@@ -22,6 +22,7 @@ from decentral.runner.run import checked_setups
 from decentral.spec.spec import validate
 from decentral.timing.compute import Constant
 from decentral.topology import network_names
+from tests.helpers.errors import raises_invalid
 
 ADAM = {"kind": "adam", "learning_rate": 0.01}
 
@@ -68,7 +69,7 @@ def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, byt
     assert cost["waiting"] == pytest.approx(1 - 5 * cluster.compute.mean_s / round_s, abs=1e-3)
     assert cost["device_hours"] == pytest.approx(32 * 10.001 * round_s / 3600)
     assert 0.3 * 0.366 < cost["kwh"] / cost["device_hours"] < 0.366  # 1.22 x 300 W under load
-    with pytest.raises(d.InvalidInput, match="the 8 workers of the cluster"):
+    with raises_invalid("topology.n", 8, got=4):
         d.simulate(
             problem.proxy(4), topology.named("ring", n=4), algorithm, d.Rounds(), cluster=cluster, stop=1.0
         )
@@ -143,16 +144,16 @@ def test_a_winner_leads_on_both_proxies_by_more_than_chance(small, large, spread
         ("a40_25gbe", "--model 1b"),
         ("a40_25gb --model 1b", "a40_25gbe"),
         ("a40_25gbe --model 1x", "k, m, b, t"),
-        ("a40_25gbe --model 1t", "what fits on a worker"),
-        ("a40_25gbe --model 1b --target 2.5", "not a loss"),
-        ("a40_25gbe --model 1b --budget 3", "such as 3h"),
+        ("a40_25gbe --model 1t", "cluster.model"),
+        ("a40_25gbe --model 1b --target 2.5", "--target"),
+        ("a40_25gbe --model 1b --budget 3", "--budget"),
         ("a40_25gbe --model 1b --only dilco", "diloco"),
-        ("a40_25gbe --model 1b --only diloco:ring", "steps such as"),
-        ("a40_25gbe --model 1b --batch 7", "a multiple of the 8 workers"),
-        ("a40_25gbe --model 1b --set workers=3", "shares the devices evenly"),
+        ("a40_25gbe --model 1b --only diloco:ring", "'diloco:ring'"),
+        ("a40_25gbe --model 1b --batch 7", "--batch"),
+        ("a40_25gbe --model 1b --set workers=3", "1, 2, 4, 8, 16, 32"),
         ("a40_25gbe --model 1b --set workers=1", "workers"),
         ("a40_25gbe --model 1b --set worker=4", "workers"),
-        ("wan_five --model 1b --only gossip:1", "more than the links carry"),
+        ("wan_five --model 1b --only gossip:1", "'gossip:1'"),
     ],
 )
 def test_bad_input_gets_one_message_and_nothing_is_written(words, said, tmp_path, capsys):
