@@ -666,7 +666,8 @@ THEORY = {"gossip", "a2cid2", "dadao", "msda", "adom", "continuized", "extra", "
 @pytest.mark.parametrize("kind", sorted(set(ALGORITHMS) - THEORY))
 def test_a_learning_rate_without_a_theory_is_asked_for(kind):
     algorithm = ALGORITHMS[kind](**({"gamma": 0.1} if kind in ("choco", "event_triggered") else {}))
-    with raises_invalid("optimizer.learning_rate", got=None):
+    optimizer = "outer_optimizer" if kind == "demo" else "optimizer"
+    with raises_invalid(f"{optimizer}.learning_rate", got=None):
         algorithm.resolve(quadratic(4)[0], Environment(named("ring", n=4)))
 
 

@@ -288,7 +288,7 @@ def test_what_does_not_fit_together():
     trace = timeline(small(4), Pipeline(), StopAtGradients(4))
     wider = reversible_mlp(4, stages=4, hidden=8, batch_size=8)
     for other in (wider, problem.mlp(4, hidden=(4,), pipeline=True, batch_size=4)):
-        with raises_invalid("trace", 4):
+        with raises_invalid("trace", "forward:stem"):
             replay(trace, other, algorithm)
     with raises_invalid("algorithm", got="Gossip"):
         replay(trace, small(4), decentral.Gossip(optimizer=SGD))

@@ -212,7 +212,7 @@ def test_workloads_without_tokens_are_priced(tables):
         ({"cluster": 3}, raises_invalid("cluster", got=3)),
         ({"model": SMALL["model"] | {"layers": 0}}, raises_invalid("model.layers", got=0)),
         ({"model": SMALL["model"] | {"hidden": 10**400}}, raises_invalid("model.hidden")),
-        ({"model": {"name": "llama4"}}, raises_invalid("model.name", "'llama3")),
+        ({"model": {"name": "llama4"}}, raises_invalid("model.name", "'llama3_405b'")),
         ({"model": {"kind": "transformr"}}, raises_invalid("model.kind", got="transformr")),
         ({"model": None}, raises_invalid("model", "[model]", "[problem]", got=None)),
         ({"model": SMALL["model"] | {"moe": {"experts": 6, "top_k": 2, "ffn": 64}},

@@ -102,7 +102,7 @@ def test_own_names_in_two_processes(folder):
     (folder / "my_module.py").write_text(MODULE + "# changed\n")
     refused = shell(folder, "resume", str(one), "--import", "my_module")
     assert refused.returncode == 2
-    assert "my_module" in refused.stderr
+    assert "--import:" in refused.stderr
     assert "--import my_module" not in refused.stderr
     (folder / "my_module.py").write_text(MODULE)
     assert shell(folder, "resume", str(one), "--import", str(folder / "my_module.py")).returncode == 0

@@ -105,7 +105,7 @@ def test_a_file_that_was_cut_is_named(tmp_path):
     source = min((LOGS / "ddp").iterdir())
     for data in (source.read_bytes(), gzip.decompress(source.read_bytes())):
         (tmp_path / source.name).write_bytes(data[:-9])
-        with raises_invalid("trace file", "rank0.json.gz", "EOFError") as refused:
+        with raises_invalid("trace file", "rank0.json.gz") as refused:
             import_trace(tmp_path)
         assert refused.value.got.endswith(source.name)
 

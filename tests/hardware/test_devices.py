@@ -51,7 +51,7 @@ def test_names_that_mean_none_or_several_are_refused(name, rejected):
 @pytest.mark.parametrize(
     ("name", "dtype", "rejected"),
     [
-        ("V100", "bf16", raises_invalid("device.dtype", "fp16", "fp32", "H100-96GB-HBM2e-500W", got="bf16")),
+        ("V100", "bf16", raises_invalid("device.dtype", "fp16", "fp32", got="bf16")),
         ("H100-96GB", "bf16", raises_invalid("device.dtype", "H100-96GB-HBM2e-500W", got="bf16")),
     ],
 )

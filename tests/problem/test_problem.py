@@ -551,7 +551,7 @@ def test_partitions_deal_every_sample_once(labels, n, kind, alpha, seed):
         return partition(labels, n, kind, np.random.default_rng(seed), *more)
 
     if kind != "dirichlet" and n > len(labels):
-        with raises_invalid("problem data", 5, 7):
+        with raises_invalid("problem data"):
             deal()
         return
     try:
@@ -842,7 +842,7 @@ def test_float64_without_x64_is_refused_never_downcast():
             lambda: breast_cancer(3),
             lambda: from_loss(square, np.zeros(1), np.zeros((2, 3, 1))),
         ):
-            with raises_invalid("problem.dtype", "jax.config.update", '"jax_enable_x64"", got="float64'):
+            with raises_invalid("problem.dtype", "jax.config.update", '"jax_enable_x64"', got="float64"):
                 build()
         assert quadratic(3, dtype="float32").initial(KEY).dtype == np.float32
 

@@ -8,6 +8,7 @@ import pytest
 
 import decentral
 from decentral.errors import InvalidInput, InvalidInputs, MissingExtra, attempt
+from decentral.spec.spec import load_spec
 from tests.helpers.errors import mentions, raises_invalid
 
 
@@ -35,7 +36,7 @@ def test_several_problems_take_a_line_each():
         (lambda: decentral.topology.named("hypercube", n=12), "The nearest are 8 and 16."),
         (lambda: decentral.Links(latency_s=-1.0), "allowed: a finite number, at least 0."),
         (
-            lambda: decentral.run("quickstart", overrides=["topolgy.n=4"]),
+            lambda: load_spec("quickstart", overrides=["topolgy.n=4"]),
             "unknown key. Did you mean 'topology'?",
         ),
         (lambda: decentral.resume("nowhere"), "decentral run SPEC makes one."),

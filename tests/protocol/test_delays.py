@@ -120,7 +120,7 @@ def test_a_changing_graph_runs_on_a_cluster_with_instant_links():
         joined(list(d.NodeProtocol.run(protocol, environment, 1, 50.0, 1000))),
     ):
         np.testing.assert_allclose(events(trace, "exchange_start")[0], ideal.time_s[ideal.op == 1], atol=2e-9)
-    with raises_invalid("topology"):
+    with raises_invalid("protocol.schedule", "cluster.links"):
         environment_of(graph, d.Cluster(links=d.Links(0.1)), protocol)
 
 

@@ -213,7 +213,7 @@ def test_a_recorded_trace_must_have_the_meetings_of_the_algorithm(tmp_path):
     result = decentral.simulate(task, ring, Gossip(optimizer=RATE), protocol, stop=1.5)
     assert result.trace.counts == {"exchange": 2, "gradient": 1}
     for algorithm in (DPSGD(optimizer=RATE), SGD(optimizer=RATE), decentral.LocalSGD(optimizer=RATE)):
-        with raises_invalid("protocol", "exchange", "Rounds()"):
+        with raises_invalid("protocol", "recorded", "exchange"):
             decentral.simulate(task, ring, algorithm, protocol, stop=1.5)
 
 

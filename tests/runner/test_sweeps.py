@@ -236,7 +236,7 @@ def test_a_folder_is_of_one_sweep():
     # A file where a folder is needed stands for a file system that is read only, which root would not notice.
     Path("there/checkpoint").touch()
     assert len(decentral.sweep(BASE, {RATE: [0.2, 0.1]}, out="there").having("finished")) == 2
-    with raises_invalid("--out", "Errno", got="there"):
+    with raises_invalid("DIR", "Errno", got="there"):
         decentral.sweep(BASE, {RATE: [0.3]}, out="there")
     Path("there/checkpoint").unlink()
     with exclusive(Path("there")), raises_invalid("DIR", got="there"):
@@ -299,7 +299,7 @@ def test_not_a_sweep(tmp_path):
         {"name": "a", "source": {}, "search": "grid", "provenance": {}, "runs": [{"id": ".."}]},
     ):
         write_json(tmp_path / "sweep.json", record)
-        with raises_invalid("sweep.json"):
+        with raises_invalid("sweep", "sweep.json"):
             Sweep.load(tmp_path)
 
 

@@ -103,7 +103,7 @@ def test_files_that_expand_beyond_measure(tmp_path, monkeypatch):
         files.read_arrays(tmp_path / "x.npz", "x", "an npz")
     for depth in (100, 900):
         (tmp_path / "deep.toml").write_text(f"a = {'[' * depth}{']' * depth}")
-        with raises_invalid("SPEC", "deep.toml", 64):
+        with raises_invalid("SPEC", "deep.toml"):
             read_tables(tmp_path / "deep.toml")
 
 

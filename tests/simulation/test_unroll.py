@@ -140,7 +140,7 @@ def test_what_cannot_be_unrolled():
         (raises_invalid("simulation.executor", "'batched'"), lambda: Unroll(eager)),
         (raises_invalid("record"), lambda: Unroll(nothing)),
         (raises_invalid("steps", got=900), lambda: small_task(steps=900)),
-        (raises_invalid("algorithm", '"learned"", got="Gossip'), lambda: small_task(algorithm)),
+        (raises_invalid("algorithm", '"learned"', got="Gossip"), lambda: small_task(algorithm)),
         (raises_invalid("problem", got="quadratic"), lambda: small_task(problem=noisy(4))),
     ):
         with rejected:

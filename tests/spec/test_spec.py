@@ -341,7 +341,7 @@ def test_an_override_is_a_dotted_key_and_a_toml_value_or_a_bare_word():
         "a=b=c",
         "smoke.seeds=3",
     ):
-        with raises_invalid("--set"):
+        with pytest.raises(InvalidInput, check=lambda error: error.name.startswith("--set")):
             parse_override(text)
 
 

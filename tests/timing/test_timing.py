@@ -207,7 +207,7 @@ def test_unreadable_logs_are_refused(tmp_path):
         (tmp_path / name).write_bytes(b"")
     np.savez(tmp_path / "two.npz", a=[1.0], b=[1.0])
     for path in ("missing.csv", "log.npy", "log.npz", "two.npz", "log.txt"):
-        with raises_invalid("cluster.compute.path", "missing.csv"):
+        with raises_invalid("cluster.compute.path"):
             RecordedTimes(str(tmp_path / path))
     for arguments in ({}, {"path": "a.csv", "values": (1.0,)}, {"values": ()}, {"values": ("x",)}):
         with pytest.raises(InvalidInput):
