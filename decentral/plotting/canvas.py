@@ -11,11 +11,13 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import mean_interval
-from decentral.plotting.metrics import STYLE
+from decentral.plotting.style import STYLE
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+
+__all__ = ["canvas", "curve"]
 
 
 @contextlib.contextmanager

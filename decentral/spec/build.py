@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm.base import OPTIMIZERS
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.cost.step_time.workload import Measured, Workload
 from decentral.engine.trace import Trace
@@ -26,7 +27,7 @@ from decentral.simulation.setup import Setup, hyperparameters, make_setup, repla
 from decentral.simulation.shapes import size_of
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unused_settings import warn_of_unused
-from decentral.spec.spec import OPTIMIZERS, Spec, precision, validate
+from decentral.spec.spec import Spec, precision, validate
 from decentral.spec.tune import deciding
 from decentral.topology import DirectedTopology, Topology, named
 
@@ -197,6 +198,12 @@ def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
     named_one = record.target_metric or (tune and tune.metric)
     if named_one is None or spec.devices is not None or problem.workers_per_model > 1:
         return
+    if (
+        tune is None
+        and record.evaluate
+        and (named_one == "loss" or (named_one == "suboptimality" and problem.optimal_value is not None))
+    ):
+        return  # The usual targets are certain to be recorded, and a trial simulation takes a second or two.
     unequal = environment.cluster is not None and environment.cluster.unequal
 
     def names() -> tuple[str, ...]:

@@ -30,7 +30,6 @@ from decentral import (
     Rendezvous,
     Rounds,
     Server,
-    Simulation,
     StopAtTime,
 )
 from decentral.engine.batching import make_plan
@@ -40,6 +39,7 @@ from decentral.problem import Quadratic, quadratic
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
+from decentral.simulation.simulation import Simulation
 from decentral.timing.compute import Exponential
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid, raises_with

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 import decentral
 from decentral.algorithm import ALGORITHMS
 from decentral.config.overrides import find_spec, packaged, parse_override, read_tables
-from decentral.errors import InvalidInputs
+from decentral.errors import InvalidInput, InvalidInputs
 from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS
 from decentral.simulation.record import Record

@@ -49,12 +49,11 @@ from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.sharding import fetched
 from decentral.simulation.simulation import Simulation
+from decentral.simulation.tables import as_protocol
 from decentral.timing import Cluster
 from decentral.timing.faults import Partitions
 from decentral.timing.links import NodeLinks
 from decentral.topology import Topology
-
-__all__ = ["Processes", "live"]
 
 PROCESS_BYTES = 400e6
 """Of a process with JAX and a small problem (assumed)."""
@@ -87,8 +86,8 @@ def live(
 ) -> Result:
     """Run an algorithm for real: a process for each worker, which compute and send messages at the same time.
 
-    The result is the replay of what they did; :func:`decentral.verify` holds that against the states that they had. Arguments
-    are those of :func:`decentral.simulate`. For a run folder: ``decentral.run(spec, live=decentral.Processes())``.
+    The result is the replay of their trace, and :func:`verify` compares it with the states that they held. The arguments
+    are those of :func:`decentral.simulate`. To write a run folder, use ``decentral.run(spec, live=Processes())``.
 
     Args:
         problem: the objective, or one per seed.
@@ -112,12 +111,17 @@ def live(
 
     Example:
         >>> import decentral
+        >>> from decentral.apps.live import live, verify
         >>> digits = decentral.problem.digits(n=2, dtype="float32")
-        >>> result = decentral.live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
-        >>> bool(decentral.verify(result))
+        >>> result = live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
+        >>> bool(verify(result))
         True
     """
-    processes, protocol, kept = processes or Processes(), protocol or Rendezvous(), {}
+    processes, protocol, kept = (
+        processes or Processes(),
+        Rendezvous() if protocol is None else as_protocol(protocol),
+        {},
+    )
     processes.check_protocols(protocol)
     setup = user_setup(
         problem, topology, algorithm, protocol, cluster=cluster, stop=stop, record=record, seeds=seeds, name=name,

@@ -4,6 +4,7 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
+from decentral.apps.live import live, verify
 from decentral.timing.compute import Constant
 from tests.helpers.errors import raises_with
 from tests.helpers.node_protocols import SGD, Pull, protocol_of, times_of, trace_of
@@ -12,7 +13,7 @@ from tests.helpers.node_protocols import SGD, Pull, protocol_of, times_of, trace
 def run_live(protocol, faults=d.Faults()):  # noqa: B008  frozen
     cluster = d.Cluster(Constant(0.01), d.Links(latency_s=0.002), faults)
     objective, graph = problem.quadratic(n=3, d=3, noise=0.1), topology.named("ring", n=3)
-    return d.live(
+    return live(
         objective,
         graph,
         d.Gossip(SGD),
@@ -29,7 +30,7 @@ def test_a_users_protocol_runs_live_with_faults_and_is_verified():
     result = run_live(Pull(timeout_s=0.2), d.Faults(loss=0.1, down=((1, 0.2, 0.4),)))
     assert result.trace.counts["receive"] > 0
     assert max(times_of(result.trace, "gradient_commit", 1)) > 0.4
-    assert d.verify(result)
+    assert verify(result)
 
 
 @pytest.mark.slow

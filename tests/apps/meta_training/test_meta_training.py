@@ -13,18 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from decentral import (
-    PES,
-    Gossip,
-    MetaTrainingFailed,
-    Optimizer,
-    ProblemTask,
-    learned,
-    meta_train,
-    problem,
-    simulate,
-    topology,
-)
+from decentral import Gossip, Optimizer, learned, problem, simulate, topology
+from decentral.apps.meta_training import PES, MetaTrainingFailed, ProblemTask, meta_train
 from decentral.apps.meta_training.pes import pes_gradient
 from decentral.apps.meta_training.run import load_meta_spec, resume_meta_training, run_meta_training
 from decentral.apps.meta_training.trainer import MetaTraining
@@ -239,7 +229,7 @@ def test_what_a_spec_refuses():
         (with_task(optimizer=LEARNED | {"step_multiplier": -1}), raises_invalid("task.0.optimizer.step_multiplier", got=-1)),
         (with_task(optimizer=LEARNED | {"meta_parameters": "x"}), raises_invalid("task.0.optimizer.meta_parameters")),
         (with_task(problem={"kind": "mpl"}), raises_invalid("task.0.problem.kind", "'mlp'", got="mpl")),
-        (with_task(problem=None), raises_invalid("task.0.problem", "'nothing'")),
+        (with_task(problem=None), raises_invalid("task.0.problem")),
         (with_task(width=3), raises_invalid("task.0.width")),
         (with_task(kind="trace"), raises_invalid("task.0.steps", got=None)),
         (with_task(kind="tarce"), raises_invalid("task.0.kind", "'trace'")),
