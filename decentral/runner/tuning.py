@@ -78,15 +78,15 @@ def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, list[list[Se
         batch[0].checked_size(replicas, replicas if trials.drawn_per_seed("problem") else 1)
     tune = spec.tune_object()
     assert tune is not None
+    if batches:  # A simulation checks more than a setup does, and no folder exists yet.
+        name, (batch, *_) = next(iter(batches.items()))
+        deciding(tune, spec.record_object(), together(batch, name).metric_names())
     if (metric := tune.metric or spec.record.target_metric or "").startswith("test_"):
         warnings.warn(
             f"tune.metric = {metric!r}: held-out samples decide that are then reported, unless every seed draws its own split. "
             "Decide by loss.",
             stacklevel=2,
         )
-    if batches:  # A simulation checks more than a setup does, and no folder exists yet.
-        name, (batch, *_) = next(iter(batches.items()))
-        deciding(tune, spec.record_object(), together(batch, name).metric_names())
     return batches
 
 
