@@ -30,9 +30,9 @@ from typing import Any
 from decentral.cost.algorithms import Between, Strategy, between
 from decentral.cost.step_time import network
 from decentral.cost.step_time.cluster import CEILING_FRACTION, Machine, of_device
-from decentral.cost.step_time.conventions import flops_per_token
 from decentral.cost.step_time.kernels import Constants
 from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.mfu import flops_per_token
 from decentral.cost.step_time.model import CONSTANTS, Step, step
 from decentral.cost.step_time.moe import all_to_all_bytes
 from decentral.cost.step_time.shards import Held

@@ -15,9 +15,9 @@ from decentral.cost.estimation import Conditions, Estimate, estimate, sensitivit
 from decentral.cost.layout_search import LayoutCandidate, pareto, search
 from decentral.cost.memory_usage import Memory, memory
 from decentral.cost.step_time.cluster import Machine, of_device
-from decentral.cost.step_time.conventions import CONVENTIONS, flops_per_token
 from decentral.cost.step_time.kernels import Constants
 from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.mfu import CONVENTIONS, flops_per_token
 from decentral.cost.step_time.model import Step, step
 from decentral.cost.step_time.workload import LatentAttention, Measured, MoE, ResNet, Transformer
 from decentral.cost.stragglers import Spread

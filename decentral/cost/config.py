@@ -23,8 +23,8 @@ from decentral.config.schema import AtLeastOne, Count, NotNegative, Positive, Sh
 from decentral.cost.algorithms import METHODS, Strategy
 from decentral.cost.estimation import Conditions, Estimate, estimate
 from decentral.cost.step_time.cluster import Machine, of_device
-from decentral.cost.step_time.conventions import CONVENTIONS, applicable
 from decentral.cost.step_time.layout import Layout, problems
+from decentral.cost.step_time.mfu import CONVENTIONS, applicable
 from decentral.cost.step_time.workload import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
 from decentral.cost.stragglers import Spread
 from decentral.cost.trust import Trust, trust_of

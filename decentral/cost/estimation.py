@@ -15,9 +15,9 @@ from decentral.cost.failures import checkpoint_s, data_stall, decentralized_good
 from decentral.cost.memory_usage import OPTIMIZER_BYTES, Memory, memory
 from decentral.cost.optical import RandomProjection, Rivals, feedback
 from decentral.cost.step_time.cluster import Machine
-from decentral.cost.step_time.conventions import applicable, flops_per_token, utilization
 from decentral.cost.step_time.kernels import Constants
 from decentral.cost.step_time.layout import Layout
+from decentral.cost.step_time.mfu import applicable, flops_per_token, utilization
 from decentral.cost.step_time.model import CONSTANTS, Step, step
 from decentral.cost.step_time.workload import Transformer, Workload
 from decentral.cost.stragglers import Spread, cycle_time, expected_max, partners

@@ -14,7 +14,7 @@ from decentral.cost.estimation import Estimate, feedback_task, sensitivity
 from decentral.cost.layout_search import LayoutCandidate, pareto, search
 from decentral.cost.optical import verdict
 from decentral.cost.scaling import LAWS
-from decentral.cost.step_time.conventions import flops_per_token
+from decentral.cost.step_time.mfu import flops_per_token
 from decentral.cost.step_time.workload import Transformer
 from decentral.errors import InvalidInput
 

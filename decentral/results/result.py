@@ -155,7 +155,7 @@ class Result:
         seeds: the seeds, one per replica.
         metrics: metric -> float64 array ``(seeds, records)``; ``time_s``, ``gradients``, ``samples``, ``messages``, ``bytes``
             and, where workers meet in pairs, ``exchanges`` are axes to draw against, the others are listed in
-            ``decentral.engine.record``.
+            ``decentral.engine.evaluation``.
         info: A read-only mapping of JSON data about the run. It has event counts, assumed and realized rates, ``chi_1`` and
             ``chi_2``, ``hyper_parameters``, ``timeline`` (utilization and staleness), ``to_target`` and ``trace_hash``.
         wall_s: wall times by stage (timeline, plan, compile, run, record).

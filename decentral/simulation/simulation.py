@@ -26,6 +26,7 @@ from decentral.engine.batching import (
     lasting_banks,
     make_plan,
 )
+from decentral.engine.evaluation import held, recorder
 from decentral.engine.execute import (
     BLOCKS,
     EVERYWHERE,
@@ -38,7 +39,6 @@ from decentral.engine.execute import (
 )
 from decentral.engine.instructions import FromWorker, Pair
 from decentral.engine.ops import RESET, SERVER, SYNC, Op
-from decentral.engine.record import held, recorder
 from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import ColumnHash, Trace
 from decentral.errors import InvalidInput

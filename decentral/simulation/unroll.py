@@ -15,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from decentral.engine.evaluation import held, measures
 from decentral.engine.execute import Banks, ExecutionContext, group_step, row_step, scan_rows
 from decentral.engine.metrics import require_recorded
-from decentral.engine.record import held, measures
 from decentral.errors import InvalidInput
 from decentral.simulation.simulation import Simulation
 
