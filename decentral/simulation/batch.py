@@ -66,7 +66,7 @@ def together(setups: Sequence[Setup], name: str) -> Simulation:
     batch = dataclasses.replace(
         setups[0], name=name, events=merge([setup.trace for setup in setups]), events_wall_s=0.0, warnings=(), devices=None,
         record=dataclasses.replace(setups[0].record, final="none"),
-        **{field: joined(field) for field in ("seeds", "problems", "networks", "algorithms")},
+        **{field: joined(field) for field in ("seeds", "problems", "environments", "algorithms")},
     )  # fmt: skip
     return Simulation(batch, tolerant=True)
 
