@@ -271,6 +271,7 @@ def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None 
                 if status == "failed"
                 else f"If it is not running any more: decentral resume {path}"
             )
+            advice += folders.before_extension_advice(path, run.manifest)
             raise InvalidInput(
                 "DIR", f"{path} ({status})", "runs that have recorded metrics and have not failed", advice
             )

@@ -50,6 +50,8 @@ META_TRAINING = "meta-training"
 """The kind that the manifest of a meta-training says; that of a run says none."""
 SAVED = "saved"
 """The kind in the manifest of results that were saved from Python, which have no runnable spec."""
+BEFORE_EXTENSION = "checkpoint/before_extension"
+"""The folder that holds the finished run until its extension has finished too."""
 PACKAGES = ("jax", "jaxlib", "optax", "networkx", "numpy", "scipy", "numba", "matplotlib")
 
 
@@ -147,6 +149,34 @@ def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
     names |= {LOGS[name] for name in (*logs_of(earlier), *logs_of(manifest))}
     there = [path for path in folder.iterdir() if path.name in names]
     return [*there, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
+
+
+def prepare_extension(folder: Path) -> None:
+    """Keep a finished run as a run folder of its own, and remove the files that would be out of date after an extension.
+
+    An extension replaces files and never changes one, so hard links preserve the finished run without copying it.
+    """
+    kept = no_link(folder / BEFORE_EXTENSION)
+    shutil.rmtree(kept, ignore_errors=True)
+    kept.mkdir()
+    for path in [*_written(folder, {}), folder / "manifest.json"]:
+        if path.parent != folder or path.match(TEMPORARY):
+            path.unlink()  # The finished run was killed before it could remove these.
+        elif path.name not in LOGS.values():
+            try:
+                os.link(path, kept / path.name)
+            except OSError:  # Some file systems have no hard links.
+                shutil.copyfile(path, kept / path.name)
+    for name in ("overview.png", "report.html"):
+        (folder / name).unlink(missing_ok=True)
+
+
+def before_extension_advice(folder: Path, manifest: Mapping[str, Any]) -> str:
+    """Return a sentence, with a leading space, on where an unfinished extension keeps the finished run, or nothing."""
+    kept = folder / BEFORE_EXTENSION
+    if not manifest.get("extended") or not (kept / "manifest.json").is_file():
+        return ""
+    return f" The finished run from before the extension is in {kept}. To go back to it, move that folder elsewhere."
 
 
 def logs_of(manifest: Mapping[str, Any]) -> list[str]:

@@ -240,7 +240,8 @@ class Result:
 
         Raises:
             InvalidInput: There is no such worker or seed, ``like`` has other shapes, or the file is damaged.
-            NotHeld: The folder has no model, because the run has not finished or had ``record.final = "none"``.
+            NotHeld: The folder has no model, because the run has not finished or had ``record.final = "none"``. Or the
+                folder has been extended or overwritten since this result was loaded.
 
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
@@ -269,6 +270,8 @@ class Result:
         """Return the arrays from which :func:`decentral.resume` extends the run, or None if they were not kept."""
         if self.session is not None and self.session.checkpoint is not None:
             return self.session.checkpoint()
+        if self.place is not None and self.place.run.is_outdated():
+            return None
         file = self._stored("final_{}.npz")
         return file and folders.read_arrays(file, "checkpoint")
 
@@ -303,6 +306,7 @@ class Result:
         """Return the path of one of this result's files in its finished run folder, or None if there is none."""
         if self.place is None or not self.place.run.finished:
             return None
+        self.place.run.require_current()
         file = self.place.run.path / pattern.format(self.place.algorithm)
         return file if file.is_file() else None
 
@@ -500,6 +504,17 @@ class RunFolder:
         """It is whole."""
         return self.manifest.get("status") == "finished"
 
+    def is_outdated(self) -> bool:
+        """Return whether the run had finished when it was first read, and has been extended or overwritten since."""
+        if not self.finished or not (self.path / "manifest.json").is_file():
+            return False
+        return folders.read_manifest(self.path) != self.manifest
+
+    def require_current(self) -> None:
+        """Raise ``NotHeld`` if files that are read now would not belong to the metrics that were read earlier."""
+        if self.is_outdated():
+            raise NotHeld(f"{self.path} has been extended or overwritten since it was loaded. Load it again.")
+
     @property
     def diverged(self) -> bool:
         """It ended with a state that is not finite."""
@@ -563,6 +578,7 @@ class RunFolder:
         """The events an algorithm ran on; None where they were not kept."""
         from decentral.engine.trace import Trace
 
+        self.require_current()
         file = self.path / f"trace_{self.manifest.get('trace', {}).get(algorithm, algorithm)}.npz"
         return Trace.load(file) if file.is_file() else None
 

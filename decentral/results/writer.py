@@ -132,22 +132,24 @@ class RunWriter:
         """Write ``trace_NAME.npz``."""
         trace.save(self.path / f"trace_{name}.npz")
 
-    def write_metrics(self, name: str, metrics: Mapping[str, np.ndarray]) -> None:
-        """Update one algorithm in ``metrics.npz``. Records that an earlier start made beyond these are kept."""
+    def write_metrics(
+        self, name: str, metrics: Mapping[str, np.ndarray], *, is_complete: bool = False
+    ) -> None:
+        """Update one algorithm in ``metrics.npz``. Unless ``is_complete``, an earlier start with more records is kept."""
         file = self.path / "metrics.npz"
         if self._metrics is None:  # The caller holds the lock, so the file needs to be read only once.
             self._metrics = folders.read_metrics(self.path) if file.exists() else {}
         arrays = self._metrics
         for key, values in metrics.items():
             before = arrays.get(f"{name}/{key}")
-            if values.size and (before is None or before.shape[1] <= values.shape[1]):
+            if values.size and (is_complete or before is None or before.shape[1] <= values.shape[1]):
                 arrays[f"{name}/{key}"] = values
         if arrays:
             folders.write_arrays(file, arrays)
 
     def write_result(self, result: Any, final: str = "checkpoint") -> None:
         """Write the metrics and the final state of a :class:`~decentral.Result`. ``final`` is as in ``Record``."""
-        self.write_metrics(result.name, result.metrics)
+        self.write_metrics(result.name, result.metrics, is_complete=True)
         self.manifest.setdefault("wall_s", {})[result.name] = result.wall_s
         if final != "none" and (models := result.final_models) is not None:
             models.save(self.path / f"model_{result.name}.safetensors", result.seeds)
@@ -214,6 +216,8 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
         raise InvalidInput("seeds", [result.seeds for result in results], "the same seeds in one folder")
     # Values that are computed on demand may fail, and an existing run must not be removed before that is known.
     infos = {result.name: dict(result.info) for result in results}
+    for result in results:
+        _ = result.final_models
     first = {tuple(info.get("trace_hash", name)): name for name, info in reversed(infos.items())}
     trace_names = {name: first[tuple(info.get("trace_hash", name))] for name, info in infos.items()}
     traces = {result.name: result.trace for result in results if result.name in first.values()}

@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import os
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from decentral import files, loggers
 from decentral.config.plugins import flags
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, RunWarning
 from decentral.protocol import Stop
 from decentral.protocol.base import STOPS, as_stop
 from decentral.results import folder as folders
@@ -109,8 +110,13 @@ def resume(
                 spec = _extend(writer, spec, stop)
             trials = None if tuning is None else trial_setups(spec, tuning)
             setups = _setups(writer, spec, is_new=stop is not None) if trials is None else []
-            simulations = _restored(writer, setups) if setups else None
+            simulations = _restored(writer, setups, is_new=stop is not None) if setups else None
             # Everything above only reads, so a rejected run is left as it was.
+            if stop is not None:
+                with files.blaming(path, "DIR", "a folder that can be written", "{error}."):
+                    folders.prepare_extension(path)
+                # The first manifest that mentions the extension must have everything that is needed to resume it.
+                manifest |= manifest_events(setups)
             mark_resumed(manifest)
             if log:
                 manifest["log"] = list(dict.fromkeys([*folders.logs_of(manifest), *log]))
@@ -120,11 +126,11 @@ def resume(
                 if trials is not None:
                     spec = tuned(spec, trials, tuning or {}, writer, progress=progress)
                     setups = checked_setups(spec)
-                if stop is None and trials is None:
+                if trials is None and not manifest.get("extended"):
                     write_traces(writer, setups)  # The first start may have ended before it wrote them.
                 else:
-                    write_inputs(writer, spec, setups)
                     (path / "summary.json").unlink(missing_ok=True)
+                    write_inputs(writer, spec, setups)
                 simulations = simulations or simulations_of(setups)
                 results = execute(
                     writer, simulations, checkpoint_every_s, progress=progress, callbacks=[*own, *callbacks]
@@ -173,9 +179,8 @@ def _require_resumable(path: Path, stop: Stop | None) -> Path:
         advice = "This one is finished. To extend it, give a later stop: decentral resume DIR --stop N, or resume(DIR, stop=N)."
         raise InvalidInput("DIR", str(path), "a run that is not finished", advice)
     if stop is not None and not is_finished:
-        raise InvalidInput(
-            "DIR", str(path), "a finished run to extend", f"Finish it first: decentral resume {path}"
-        )
+        advice = f"Finish it first with 'decentral resume {path}'.{folders.before_extension_advice(path, manifest)}"
+        raise InvalidInput("DIR", str(path), "a finished run to extend", advice)
     if stop is not None and is_sweep(path.resolve().parent.parent):
         advice = "The sweep identifies its runs by their specs. Sweep again with a later stop, or extend a copy of this folder."
         raise InvalidInput("DIR", str(path), "a run that is not part of a sweep", advice)
@@ -199,9 +204,16 @@ def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
         )
     advice = "Put it back, or start a new run."
     if (path / "spec.toml").is_file():
-        if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
+        text_hash = hash_of(folders.read_spec(path).encode())
+        with files.blaming(path / "manifest.json", "manifest", advice=folders.DAMAGED):
+            extension = (manifest.get("extended") or [{}])[-1]
+            # An extension can be killed after it has written the manifest and before it has written the spec.
+            is_behind = manifest.get("status") != "finished" and text_hash == extension.get("spec_hash")
+        if not is_behind and text_hash != manifest.get("spec_hash"):
             raise InvalidInput("spec.toml", "another text", "the spec this run began with", advice)
         spec = load_spec(path / "spec.toml")
+        if is_behind:
+            spec = validate(spec.as_dict() | {"stop": extension.get("new_stop")}, str(path))
     else:
         record = folders.read_json(path / "tuning.json", "tuning")
         spec, tuning = (
@@ -229,12 +241,30 @@ def _extend(writer: RunWriter, spec: Spec, stop: Stop) -> Spec:
             name: {
                 "record_times_s": _distinct_rows(results[name].metrics["time_s"]),
                 "events": results[name].info["events"],
+                "earlier_stops": results[name].info.get("earlier_stops", []),
             }
             for name in spec.algorithm_names()
         }
-    entry = {"stop": tables["stop"], "algorithms": earlier}
+    for name in earlier:
+        # Step sizes are in spec.toml if all seeds share them. Otherwise they are derived again, and the run restarts.
+        if spec.constants_of(name) == "realized" and isinstance(
+            results[name].info.get("hyper_parameters"), dict
+        ):
+            warnings.warn(
+                f"{name}: the extension keeps the step sizes in spec.toml, which follow from the events of the shorter run. "
+                "A new run with the later stop would derive its own.",
+                RunWarning,
+                stacklevel=3,
+            )
     kind = next(kind for kind, known in STOPS.items() if isinstance(stop, known))
-    longer = validate(tables | {"stop": {"kind": kind, **dataclasses.asdict(stop)}}, str(writer.path))
+    new_stop = {"kind": kind, **dataclasses.asdict(stop)}
+    longer = validate(tables | {"stop": new_stop}, str(writer.path))
+    entry = {
+        "stop": tables["stop"],
+        "new_stop": new_stop,
+        "spec_hash": writer.manifest["spec_hash"],
+        "algorithms": earlier,
+    }
     writer.manifest |= {"extended": [*writer.manifest.get("extended", []), entry], **fingerprints(longer)}
     return longer
 
@@ -250,7 +280,7 @@ def _setups(writer: RunWriter, spec: Spec, *, is_new: bool) -> list[Setup]:
         with files.blaming(writer.path / "manifest.json", "manifest", advice=folders.DAMAGED):
             earlier = [manifest["extended"][-1]["algorithms"][setup.name] for setup in setups]
             setups = [
-                extended(setup, own["record_times_s"], int(own["events"]))
+                extended(setup, own["record_times_s"], own)
                 for setup, own in zip(setups, earlier, strict=True)
             ]
     setups = with_events(setups)
@@ -262,17 +292,20 @@ def _setups(writer: RunWriter, spec: Spec, *, is_new: bool) -> list[Setup]:
     return setups
 
 
-def _restored(writer: RunWriter, setups: Sequence[Setup]) -> Iterator[Simulation]:
-    """Return the simulations at their checkpoints. All files are checked now, and the first simulation is restored."""
+def _restored(writer: RunWriter, setups: Sequence[Setup], *, is_new: bool) -> Iterator[Simulation]:
+    """Return the simulations at their checkpoints. All files are checked now, and the first simulation is restored.
+
+    If the stop ``is_new``, only the final states count, because any other checkpoint is left over from the shorter run.
+    """
     path, checkpoints = writer.path, Checkpoints(writer.path / "checkpoint")
-    for file in (*checkpoints.folder.glob("*.npz"), *path.glob("final_*.npz")):
+    for file in (*(() if is_new else checkpoints.folder.glob("*.npz")), *path.glob("final_*.npz")):
         folders.read_arrays(file, "checkpoint")
     if (path / "metrics.npz").exists():
         folders.read_metrics(path)
 
     def restored(setup: Setup) -> Simulation:
         simulation = Simulation(setup)
-        if not checkpoints.restore(simulation) and writer.manifest.get("extended"):
+        if (is_new or not checkpoints.restore(simulation)) and writer.manifest.get("extended"):
             file = path / f"final_{setup.name}.npz"
             continue_from(simulation, folders.read_arrays(file, "checkpoint") if file.is_file() else None)
             earlier: Mapping[str, float] = writer.manifest.get("wall_s", {}).get(setup.name, {})

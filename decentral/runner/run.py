@@ -189,7 +189,7 @@ def explaining_failures(writer: RunWriter) -> Iterator[None]:
         where = (
             f"What was recorded before is in {writer.path / 'metrics.npz'}. (To resume it would end alike.)"
         )
-        error.args = (f"{error}\n{where}",)
+        error.args = (f"{error}\n{where}{folders.before_extension_advice(writer.path, writer.manifest)}",)
         raise
 
 
@@ -251,6 +251,7 @@ def _run_one(
 def stored(results: Sequence[Result], path: Path, *, plot: bool) -> Comparison:
     """Return the results of a finished run as a comparison that knows its folder, and draw its figures if asked."""
     folder = RunFolder(path)
+    folder.require_current()  # This reads the manifest, so that later changes to the folder are noticed.
     comparison = Comparison(
         [dataclasses.replace(result, place=Place(folder, result.name)) for result in results], path
     )

@@ -113,7 +113,7 @@ def run_setup(
         if not isinstance(resume_from, Result):
             advice = 'To continue a run folder, pass decentral.load("DIR")[0].'
             raise InvalidInput("resume_from", resume_from, "a decentral.Result", advice)
-        setup = extended(setup, resume_from.metrics["time_s"], resume_from.info.get("events", 0))
+        setup = extended(setup, resume_from.metrics["time_s"], resume_from.info)
         simulation = Simulation(with_events([setup])[0])
         continue_from(simulation, resume_from.checkpoint())
     return with_target([run_to_end(simulation, progress=progress, callback=callback)], setup.record)[0]

@@ -47,8 +47,10 @@ def run_to_end(
             if simulation.has_diverged:
                 raise _divergence_error(simulation)
             if callbacks and len(simulation.recorded) > reported:
-                values = {key: column[:, 0] for key, column in outcome.metrics(first=reported).items()}
+                columns = outcome.metrics(first=reported)
                 for function in callbacks:
+                    # Each callback gets its own arrays, so one that changes them cannot affect the next.
+                    values = {key: column[:, 0].copy() for key, column in columns.items()}
                     function(Evaluation(simulation.name, reported, simulation.setup.seeds, values))
                 reported += 1
             shown.update(simulation.reached_s - shown.n)

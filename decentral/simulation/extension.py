@@ -11,6 +11,7 @@ import dataclasses
 import math
 import warnings
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -32,19 +33,22 @@ class ExtendedRecord(Record):
 
     Attributes:
         earlier_times_s: The record times of the shorter run, in simulated seconds.
-        earlier_events: The number of events of the shorter run.
+        earlier_stops: For each earlier stop of the run, the index of its last record and its number of events.
     """
 
     earlier_times_s: tuple[float, ...] = ()
-    earlier_events: int = 0
+    earlier_stops: tuple[tuple[int, int], ...] = ()
 
     def schedule(self, trace: Trace | Stream) -> tuple[np.ndarray, np.ndarray]:
         """Return the record times and event counts, as ``Record.schedule`` does."""
         times_s, events = super().schedule(trace)
         if isinstance(trace, Trace) and trace.one_horizon and self.events is None:
             # A stop by gradients ends a run before other events of the same instant, and so does its last record.
-            earlier = len(self.earlier_times_s)
-            events = np.concatenate([np.minimum(events[:earlier], self.earlier_events), events[earlier:]])
+            # If the next event is earlier than that record, the count belongs to other events and must not be used.
+            events = events.copy()
+            for last, done in self.earlier_stops:
+                if done < events[last] and trace.time_s[done] == self.earlier_times_s[last]:
+                    events[last] = done
         return times_s, events
 
     def marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
@@ -67,24 +71,27 @@ class ExtendedRecord(Record):
         return Marks(np.broadcast_to(times_s, (len(horizons_s), len(times_s))), times_s, "time")
 
 
-def extended(setup: Setup, earlier_times_s: ArrayLike, earlier_events: int) -> Setup:
+def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any]) -> Setup:
     """Return a setup that keeps the records of a shorter run, if all its seeds have the same record times.
 
     Args:
         setup: The setup of the longer run, without events.
         earlier_times_s: The record times of the shorter run, of shape ``(seeds, records)``.
-        earlier_events: The number of events of the shorter run.
+        earlier: The entries ``events`` and ``earlier_stops`` of the shorter run's ``Result.info``, as far as it has them.
     """
     times_s = np.asarray(earlier_times_s, float)
-    if (times_s != times_s[:1]).any():
+    if not times_s.size or (times_s != times_s[:1]).any():
         return setup
     fields = {field.name: getattr(setup.record, field.name) for field in dataclasses.fields(Record)}
-    return dataclasses.replace(
-        setup,
-        record=ExtendedRecord(
-            **fields, earlier_times_s=tuple(times_s[0].tolist()), earlier_events=earlier_events
+    stops = [*earlier.get("earlier_stops", ()), (times_s.shape[1] - 1, earlier.get("events", 0))]
+    record = ExtendedRecord(
+        **fields,
+        earlier_times_s=tuple(times_s[0].tolist()),
+        earlier_stops=tuple(
+            (int(last), int(events)) for last, events in stops if 0 <= last < times_s.shape[1]
         ),
     )
+    return dataclasses.replace(setup, record=record)
 
 
 def continue_from(simulation: Simulation, checkpoint: Mapping[str, np.ndarray] | None) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import re
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 import jax
@@ -31,6 +34,7 @@ class Fingerprint(NamedTuple):
         problems: The problem of each replica.
         algorithms: The algorithms with their step sizes, and the initial parameters and states.
         weights: The random keys and the weights of gradients and exchanges. Some depend on the rates of the whole run.
+        metrics: The options that decide which metrics are recorded.
     """
 
     past: ColumnHash
@@ -39,6 +43,7 @@ class Fingerprint(NamedTuple):
     problems: Sequence[Problem]
     algorithms: Any
     weights: Any
+    metrics: Any
 
     def arrays(self) -> dict[str, np.ndarray]:
         """Return the hashes as arrays for a checkpoint."""
@@ -60,6 +65,7 @@ class Fingerprint(NamedTuple):
             "their events before the earlier stop": events.hexdigest(self.events, 0.0),
             "their seeds, or weights that depend on the rates of the whole run": _tree_hash(self.weights),
             "how their events are batched, which affects the rounding": repr(self.batching),
+            "which metrics they record": repr(self.metrics),
         }
 
 
@@ -92,10 +98,47 @@ def _problem_digest(problem: Problem) -> str:
 
 
 def _tree_hash(tree: Any) -> str:
-    """Hash the structure and the leaves of a pytree, without the memory addresses in the names of functions."""
+    """Hash the structure and the leaves of a pytree, including the code of the functions and user classes in it."""
     leaves, structure = jax.tree.flatten(unwrap_keys(tree))
-    digest = hashlib.sha256(_ADDRESS.sub("", str(structure)).encode())
+    digest = hashlib.sha256(b"".join(_contents(structure)))
     for leaf in leaves:
         array = np.asarray(leaf)
-        digest.update(_ADDRESS.sub("", repr(leaf)).encode() if array.dtype == object else array.tobytes())
+        digest.update(b"".join(_contents(leaf)) if array.dtype == object else array.tobytes())
     return digest.hexdigest()
+
+
+def _contents(value: Any, parents: tuple[Any, ...] = ()) -> Iterator[bytes]:
+    """Yield bytes that describe a value in any process. The global names that a function uses are not followed.
+
+    The names of functions are not enough, because ``optax.sgd(0.1)`` and ``optax.sgd(0.2)`` differ only in their closures.
+    """
+    if any(value is parent for parent in parents):
+        return
+    parts: Any = ()
+    if isinstance(value, jax.tree_util.PyTreeDef):
+        parts = value.node_data(), value.children()
+    elif isinstance(value, FunctionType):
+        parts = [value.__code__, value.__defaults__, value.__kwdefaults__]
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable was never assigned.
+                parts.append(cell.cell_contents)
+    elif isinstance(value, CodeType):
+        parts = value.co_code, value.co_names, value.co_consts
+    elif isinstance(value, partial):
+        parts = value.func, value.args, value.keywords
+    elif isinstance(value, type):
+        own = [cls for cls in value.__mro__ if cls.__module__.partition(".")[0] != "decentral"]
+        methods = [item for cls in own for name, item in vars(cls).items() if not name.startswith("__")]
+        parts = value.__qualname__, [item for item in methods if isinstance(item, FunctionType)]
+    elif isinstance(value, list | tuple | dict):
+        parts = value.items() if isinstance(value, dict) else value
+    elif isinstance(value, set | frozenset):
+        parts = sorted(value, key=repr)
+    elif isinstance(value, np.ndarray | jax.Array):
+        yield np.asarray(unwrap_keys(value)).tobytes()
+    else:
+        yield _ADDRESS.sub("", repr(value)).encode()
+    for part in parts:
+        yield from _contents(part, (*parents, value))
+        yield b","
+    yield b")"

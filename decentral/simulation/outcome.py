@@ -29,6 +29,7 @@ from decentral.results.result import Info, Result, Session
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, magnitude, remedy
 from decentral.simulation.environment import optimizer_costs
 from decentral.simulation.events import has_graph_constants
+from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
 from decentral.simulation.initial_state import stack_algorithms, unequal_samples
 from decentral.simulation.record import Record
@@ -234,6 +235,8 @@ class RunOutcome:
             constants["warnings"] = messages
         if self.divergence_warning:
             constants["diverged_seeds"] = [trace.replicas[k].seed or 0 for k in np.flatnonzero(self.diverged)]
+        if isinstance(run.record, ExtendedRecord):
+            constants["earlier_stops"] = run.record.earlier_stops
         if run.mesh is not None:
             constants["devices"] = {"count": run.mesh.size, "platform": run.mesh.devices.flat[0].platform}
         if not self._in_pairs:

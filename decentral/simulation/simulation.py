@@ -517,10 +517,12 @@ class Simulation:
         settings = (
             self.context._replace(algorithm=None, shards=None, start=None),
             self.targets.recorded,
+            self.unit_s,
         )
         return Fingerprint(
             self._past_windows.copy(), done, (widths, self.program.occurs, self.program.devices), self.problems,
-            (self.algorithms, self.setup.initial, self.setup.states), (settings, self.unit_s, self.record.evaluate),
+            (self.algorithms, self.setup.initial, self.setup.states), settings,
+            (self.record.evaluate, self.record.gradient_norm, self.record.workers),
         )  # fmt: skip
 
     def continue_after(self, arrays: Mapping[str, np.ndarray]) -> str:
@@ -551,6 +553,8 @@ class Simulation:
         stored = []
         for number, leaf in enumerate(leaves):
             value = arrays.get(f"state_{number}")
+            if value is not None and value.dtype == np.dtype(f"V{leaf.dtype.itemsize}"):
+                value = value.view(leaf.dtype)  # An npz file stores types such as bfloat16 as raw bytes.
             if grow and value is not None and value.shape[1:] == leaf.shape[1:] and len(value) < len(leaf):
                 value = np.concatenate(
                     [value, np.zeros((len(leaf) - len(value), *leaf.shape[1:]), value.dtype)]

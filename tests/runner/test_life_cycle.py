@@ -10,6 +10,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 import tomli_w
 from safetensors.numpy import load_file
@@ -19,6 +20,7 @@ from decentral import Comparison, InvalidInput, Record, StopAtTime, problem, top
 from decentral.cli.main import main
 from decentral.errors import NotHeld, RestartWarning
 from decentral.protocol import StopAtGradients
+from decentral.results.writer import RunWriter
 from decentral.spec.spec import load_spec
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}
@@ -240,6 +242,17 @@ def test_a_callback_receives_every_record_when_it_is_made():
     assert_same_data(stacked, result.metrics, 0.0)
 
 
+def test_a_callback_cannot_change_what_others_receive():
+    def erase(evaluation):
+        for values in evaluation.metrics.values():
+            values[:] = -1
+
+    seen = []
+    result = simulated(tables(), callback=[erase, seen.append])
+    assert_same_data(result.metrics, simulated(tables()).metrics, 0.0)
+    np.testing.assert_array_equal(seen[-1].metrics["loss"], result.metrics["loss"][:, -1])
+
+
 def test_a_folder_can_be_loaded_while_it_runs(tmp_path, monkeypatch):
     monkeypatch.setattr("decentral.runner.run.METRICS_EVERY_S", 0.0)
     loaded = []
@@ -304,6 +317,24 @@ def test_a_stop_by_gradients_is_extended():
     )
 
 
+def test_a_second_extension_keeps_the_counters_of_the_first_stop(tmp_path):
+    """All workers finish at the same instants, so each stop falls between simultaneous events."""
+    algorithm = {"kind": "sgd", "optimizer": SGD, "protocol": {"kind": "server"}}
+    spec = tables(seeds=1, algorithm=[algorithm], stop={"kind": "gradients", "gradients": 402})
+    for first in (simulated(spec), decentral.run(spec, out=tmp_path, plot=False)[0]):
+        second = decentral.resume(first, stop=StopAtGradients(602), plot=False)
+        third = decentral.resume(second, stop=StopAtGradients(802), plot=False)
+        assert third.metrics["gradients"][0, [4, 6, -1]].tolist() == [402, 602, 802]
+
+
+def test_an_extension_warns_that_it_keeps_realized_step_sizes(tmp_path):
+    spec = tables(seeds=1, algorithm=[{"kind": "a2cid2", "constants": "realized"}])
+    shorter = decentral.run(spec, out=tmp_path, stop={"time_s": 200.0}, plot=False)[0]
+    with pytest.warns(decentral.RunWarning):
+        longer = decentral.resume(shorter, stop=300.0, plot=False)
+    assert longer.info["hyper_parameters"] == shorter.info["hyper_parameters"]
+
+
 def test_a_streamed_run_is_extended(monkeypatch):
     monkeypatch.setattr("decentral.engine.stream.WINDOW_EVENTS", 256)
     arguments, record = (QUADRATIC, RING, decentral.A2CiD2(SGD)), Record(count=4, trace=False)
@@ -322,6 +353,7 @@ def test_a_streamed_run_is_extended(monkeypatch):
         {"problem": problem.quadratic(n=4, d=3, noise=0.1, seed=1)},
         {"seeds": [1]},
         {"cluster": CLUSTER},
+        {"record": Record(count=4, gradient_norm=True)},
     ],
     ids=lambda change: next(iter(change)),
 )
@@ -338,6 +370,41 @@ def test_the_state_of_another_run_is_never_continued(change, tmp_path):
     with pytest.warns(RestartWarning):
         other = decentral.simulate(**arguments | change, stop=300.0, resume_from=earlier)
     assert_same_data(all_models(other), all_models(decentral.simulate(**arguments | change, stop=300.0)), 0.0)
+
+
+def gossip(optimizer, stop, **options):
+    return decentral.simulate(
+        QUADRATIC, RING, decentral.Gossip(optimizer), stop=stop, record=Record(count=4), **options
+    )
+
+
+def test_optax_transformations_are_told_apart_by_their_numbers():
+    shorter = gossip(optax.sgd(0.01), 200.0)
+    gossip(optax.sgd(0.01), 300.0, resume_from=shorter)  # A RestartWarning would be an error.
+    with pytest.warns(RestartWarning):
+        gossip(optax.sgd(0.03), 300.0, resume_from=shorter)
+
+
+def test_a_saved_state_in_bfloat16_is_continued(tmp_path):
+    optimizer = optax.sgd(0.01, momentum=0.9, accumulator_dtype=jnp.bfloat16)
+    shorter = decentral.load(gossip(optimizer, 200.0).save(tmp_path))[0]
+    assert_extends(gossip(optimizer, 300.0, resume_from=shorter), shorter, gossip(optimizer, 300.0))
+
+
+def test_a_restarted_run_has_its_own_records():
+    """The other run has fewer events, and their number must not limit the events before a record."""
+    other = gossip(SGD, 200.0, cluster=decentral.Cluster(decentral.timing.compute.LogNormal(10.0, 0.3)))
+    with pytest.warns(RestartWarning):
+        restarted = gossip(SGD, 300.0, resume_from=other)
+    assert_extends(restarted, gossip(SGD, 200.0), gossip(SGD, 300.0))
+
+
+def test_a_complete_result_replaces_more_records(tmp_path):
+    writer, result = RunWriter(tmp_path, {}), simulated(tables())
+    writer.write_metrics(result.name, {"loss": np.zeros((2, 9))})
+    writer.write_result(result, "none")
+    with np.load(tmp_path / "metrics.npz") as arrays:
+        np.testing.assert_array_equal(arrays["gossip/loss"], result.metrics["loss"])
 
 
 def test_seeds_that_stop_at_different_times_are_computed_again(tmp_path):
@@ -381,6 +448,52 @@ def test_an_interrupted_extension_is_resumed(name, finished, tmp_path):
         decentral.resume(folder, plot=False), decentral.load(finished[0]), finished[1], strict=True
     ):
         assert_extends(*results)
+
+
+@pytest.mark.parametrize("method", ["write_spec", "write_trace", "write_summary"])
+def test_an_extension_that_is_cut_off_between_two_files_is_resumed(method, finished, tmp_path, monkeypatch):
+    def kill(*arguments):
+        raise SystemExit  # No handler of the package sees this, as with SIGKILL.
+
+    folder = shutil.copytree(finished[0], tmp_path / "run")
+    with monkeypatch.context() as patch:
+        patch.setattr(RunWriter, method, kill)
+        with pytest.raises(SystemExit):
+            decentral.resume(folder, stop=400.0)
+    decentral.resume(folder, plot=False)
+    for results in zip(decentral.load(folder), decentral.load(finished[0]), finished[1], strict=True):
+        assert_extends(*results)
+        assert results[0].trace.horizon_s == 400.0
+    assert load_spec(folder / "spec.toml") == load_spec(finished[1].folder / "spec.toml")
+    assert not (folder / "checkpoint").exists()
+
+
+def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
+    def fail(evaluation):
+        if evaluation.name == "a2cid2":  # The files of the first algorithm have been replaced by now.
+            raise ZeroDivisionError
+
+    folder = shutil.copytree(finished[0], tmp_path / "run")
+    with pytest.raises(ZeroDivisionError):
+        decentral.resume(folder, stop=400.0, callback=fail)
+    kept = folder / "checkpoint" / "before_extension"
+    with pytest.raises(InvalidInput, match=str(kept)):
+        decentral.load(folder)
+    for actual, expected in zip(decentral.load(kept), decentral.load(finished[0]), strict=True):
+        assert_same_result(actual, expected)
+
+
+def test_an_extension_leaves_nothing_out_of_date(finished, tmp_path):
+    folder = shutil.copytree(finished[0], tmp_path / "run")
+    (folder / "checkpoint").mkdir(exist_ok=True)
+    for name in ("checkpoint/gossip.npz", "overview.png", "report.html"):
+        (folder / name).write_bytes(b"of the shorter run")
+    earlier = decentral.load(folder)[0]
+    decentral.resume(folder, stop=400.0, plot=False)
+    assert not [*folder.glob("*.png"), *folder.glob("*.html")]
+    for read in (earlier.model, lambda: earlier.trace, earlier.link_load):
+        with pytest.raises(NotHeld):
+            read()
 
 
 @pytest.mark.parametrize(
