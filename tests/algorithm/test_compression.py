@@ -185,7 +185,7 @@ def test_compressed_exchanges_conserve_the_sum(kind, cls):
     ("value", "rejected"),
     [
         ("zip", raises_invalid("compressor.kind", "block_top_k", "int8", "random_k", "top_k", got="zip")),
-        ({"fraction": 0.1}, raises_invalid("compressor", got={"fraction": 0.1})),
+        ({"fraction": 0.1}, raises_invalid("compressor.kind")),
         (3, raises_invalid("compressor", got=3)),
         ({"kind": "top_k", "share": 0.1}, raises_invalid("compressor.share", got=0.1)),
         ({"kind": "int8", "fraction": 0.1}, raises_invalid("compressor.fraction", got=0.1)),
