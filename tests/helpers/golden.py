@@ -539,7 +539,7 @@ def plain(cell: str, seeds: Sequence[int] = SEEDS, **changes: Any) -> dict[str, 
         options = {
             "environment": run.environments,
             "record": run.record,
-            "initial": run.initial,
+            "initial": run.setup.initial,
             "executor": "eager",
         }
         alone.append(numbers(replay(run.trace, run.problems, run.algorithms, **options)))

@@ -440,6 +440,9 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
 
 @slow
 @pytest.mark.parametrize("protocol", [d.Poisson(), d.Rendezvous()])
+@pytest.mark.filterwarnings(
+    "ignore:a2cid2. chi_2"
+)  # Pairing on this cluster does not reach the assumed rates.
 def test_a2cid2_keeps_its_gain_when_every_second_link_is_slow(protocol):
     def settled(method, slow_s):
         result = d.simulate(

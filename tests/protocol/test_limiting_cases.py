@@ -125,6 +125,9 @@ SMALL = {"kind": "sgd", "learning_rate": 0.02}
     ],
     ids=["gossip", "a2cid2", "gossip rescaled", "a2cid2 rescaled"],
 )
+@pytest.mark.filterwarnings(
+    "ignore:a2cid2. chi_2"
+)  # Pairing on this cluster does not reach the assumed rates.
 def test_speed_bias(algorithm, settles_at):
     """Half the workers of a ring four times slower: gossip minimises sum r_i f_i, whose optimum is (1 - 1/4)/(1 + 1/4)."""
     ring = topology.named("ring", n=16)

@@ -184,7 +184,7 @@ def test_what_meta_training_refuses():
         (raises_invalid("learning_rate", got=float("nan")), lambda: PES(learning_rate=float("nan"))),
         (raises_invalid("clip", got=-1.0), lambda: PES(clip=-1.0)),
         (raises_invalid("tasks"), lambda: meta_train([], TOY)),
-        (raises_invalid("tasks", "E.g", "decentral.ProblemTask", got=1), lambda: meta_train([1])),
+        (raises_invalid("tasks", "ProblemTask", got=1), lambda: meta_train([1])),
         (raises_invalid("episode_steps", 8, got=[4, 9]), lambda: meta_train(Bowl(max_steps=8), TOY)),
         (raises_invalid("devices", 4, got=3), lambda: meta_train(Bowl(), TOY, devices=3)),
         (raises_invalid("initial", got="mulo_small"), lambda: meta_train(task, initial="mulo_small")),
