@@ -265,7 +265,7 @@ def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None 
     run = RunFolder(path)
     if not run.finished:
         status, error = run.manifest.get("status"), run.manifest.get("error")
-        if status == "failed" or not run.results:
+        if status not in ("running", "interrupted") or not run.results:
             advice = (
                 f"It failed: {error}"
                 if status == "failed"

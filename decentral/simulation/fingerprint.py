@@ -63,7 +63,9 @@ class Fingerprint(NamedTuple):
             "their problem": problem_hash(self.problems),
             "their algorithm, step sizes or initial state": _tree_hash(self.algorithms),
             "their events before the earlier stop": events.hexdigest(self.events, 0.0),
-            "their seeds, or in weights that depend on the rates of the whole run (rescale)": _tree_hash(self.weights),
+            "their seeds, or in weights that depend on the rates of the whole run (rescale)": _tree_hash(
+                self.weights
+            ),
             "how their events are batched, which affects the rounding": repr(self.batching),
             "which metrics they record": repr(self.metrics),
         }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 import time
 import warnings
@@ -91,8 +92,10 @@ class Simulation:
             raise InvalidInput("executor", executor, "'batched' on several devices", advice)
         check_workers(setup.problems, trace)
         replicas, stored_s = len(trace.replicas), trace.replicas[0].unit_s or 1.0
+        if self.mesh is not None:  # The original problems would keep all their data on the first device.
+            setup = dataclasses.replace(setup, problems=on_host(setup.problems))
         self.setup, self.environments, self.algorithms = setup, setup.environments, setup.algorithms
-        self.problems = setup.problems if self.mesh is None else on_host(setup.problems)
+        self.problems = setup.problems
         self.trace: Trace = trace  # type: ignore[assignment]  # a stream answers what is asked of the whole
         self.stream = trace if isinstance(trace, Stream) else None
         self.name, self.record, self.executor, self.tolerant = setup.name, setup.record, executor, tolerant

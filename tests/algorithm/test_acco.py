@@ -21,8 +21,6 @@ from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
-pytestmark = pytest.mark.slow
-
 BATCHES = Requirements(patterns=("batches",), model_bytes=1000)
 GRADIENT = Requirements(patterns=("gradient",), model_bytes=1000)
 
@@ -397,6 +395,7 @@ def test_dpu_in_its_warm_up_is_data_parallel():
     np.testing.assert_allclose(one.final.x, other.final.x, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_transformer_learns_under_acco():
     """On a heterogeneous cluster, through ``simulate``; two all-reduces make an update."""
     problem = decentral.problem.transformer(n=4, width=8, heads=2, blocks=1, batch_size=4)

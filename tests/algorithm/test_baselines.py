@@ -31,8 +31,6 @@ from decentral.timing import Cluster, Links
 from decentral.topology import SCHEDULES, named
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 N, D, ROUNDS = 6, 3, 40
 STEP = {"kind": "sgd", "learning_rate": 0.05}
 
@@ -60,6 +58,7 @@ def start_of(result):
     return np.asarray(result.states[0].x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["path", "star", "ring"])
 def test_extra_is_the_papers_recursion(objective, graph):
     """x^{k+2} = (I + W) x^{k+1} - (I + W)/2 x^k - alpha (g^{k+1} - g^k) from x^1 = W x^0 - alpha g^0."""
@@ -74,6 +73,7 @@ def test_extra_is_the_papers_recursion(objective, graph):
         np.testing.assert_allclose(state.x, reference, atol=1e-12 * np.abs(reference).max())
 
 
+@pytest.mark.slow
 def test_d2_is_the_papers_recursion(objective):
     """x^{k+1} = W (2 x^k - x^{k-1} - gamma (g^k - g^{k-1})) from x^1 = W (x^0 - gamma g^0)."""
     result = rounds(objective, D2(learning_rate=0.1))
@@ -86,6 +86,7 @@ def test_d2_is_the_papers_recursion(objective):
         np.testing.assert_allclose(state.x, reference, atol=1e-12 * np.abs(reference).max())
 
 
+@pytest.mark.slow
 def test_gradient_tracking_is_its_recursion_and_tracks_the_mean(objective):
     """x <- W (x - a y), y <- W y + g(x^+) - g(x); the mean of y is that of the gradients, always."""
     result = rounds(objective, GradientTracking(learning_rate=0.05))
@@ -100,6 +101,7 @@ def test_gradient_tracking_is_its_recursion_and_tracks_the_mean(objective):
         y, old = mixed + slope(x) - old, slope(x)
 
 
+@pytest.mark.slow
 def test_on_the_complete_graph_tracking_is_gradient_descent():
     """W = 11^T/n: after one round everyone is at the mean and descends along the mean gradient."""
     objective = quadratic(N, d=D, condition_number=8.0, seed=3, initial="common")
@@ -110,6 +112,7 @@ def test_on_the_complete_graph_tracking_is_gradient_descent():
         np.testing.assert_allclose(state.x, x, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_msda_is_nesterov_on_the_dual_with_a_polynomial_of_the_mixing_matrix():
     """y^+ = x - eta P_K(I - W) grad f*(x), x^+ = (1 + b) y^+ - b y; P_K by the eigenvalues, not by a recursion."""
     objective = quadratic(N, d=D, condition_number=8.0, seed=3)
@@ -144,6 +147,7 @@ METHODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_all_go_to_the_optimum_of_workers_that_differ(objective, name):
     """Linear convergence at a constant step; D-PSGD at that step stays away."""
@@ -156,6 +160,7 @@ def test_all_go_to_the_optimum_of_workers_that_differ(objective, name):
     assert biased.metrics["distance_to_optimum"][0, -1] > 1e-3 * distance[0]
 
 
+@pytest.mark.slow
 def test_continuized_goes_there_too_and_its_gradients_are_those_of_its_exchanges(objective):
     result = decentral.simulate(objective, named("path", n=N), Continuized(), Poisson(), stop=1500.0)
     metrics = result.metrics
@@ -166,6 +171,7 @@ def test_continuized_goes_there_too_and_its_gradients_are_those_of_its_exchanges
     assert np.abs(result.final.y.sum(0) + result.final.z.sum(0)).max() < 1e-10
 
 
+@pytest.mark.slow
 def test_continuized_takes_each_edges_own_resistance(objective):
     """On a barbell the bridge has the largest resistance; the steps are in proportion, and symmetric."""
     topology = named("barbell", n=N)
@@ -182,6 +188,7 @@ def test_continuized_takes_each_edges_own_resistance(objective):
     assert (result.metrics["distance_to_optimum"][:, -1] < 1e-8).all()
 
 
+@pytest.mark.slow
 def test_a_run_folder_leaves_the_steps_of_single_edges_open(tmp_path):
     tables = {
         "name": "barbell",
@@ -200,6 +207,7 @@ def test_a_run_folder_leaves_the_steps_of_single_edges_open(tmp_path):
     assert "gamma =" not in written
 
 
+@pytest.mark.slow
 def test_multi_consensus_mixes_over_the_schedules_graphs_in_turn(objective):
     """ADOM+ on graphs that change: the trace has T mixing steps a round, each with the next matrix."""
     protocol = Rounds(mixing="random_geometric", rounds=5)
@@ -216,6 +224,7 @@ def test_multi_consensus_mixes_over_the_schedules_graphs_in_turn(objective):
     np.testing.assert_array_equal(mixes, np.arange(10 * steps) % 5)
 
 
+@pytest.mark.slow
 def test_each_mixing_step_takes_its_time_on_the_wire(objective):
     """Three steps a round on a path, messages of 0.25 s: a round takes 1 + 3 x 0.25 s."""
     cluster = Cluster(links=Links(latency_s=0.25))
@@ -226,6 +235,7 @@ def test_each_mixing_step_takes_its_time_on_the_wire(objective):
     np.testing.assert_allclose(np.unique(np.diff(result.trace.time_s).round(9)), [0.0, 0.25, 1.0])
 
 
+@pytest.mark.slow
 def test_the_adom_duals_of_the_consensus_sum_to_zero(objective):
     result = rounds(objective, ADOM(multi_consensus=True), count=100)
     for state in result.states:
@@ -283,6 +293,7 @@ def test_dual_methods_refuse_problems_without_a_dual_oracle(algorithm):
         decentral.simulate(objective, named("ring", n=N), algorithm, protocol, stop=5.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "objective", [quadratic(4, d=3, condition_number=8.0), least_squares(4, d=3, samples_per_worker=9)]
 )
@@ -326,6 +337,7 @@ def test_continuized_refuses_constants_it_cannot_have(name, value, rejected):
         Continuized(**{name: value})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [(Continuized(), Poisson()), (MSDA(), Rounds()), (ADOM(multi_consensus=True), Rounds())],

@@ -16,8 +16,6 @@ from decentral.simulation.shapes import shapes_of, size_of
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid, raises_with
 
-pytestmark = pytest.mark.slow
-
 KINDS = pytest.mark.parametrize("kind", COMPRESSORS)
 SGD = {"kind": "sgd", "learning_rate": 0.1}
 D = 1000
@@ -34,6 +32,7 @@ def relative_errors(kind, x, draws=1, **arguments):
     return np.asarray(((dense - x) ** 2).sum(1) / (x**2).sum())
 
 
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_a_tree_comes_back_with_its_shapes(kind, dtype):
@@ -51,6 +50,7 @@ def test_a_tree_comes_back_with_its_shapes(kind, dtype):
     assert 0 < np.abs(back["matrix"] - tree["matrix"]).max() < 4
 
 
+@pytest.mark.slow
 @KINDS
 def test_batched_and_compiled_is_each_alone(kind):
     keys = jax.random.split(jax.random.key(0), 6)
@@ -87,6 +87,7 @@ def test_bytes_on_the_wire(kind, expected):
         assert size_of(shapes_of(problem, algorithm.resolve(None, None)).message) == expected
 
 
+@pytest.mark.slow
 def test_random_k_has_delta_k_over_d():
     """Exactly on +-1 vectors; on a Gaussian one within 5 standard errors (false alarms: 6e-7)."""
     signs = jnp.sign(jax.random.normal(jax.random.key(0), (D,)))
@@ -96,6 +97,7 @@ def test_random_k_has_delta_k_over_d():
     assert as_compressor("random_k").delta(D) == 0.1
 
 
+@pytest.mark.slow
 def test_every_place_is_as_likely():
     """Chi-squared of 4000 draws of 2 of 10 places, 9 degrees of freedom (with corrections, below 9); false alarms: 1e-6."""
     keys = jax.random.split(jax.random.key(3), 4000)
@@ -105,6 +107,7 @@ def test_every_place_is_as_likely():
     assert ((hits - 800) ** 2 / 800).sum() < 45.1
 
 
+@pytest.mark.slow
 def test_top_k_on_a_gaussian_vector():
     """delta = 0.44 with d = 1000, k = 100 [M]."""
     delta = [1 - relative_errors("top_k", jax.random.normal(jax.random.key(k), (D,)))[0] for k in range(20)]
@@ -125,6 +128,7 @@ def test_sign_on_a_gaussian_vector():
     assert delta == pytest.approx(2 / np.pi, abs=0.03)
 
 
+@pytest.mark.slow
 def test_int8_is_unbiased():
     """Mean of 20,000 roundings of 8 numbers within 5 standard errors each (false alarms: 8 x 6e-7); at most one step off."""
     x = jax.random.normal(jax.random.key(0), (8,))
@@ -138,6 +142,7 @@ def test_int8_is_unbiased():
     assert relative_errors("int8", x, 100).mean() < 1 - as_compressor("int8").delta(8)
 
 
+@pytest.mark.slow
 @KINDS
 def test_zeros_stay_zeros(kind):
     np.testing.assert_array_equal(lossy(kind, jnp.zeros(9), jax.random.key(0)), 0.0)
@@ -150,6 +155,7 @@ def test_the_contraction_of_a_tree_is_its_worst_leafs():
     assert contraction(as_compressor({"kind": "top_k", "fraction": 0.5}), tree) == 0.5
 
 
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize("cls", [Gossip, A2CiD2])
 def test_compressed_exchanges_conserve_the_sum(kind, cls):
@@ -205,6 +211,7 @@ DIGITAL = ("gaussian", "hadamard", "count_sketch")
 LIGHT = {"projector": "optical", "calibrated": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("projector", "refresh", "theory"),
     [
@@ -231,6 +238,7 @@ def test_no_sketch_is_better_than_random_places():
         assert 0.9 * random_k < as_compressor({"kind": "sketch", "projector": projector}).delta(D) <= random_k
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refresh", ["signs", "region"])
 def test_a_sketch_by_light(refresh):
     """A calibrated unit in 6 bits: a Gaussian's delta within 10 %, though pixels saturate, round, and are dark."""
@@ -239,6 +247,7 @@ def test_a_sketch_by_light(refresh):
     assert 1 - errors.mean() == pytest.approx(40 / 241, rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_fixed_sketch_moves_its_row_space_alone():
     """What it takes from a vector again and again converges to the projection on k of d dimensions; signs get all of it."""
 
@@ -257,6 +266,7 @@ def test_a_fixed_sketch_moves_its_row_space_alone():
     assert left("signs") < 1e-6
 
 
+@pytest.mark.slow
 def test_another_matrix_at_the_receiver_makes_it_worse():
     """E<x, H2' H1 x> = 0: nothing is gained, and noise comes in."""
     x = jax.random.normal(jax.random.key(0), (D,))
@@ -285,6 +295,7 @@ def test_bad_sketches_are_refused(arguments, rejected):
         CHOCO(compressor={"kind": "sketch", **arguments})
 
 
+@pytest.mark.slow
 def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
     """1 - k/d of the consensus error stays (target T18, small); with fresh signs it goes, and with another's matrix it grows."""
     n, d = 4, 60
@@ -316,6 +327,7 @@ def test_a_compressor_is_its_table():
     assert as_compressor({"kind": "top_k", "fraction": 0.5}).as_dict() == {"kind": "top_k", "fraction": 0.5}
 
 
+@pytest.mark.slow
 def test_blocks_of_a_matrix_in_two_bits():
     """The largest of each 2 x 2 block; 1 and 2 share a magnitude, 7 and 9 the other. A byte of codes, 2 magnitudes, 4 places."""
     leaf, expected = np.full((4, 3), 0.1), np.zeros((4, 3))

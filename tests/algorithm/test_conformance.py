@@ -8,11 +8,10 @@ from decentral.testing import AlgorithmCheckFailed, check_algorithm
 from tests.helpers import golden
 from tests.helpers.errors import raises_with
 
-pytestmark = pytest.mark.slow
-
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco"])
 def test_battery(kind):
     check_algorithm(golden.ALGORITHMS[kind])
@@ -30,6 +29,7 @@ class Leaks(DPSGD):
         return state._replace(x={name: 0.99 * leaf for name, leaf in state.x.items()})
 
 
+@pytest.mark.slow
 def test_what_a_mixing_matrix_does_not_conserve_is_found():
     with raises_with(AlgorithmCheckFailed, "conserved"):
         check_algorithm(Leaks(optimizer=MOMENTUM))

@@ -19,8 +19,6 @@ from decentral.timing.compute import LogNormal
 from tests.helpers.chains import model, reversible_mlp
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 SGD = {"kind": "sgd", "learning_rate": 0.1}
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9}
 BATCH, WIDTH, CLASSES = 6, 5, 3
@@ -86,6 +84,7 @@ FEEDBACKS = {
 CASES = [("gaussian", 1, False), *((name, 3, name != "uniform slice") for name in FEEDBACKS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "micro_batches", "keep_weights"), CASES)
 def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     """After each flush: the step that one worker takes with the mean of the feedback's slopes, same unit, same batches."""
@@ -150,6 +149,7 @@ def by_hand(trace, task, algorithm, start, simulation):
     return params
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep_weights", [True, False])
 def test_without_a_flush_it_is_what_the_events_say(keep_weights):
     task = layered()
@@ -168,6 +168,7 @@ def test_without_a_flush_it_is_what_the_events_say(keep_weights):
     assert largest_change(model(found.states[0]), after) > 1e-2
 
 
+@pytest.mark.slow
 def test_axes_and_memory():
     """Samples, updates, messages and bytes, as counted by hand; what a stage keeps of batches that are on their way."""
     task, micro_batches = layered(), 3
@@ -203,6 +204,7 @@ def test_axes_and_memory():
     ]
 
 
+@pytest.mark.slow
 def test_it_learns_what_the_shallow_control_does_not():
     """Digits in stages of 32 without a flush: far more of them than with the last stage alone."""
     task = reversible_mlp(4, stages=4, hidden=8, batch_size=16, dtype="float32", seed=1)
@@ -232,6 +234,7 @@ def test_bad_arguments():
         DFA(optimizer=SGD, keep_weights=1)
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_together():
     task, on, algorithm = layered(), graph(), DFA(optimizer=SGD)
     broadcast = Pipeline(schedule="dfa")

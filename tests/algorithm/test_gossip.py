@@ -431,6 +431,7 @@ def test_only_an_open_learning_rate_is_open():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Gossip, A2CiD2])
 def test_an_optax_transformation_is_an_optimizer(algorithm):
     """The same steps as by name: bare, wrapped, or as a table."""
@@ -495,6 +496,7 @@ def run(algorithm, kind="ring", n=8, stop=40.0, protocol=None, **options):
     )
 
 
+@pytest.mark.slow
 def test_dadao_sums_of_z_stay_zero():
     """Target A6 [derived]: at a common time sum z = sum z_tilde = 0, though every one of them is not."""
     state = at_horizon(run(DADAO(), "star"))

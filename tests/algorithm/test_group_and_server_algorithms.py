@@ -37,8 +37,6 @@ from decentral.topology import named
 from decentral.topology.directed import named_directed
 from tests.helpers.errors import raises_invalid, warns_with
 
-pytestmark = pytest.mark.slow
-
 
 def sgd(learning_rate=0.1, **arguments):
     return {"kind": "sgd", "learning_rate": learning_rate, **arguments}
@@ -115,6 +113,7 @@ def over_senders(sent):
     return sent.sum(0) / np.maximum(np.count_nonzero(sent, axis=0), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "mean"), [(SparseLoCo, over_senders), (DiLoCo, lambda sent: sent.mean(0))])
 def test_what_is_not_sent_is_kept_back(kind, mean):
     n, steps, beta, rate = 4, 3, 0.95, 0.8
@@ -140,6 +139,7 @@ def test_what_is_not_sent_is_kept_back(kind, mean):
     np.testing.assert_allclose(state.unsent, unsent, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_demo_steps_along_signs_of_the_largest_cosines():
     n, beta, rate = 4, 0.9, 0.01
     problem, curvature, centre = quadratic(n, d=8)
@@ -158,6 +158,7 @@ def test_demo_steps_along_signs_of_the_largest_cosines():
     np.testing.assert_allclose(state.x[0], theta, rtol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parts", [1, 3])
 def test_streaming_diloco_mixes_a_part_in_that_left_a_meeting_ago(parts):
     n, steps, eta, mu, alpha, d = 4, 6, 0.4, 0.9, 0.5, 7
@@ -180,6 +181,7 @@ def test_streaming_diloco_mixes_a_part_in_that_left_a_meeting_ago(parts):
     np.testing.assert_allclose(state.x, x, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_a_mean_taken_beside_the_next_steps_costs_no_time():
     """A ring all-reduce of 1 s a message and 4 steps: DiLoCo waits 6 s a round, a quarter of the model 6 s in 4 s of compute."""
     problem = quadratic(4, d=4)[0]
@@ -193,6 +195,7 @@ def test_a_mean_taken_beside_the_next_steps_costs_no_time():
         assert result.trace.counts["average"] == 120 // seconds
 
 
+@pytest.mark.slow
 def test_compressed_changes_go_from_everyone_to_everyone():
     """One number and its place are 12 bytes, a second on a link: 5 s among 6 workers, after a second of compute."""
     algorithm = DiLoCo(sgd(), local_steps=1, compressor={"kind": "top_k", "fraction": 0.25})
@@ -203,6 +206,7 @@ def test_compressed_changes_go_from_everyone_to_everyone():
     assert result.metrics["bytes"][0, -1] == 10 * 6 * 5 * 12
 
 
+@pytest.mark.slow
 def test_muon_inside_diloco():
     """Matrices step along five Newton-Schulz iterations of their momentum (Jordan et al.), on f_i = |W - C_i|^2 / 2."""
     centres = np.random.default_rng(0).normal(size=(2, 3, 3))
@@ -229,6 +233,7 @@ def test_muon_inside_diloco():
     np.testing.assert_allclose(state.x[0], theta, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_gasloc_is_local_steps_and_accelerated_gossip():
     n, steps, eta, alpha, gamma = 6, 3, 0.9, 0.7, 0.4
     problem, curvature, centre = quadratic(n)
@@ -247,6 +252,7 @@ def test_gasloc_is_local_steps_and_accelerated_gossip():
     np.testing.assert_allclose(state.x, theta, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_momentum_of_the_mixing_matrix_speeds_up_consensus():
     """On a ring of 16, gossip alone: its error falls by sqrt(momentum) a round, the plain one's by 1 - the spectral gap."""
     graph, problem = (
@@ -272,6 +278,7 @@ def test_momentum_of_the_mixing_matrix_speeds_up_consensus():
 # -- one copy ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_all_reduce_is_one_worker_with_the_mean_gradient():
     n, steps = 4, 30
     problem, curvature, centre = quadratic(n)
@@ -284,6 +291,7 @@ def test_all_reduce_is_one_worker_with_the_mean_gradient():
     np.testing.assert_allclose(state.x[0], x, rtol=1e-13)
 
 
+@pytest.mark.slow
 def test_a_server_applies_gradients_taken_where_they_were_pulled():
     problem, curvature, centre = quadratic(2)
     events = [("pull", 0, 0, 0), ("pull", 1, 0, 1), ("evaluate", 0, 0), ("evaluate", 1, 1)]
@@ -295,6 +303,7 @@ def test_a_server_applies_gradients_taken_where_they_were_pulled():
 # -- rounds ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_dpsgd_reaches_the_fixed_point_of_its_linear_map():
     """x = W (x - gamma A (x - c)), solved; that is not the optimum."""
     n, gamma = 6, 0.3
@@ -316,6 +325,7 @@ def test_dpsgd_reaches_the_fixed_point_of_its_linear_map():
     assert np.abs(fixed - problem.optimum).max() > 0.1
 
 
+@pytest.mark.slow
 def test_local_sgd_with_one_step_is_all_reduce():
     n = 4
     problem, *_ = quadratic(n)
@@ -340,6 +350,7 @@ def test_rounds_with_who_is_there():
 # -- DiLoCo, NoLoCo ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_diloco_with_one_worker_and_one_step_is_its_inner_optimizer():
     """Worker 0 averages with itself after every step, worker 1 never: outer rate 1, no momentum."""
     problem, *_ = quadratic(2, same=True)
@@ -352,6 +363,7 @@ def test_diloco_with_one_worker_and_one_step_is_its_inner_optimizer():
     np.testing.assert_allclose(state.x[0], state.x[1], rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_diloco_outer_step_is_optax_nesterov():
     n, local_steps, rounds, rate = 3, 4, 6, 0.05
     problem, curvature, centre = quadratic(n)
@@ -371,6 +383,7 @@ def test_diloco_outer_step_is_optax_nesterov():
     np.testing.assert_array_equal(state.x, state.anchor)
 
 
+@pytest.mark.slow
 def test_an_outer_optimizer_has_the_mean_change_as_its_gradient():
     n, rate = 3, 0.05
     problem, curvature, centre = quadratic(n)
@@ -398,6 +411,7 @@ def moments(state):
     return np.asarray(state.optimizer[0].mu), np.asarray(state.optimizer[0].nu)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Gossip, ADPSGD])
 def test_gossip_averages_accumulators_with_the_models_and_leaves_the_counts(algorithm):
     problem, *_ = quadratic(2)
@@ -426,6 +440,7 @@ def test_second_moments_stay_positive_when_accumulators_arrive_late():
     assert (after > 0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [LocalSGD, DiLoCo, DPSGD])
 def test_a_mean_of_models_is_one_of_accumulators(algorithm):
     n = 3
@@ -445,6 +460,7 @@ def test_a_mean_of_models_is_one_of_accumulators(algorithm):
         assert algorithm is DPSGD or (ours == ours[0]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("accumulators", "numbers"), [("local", 3), ("average", 9)])
 def test_accumulators_are_counted_as_bytes_of_a_message(accumulators, numbers):
     problem, *_ = quadratic(2)
@@ -452,6 +468,7 @@ def test_accumulators_are_counted_as_bytes_of_a_message(accumulators, numbers):
     assert result.info["message_bytes"] == 8 * numbers
 
 
+@pytest.mark.slow
 def test_noloco_without_momentum_moves_a_pair_to_its_mean():
     """Outer rate 1, coupling 1: anchors and models are the mean of the two models; a step under way keeps local progress."""
     problem, *_ = quadratic(2)
@@ -472,6 +489,7 @@ def test_noloco_without_momentum_moves_a_pair_to_its_mean():
     np.testing.assert_allclose(state.x, start.mean(0) + local - start, rtol=1e-13)
 
 
+@pytest.mark.slow
 def test_noloco_keeps_anchors_together_and_reaches_the_optimum():
     """Random partners, the paper's constants, noiseless gradients that agree at the optimum."""
     n, rng = 8, np.random.default_rng(0)
@@ -488,6 +506,7 @@ def test_noloco_keeps_anchors_together_and_reaches_the_optimum():
 # -- one-sided ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_push_sum_on_a_directed_ring_reaches_the_exact_mean():
     """Column-stochastic, not row-stochastic: worker j keeps p_j and sends the rest to j + 1."""
     n, rng = 5, np.random.default_rng(0)
@@ -514,6 +533,7 @@ def test_push_sum_on_a_directed_ring_reaches_the_exact_mean():
         assert np.abs(state.x - mean).max() > 0.05, "the numerator alone is biased"
 
 
+@pytest.mark.slow
 def test_push_sum_by_mailbox_reaches_the_exact_mean():
     """Messages to the next worker, three of them on their way at any time; what is sent or kept is all there is."""
     n, rng = 5, np.random.default_rng(1)
@@ -531,6 +551,7 @@ def test_push_sum_by_mailbox_reaches_the_exact_mean():
     np.testing.assert_allclose(state.x / state.w[:, None], np.tile(start.mean(0), (n, 1)), atol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_lost_push_keeps_the_workers_in_agreement():
     n = 3
     problem, *_ = quadratic(n)
@@ -542,6 +563,7 @@ def test_a_lost_push_keeps_the_workers_in_agreement():
     np.testing.assert_allclose(state.w.sum(), 2.5)
 
 
+@pytest.mark.slow
 def test_adpsgd_averages_at_once_or_with_what_has_become_stale():
     problem, *_ = quadratic(2)
     start = np.array([[0.0, 0.0, 0.0], [4.0, 8.0, 12.0]])
@@ -573,6 +595,7 @@ def consensus(algorithm, rounds=400, n=8, d=1000, seed=0):
     return spread[0] / spread[1], np.abs(state.x.mean(0) - start.mean(0)).max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compressor", "gamma", "expected", "factor"),
     [(None, 0.4, 1e-29, 3), ("top_k", 0.2, 4e-16, 10), ("random_k", 0.06, 9e-6, 4)],
@@ -585,6 +608,7 @@ def test_choco_contracts_as_recorded(compressor, gamma, expected, factor, seed):
     assert drift < 1e-12, "the mean is conserved"
 
 
+@pytest.mark.slow
 def test_choco_without_compression_at_full_step_is_dpsgd():
     n = 6
     problem, *_ = quadratic(n)
@@ -612,6 +636,7 @@ def test_symmetric_weights_need_an_undirected_graph():
             cls(sgd(), None, 0.1).resolve(quadratic(4)[0], Environment(named_directed("directed_ring", n=4)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [None, "random_k", "int8"])
 def test_event_triggered_without_threshold_is_choco(compressor):
     n = 6
@@ -627,6 +652,7 @@ def test_event_triggered_without_threshold_is_choco(compressor):
     assert triggered.metrics["bytes"] == choco.metrics["bytes"]
 
 
+@pytest.mark.slow
 def test_event_triggered_sends_less_and_counts_what_it_sent():
     n, d, rounds = 8, 20, 300
     start = np.random.default_rng(0).standard_normal((n, d))
@@ -722,6 +748,7 @@ def test_what_the_engine_and_the_protocols_are_told():
     assert DiLoCo(local_steps=7).requirements(ring_of_4).local_steps == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [Gossip, ADPSGD, LocalSGD])
 def test_rescaled_gradients_undo_unequal_rates(cls):
     """Worker 0 takes three gradients and worker 1 one, of slope -1 where they are: with the mean rate 2, both move by 2."""
@@ -734,6 +761,7 @@ def test_rescaled_gradients_undo_unequal_rates(cls):
 # -- outages and losses: what is the same everywhere, or sums to the same, stays so ------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_return", ["keep", "reset", "copy"])
 def test_diloco_heals_whoever_missed_outer_steps(on_return):
     """Worker 2 is back in the fifth round of 2 s, and worker 0, which crashes in that, in the sixth: then all agree again."""
@@ -756,6 +784,7 @@ def test_diloco_heals_whoever_missed_outer_steps(on_return):
     np.testing.assert_allclose(result.final.x[:, 0], anchor, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_the_weights_of_push_sum_do_not_dwindle():
     """What is lost, or finds its receiver down, comes back: messages that take no time leave all the weight with the workers."""
     cluster = Cluster(faults=Faults(loss=0.3, down=((1, 3.5, 9.5),)))

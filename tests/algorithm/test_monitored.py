@@ -24,8 +24,6 @@ from decentral.topology import named
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 OPTIMIZER = {"learning_rate": 0.05}
 RNG = np.random.default_rng(0)
 KEY = jax.random.key(0)
@@ -34,6 +32,7 @@ KEY = jax.random.key(0)
 # -- codes and maps ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fourier", "fastfood"])
 def test_inner_products_of_fourier_features_are_the_gaussian_kernel(kind):
     samples = RNG.standard_normal((20, 11))
@@ -45,6 +44,7 @@ def test_inner_products_of_fourier_features_are_the_gaussian_kernel(kind):
     assert features.shape == (20, Features(kind, 2048).outputs(11))
 
 
+@pytest.mark.slow
 def test_inner_products_of_optical_features_are_the_optical_kernel():
     bits = RNG.integers(0, 2, (10, 60)).astype(float)
     found = Features("optical", 8192)(jnp.asarray(bits))
@@ -56,6 +56,7 @@ def test_inner_products_of_optical_features_are_the_optical_kernel():
     assert read.max() == pytest.approx(255)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("levels", [0, 5])
 @pytest.mark.parametrize("inputs", [1, 7, 32, 500])
 def test_a_direction_has_no_length(inputs, levels):
@@ -74,6 +75,7 @@ def test_a_direction_has_no_length(inputs, levels):
         np.testing.assert_array_equal(code(0 * vector), np.zeros(32))
 
 
+@pytest.mark.slow
 def test_codes_of_two_random_directions_are_as_far_apart_as_said():
     vectors = jnp.asarray(RNG.standard_normal((400, 300)))
     for code in (Direction(), Direction(levels=4)):
@@ -100,6 +102,7 @@ def monitored(**how):
     return Monitored(ADPSGD(optimizer=OPTIMIZER), Newma(50, quantile=0.999, warmup=200), **how)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("features", ["identity", {"kind": "optical", "rows": 130}])
 def test_the_worker_whose_data_change_is_told_apart(problem, features):
     changed = drifting(problem, worker=2, after=800)
@@ -112,6 +115,7 @@ def test_the_worker_whose_data_change_is_told_apart(problem, features):
     assert 800 < states[-1].own.last[2] < 850
 
 
+@pytest.mark.slow
 def test_neighbours_of_a_broken_sender_notice(problem):
     broken = Faulty(monitored(stream="consensus", features="identity"), worker=2, after=800, fault="zeros")
     states = watched(broken, problem).states
@@ -120,6 +124,7 @@ def test_neighbours_of_a_broken_sender_notice(problem):
     assert (alarms[-1, [1, 3]] >= 1).all()
 
 
+@pytest.mark.slow
 def test_a_monitor_changes_nothing_but_adds_its_metrics(problem):
     record = Record(count=4, states=True)
     plain, seen = (
@@ -136,6 +141,7 @@ def test_a_monitor_changes_nothing_but_adds_its_metrics(problem):
     np.testing.assert_allclose(seen.metrics["statistic_worst"][:, -1], of_workers.max(1), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_every_gradient_is_a_sample(problem):
     result = watched(monitored(features="identity"), problem, 50.0)
     counts = np.asarray(result.states[-1].own.detector.count)
@@ -145,6 +151,7 @@ def test_every_gradient_is_a_sample(problem):
 # -- faults --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["zeros", "negated", "noise"])
 def test_a_broken_sender_is_sound_itself_until_and_after(fault):
     algorithm = Faulty(DPSGD(optimizer=OPTIMIZER), worker=1, after=2, fault=fault, scale=0.5).resolve(
@@ -176,6 +183,7 @@ def test_a_broken_sender_is_sound_itself_until_and_after(fault):
 # -- drifts --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_gradients_see_other_data_after_the_drift_and_measurements_never(problem):
     changed = drifting(problem, worker=1, after=10)
     params = jnp.asarray(RNG.standard_normal((65, 10)), jnp.float32)
@@ -199,6 +207,7 @@ def test_gradients_see_other_data_after_the_drift_and_measurements_never(problem
     assert len({(a, b) for a, b in zip(before.tolist(), after.tolist(), strict=True)}) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["labels", "features", "noise"])
 def test_named_changes(change):
     before = logistic(3, d=5, samples_per_worker=40, batch_size=4)
@@ -216,6 +225,7 @@ def test_named_changes(change):
         assert np.corrcoef(old.ravel(), new.ravel())[0, 1] < 0.5
 
 
+@pytest.mark.slow
 def test_where_nothing_is_to_be_predicted_nothing_is_after_a_drift():
     language = transformer(
         2, sequences=16, test_sequences=2, length=6, width=4, heads=1, blocks=1, batch_size=4
@@ -225,6 +235,7 @@ def test_where_nothing_is_to_be_predicted_nothing_is_after_a_drift():
     assert (before != after)[before >= 0].all()
 
 
+@pytest.mark.slow
 def test_a_model_in_a_pipeline_drifts_with_its_data():
     """Workers 4 to 7 hold the second model."""
     model = reversible_mlp(8, data="digits", stages=4, hidden=4, batch_size=4)
@@ -237,6 +248,7 @@ def test_a_model_in_a_pipeline_drifts_with_its_data():
         assert (labels != other).all() == (labels != other).any() == ((shard, count) == (1, 2))
 
 
+@pytest.mark.slow
 def test_gradients_of_a_whole_network_drift():
     environment = mlp(2, hidden=(4,), batch_size=4)
     changed, params = drifting(environment, worker=1, after=2), environment.initial(KEY)
@@ -248,6 +260,7 @@ def test_gradients_of_a_whole_network_drift():
         assert np.allclose(one, other) == (count < 2)
 
 
+@pytest.mark.slow
 def test_a_drifting_problem_has_what_its_problem_has():
     environment = mlp(2, hidden=(4,), batch_size=4, parametrization="mup")
     assert drifting(environment).roles is environment.roles
@@ -344,6 +357,7 @@ def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, rejecte
         load_spec(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "rejected"),
     [

@@ -22,8 +22,6 @@ from decentral.spec.spec import load_spec
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 GOYAL = {"kind": "goyal", "warmup_steps": 10, "factor": 4.0, "milestones": [20, 35], "decay": 0.1}
 SGD = {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "weight_decay": 0.05, "schedule": GOYAL}
 
@@ -67,6 +65,7 @@ def test_sgd_with_decay_momentum_and_goyal_is_the_recursion():
     assert traced == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decay", ["all", "matrices"])
 def test_the_mask_leaves_out_vectors(decay):
     rng = np.random.default_rng(1)
@@ -79,6 +78,7 @@ def test_the_mask_leaves_out_vectors(decay):
         np.testing.assert_allclose(found[name], expected, rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sgd", "adamw"])
 def test_the_stacked_biases_of_a_mixtures_experts_are_biases(kind):
     """Without a gradient a step only decays: by the factor 1 - 0.1 * 0.5, or not at all."""
@@ -95,6 +95,7 @@ def test_the_stacked_biases_of_a_mixtures_experts_are_biases(kind):
         np.testing.assert_allclose(leaf, 0.95 if decayed else 1.0, rtol=1e-6, err_msg=str(path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "mask"), [("adamw", "mask"), ("lamb", "mask"), ("lars", "weight_decay_mask")]
 )
@@ -108,6 +109,7 @@ def test_optimizers_with_a_decay_of_their_own_keep_it(kind, mask):
     jax.tree.map(np.testing.assert_array_equal, ours, theirs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "expected"),
     [
@@ -134,6 +136,7 @@ def test_schedules_are_their_formulas(table, expected):
 # -- in runs -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_replicas_with_other_numbers_are_the_single_runs():
     quadratic = problem.quadratic(n=4, d=3, seed=0)
     numbers = itertools.product((0.01, 0.02), (1.0, 3.0))
@@ -162,6 +165,7 @@ def test_decay_and_schedule_reach_both_variables_of_a2cid2():
         np.testing.assert_allclose(found, by_hand(x, gradients, 0.1), rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_the_schedule_multiplies_the_theorys_step():
     quadratic = problem.quadratic(n=4, d=3, seed=0)
     open_rate = {"kind": "sgd", "schedule": {"kind": "step", "milestones": [5]}}
@@ -260,6 +264,7 @@ def test_a_decay_of_the_functions_own_stays_a_number():
     assert Optimizer("rmsprop", learning_rate=0.1, decay=0.5).arguments["decay"] == 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind != "learned"])
 def test_every_optimizer_descends_and_takes_its_own_defaults(kind):
     """Compiled, as in a run: numbers among the arguments are traced."""
@@ -285,6 +290,7 @@ def test_the_moments_may_have_fewer_bits():
     assert dtypes == {"int32", "bfloat16", "float64"}
 
 
+@pytest.mark.slow
 def test_noisy_workers_draw_noise_of_their_own():
     """One gradient each, which is 0: what is left is -N(0, eta). Five deviations: a false alarm in a million seeds."""
     n, d = 8, 1000

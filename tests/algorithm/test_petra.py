@@ -14,11 +14,10 @@ from decentral.simulation.environment import environment_of
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
+from tests.helpers.cases import mostly_slow
 from tests.helpers.chains import model, reversible_mlp
 from tests.helpers.engine_stages import ENGINE, ORDER, pack, problem_of
 from tests.helpers.errors import raises_invalid, raises_with
-
-pytestmark = pytest.mark.slow
 
 RECORDED = np.load(ENGINE)
 TICKS = 40
@@ -60,7 +59,7 @@ def every_tick(protocol, algorithm):
 
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
-    [*itertools.product(ENGINE_MODES, (1, 2))],
+    mostly_slow(itertools.product(ENGINE_MODES, (1, 2)), [("petra", 1), ("petra", 2)]),
 )
 def test_the_authors_engine_replayed(variant, accumulate):
     algorithm = PETRA(optimizer=NESTEROV, accumulate=accumulate, variant=variant)
@@ -68,6 +67,7 @@ def test_the_authors_engine_replayed(variant, accumulate):
     np.testing.assert_allclose(parameters(every_tick(LOCK_STEP, algorithm)), expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("variant", "accumulate"), [*itertools.product(("petra", "delayed"), (1, 2))])
 def test_one_batch_at_a_time_is_the_authors_backpropagation(variant, accumulate):
     """Nothing is late then, whatever is kept."""
@@ -109,6 +109,7 @@ def test_with_frozen_weights_every_gradient_is_that_of_backpropagation():
     np.testing.assert_allclose(emitted[back:, :stem], exact[: TICKS - back, :stem], rtol=0, atol=1e-11)
 
 
+@pytest.mark.slow
 def test_gradients_of_a_small_step_are_those_of_backpropagation_up_to_the_step():
     """The error of late gradients is of first order in the learning rate: a tenth of it, a tenth of the error."""
     task = problem_of(RECORDED)
@@ -135,6 +136,7 @@ def small(n, *, pipeline=True, dtype="float64"):
     return reversible_mlp(n, stages=4, hidden=4, batch_size=8, pipeline=pipeline, dtype=dtype, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 def test_a_flush_is_one_step_of_the_mean_gradient(schedule):
     """All passes between two flushes see the same parameters: the ordinary gradient of the whole model, batch after batch."""
@@ -158,6 +160,7 @@ def test_a_flush_is_one_step_of_the_mean_gradient(schedule):
         )
 
 
+@pytest.mark.slow
 def test_two_pipelines_that_gossip():
     """Each stage meets its equal: with gradients off the sum over the pipelines stays, and they agree more and more."""
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
@@ -178,6 +181,7 @@ def test_two_pipelines_that_gossip():
     assert alone.metrics["consensus_distance"][0, -1] == alone.metrics["consensus_distance"][0, 0]
 
 
+@pytest.mark.slow
 def test_each_pipeline_has_data_of_its_own():
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
     algorithm = PETRA(optimizer=SGD)
@@ -188,6 +192,7 @@ def test_each_pipeline_has_data_of_its_own():
     assert len(np.unique(weights[:, 0, 0, 0])) == 4
 
 
+@pytest.mark.slow
 def test_axes_of_a_pipeline():
     """Samples, updates, messages and bytes, as counted by hand: two pipelines, J = 4, k = 2, five batches each."""
     task = small(8, dtype="float32")
@@ -236,6 +241,7 @@ def test_what_a_variant_keeps(variant):
     assert (kept["stem"] > 0) == (memory.weights != "none")  # samples are read again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["revnet", "transformer", "moe"])
 def test_other_models(name):
     """Stages of several kinds and shapes: rows and one event after another agree."""
@@ -294,6 +300,7 @@ def test_what_does_not_fit_together():
         replay(trace, small(4), decentral.Gossip(optimizer=SGD))
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_says_where():
     task = small(4, dtype="float32")
     with raises_with(decentral.Diverged, "pipeline 0"):

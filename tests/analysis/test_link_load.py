@@ -91,6 +91,7 @@ def test_a_spanning_tree_loads_only_its_own_edges():
     assert load.bytes_per_s.sum() == pytest.approx(trace.counts["hop"] * MODEL_BYTES / 100)
 
 
+@pytest.mark.slow
 def test_the_links_of_a_pipeline_carry_activations_of_their_own_size():
     task = problem.mlp(
         n=3, data="clusters", hidden=(8,), blocks=1, reversible=True, pipeline=True, batch_size=4
@@ -113,6 +114,7 @@ def test_the_messages_of_collectives_are_reported_as_omitted():
     assert load.omitted_messages == 100 * 2 * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "cells"), [("ring", 8, None), ("complete", 40, 40), ("ring", 1000, 200)]
 )
@@ -130,6 +132,7 @@ def test_large_and_dense_graphs_are_drawn_as_matrices(kind, n, cells):
         assert tuple(color) == matplotlib.colormaps["viridis"](1.0)
 
 
+@pytest.mark.slow
 def test_the_report_draws_links_and_says_what_is_not_available(tmp_path):
     tables = {
         "name": "links", "topology": {"kind": "path", "n": 2}, "problem": {"kind": "quadratic", "d": 10, "dtype": "float64"},

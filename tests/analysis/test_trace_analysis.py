@@ -32,7 +32,6 @@ from tests.helpers.example_traces import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SE
 from tests.helpers.random_traces import ANSWERED as SERVER_OPS
 from tests.helpers.random_traces import traces
 
-pytestmark = pytest.mark.slow
 DONE, LOST, OPEN = Outcome
 
 
@@ -261,6 +260,7 @@ OF_BOTH = (*SERVER_OPS, "gradient", "gradient_start", "gradient_commit")
 TIMED = [name for name in OPS if name not in ("step", "push", "evaluate", "pull", "abandon", *SERVER_OPS)]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.one_of(traces(TIMED), traces(SERVED_OPS), traces(BATCHED_OPS), traces(OF_BOTH)), st.integers(0, 99))
 def test_whatever_the_trace(tmp_path_factory, trace, luck):
@@ -403,6 +403,7 @@ def test_perfetto(tmp_path):
         assert expected in slices
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVERY)
 def test_a_chart_of_every_kind_of_trace(name, tmp_path):
     files = [

@@ -28,8 +28,6 @@ from decentral.timing.compute import LogNormal
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 N = 6
 SGD = {"kind": "sgd", "learning_rate": 0.02, "momentum": 0.5}
 RATE = ("optimizer.learning_rate",)
@@ -44,6 +42,7 @@ def tuned(algorithm, tune, protocol=None, problem=NOISY, **options):
     )
 
 
+@pytest.mark.slow
 def test_what_is_found_is_better_in_the_run_itself():
     """In float64 nine digits of the finite difference; the best of the history is what a run with these values ends at."""
     found = tuned(A2CiD2(optimizer=SGD), (*RATE, "eta", "alpha_tilde"), steps=12)
@@ -66,6 +65,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", KINDS)
 def test_gradients_of_other_kinds(case):
     """Slots, averages of all workers, and all-reduces under way: the same digits."""
@@ -75,6 +75,7 @@ def test_gradients_of_other_kinds(case):
     assert found.events > 10
 
 
+@pytest.mark.slow
 def test_where_a_run_diverges():
     """On the way the best values so far are the result; at the start the error says what to do."""
     found = tuned(Gossip(optimizer=SGD | {"learning_rate": 1e-3}), RATE, step_size=1000.0, steps=12)
@@ -84,6 +85,7 @@ def test_where_a_run_diverges():
         tuned(Gossip(optimizer=SGD | {"learning_rate": 1e200}), RATE)
 
 
+@pytest.mark.slow
 def test_a_root_at_0_has_no_slope():
     """A gradient is 0 at first, and Adam takes the root of its square."""
     data = {"y": np.random.default_rng(0).normal(size=(N, 5))}

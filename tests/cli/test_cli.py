@@ -110,6 +110,7 @@ def test_run_prints_a_table_and_where_everything_is(decentral):
     assert manifest["seeds"] == [0]
 
 
+@pytest.mark.slow
 def test_run_takes_overrides_seeds_and_a_folder(decentral):
     said = decentral(
         "run", "tiny.toml", "--set", "stop.time_s=2", "record.count=2", "--set", "algorithm=[{kind='gossip'}]",
@@ -284,6 +285,7 @@ def without_float64(monkeypatch):
     jax.config.update("jax_enable_x64", before)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_float64")
 def test_float64_is_switched_on_for_a_spec_that_leaves_it_open(decentral):
     decentral("run", "tiny.toml", "--out", "single")
@@ -450,6 +452,7 @@ def test_perfetto_of_a_run(finished, decentral, tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(decentral):
     algorithms = "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', optimizer={learning_rate=0.1}, protocol={kind='all_reduce'}}]"
     cluster = "{compute={kind='log_normal', mean_s=0.5, sigma=0.3}}"
@@ -518,6 +521,7 @@ def test_compare_in_every_format(finished, decentral):
     assert all(key.isascii() for row in (*rows, *read) for key in row)
 
 
+@pytest.mark.slow
 def test_compare_several_folders(finished, decentral):
     decentral("run", "tiny.toml", "--smoke", "--out", "a/run")
     decentral("run", "tiny.toml", "--smoke", "--out", "b/other")

@@ -61,6 +61,7 @@ def test_the_report_says_what_is_not_known_and_the_waterfall_ends_at_the_mfu(cap
     assert last.endswith(f"{100 * float(done.estimates[0].mfu):.1f} %")
 
 
+@pytest.mark.slow
 def test_search_sensitivity_and_picture(tmp_path, capsys):
     plot = tmp_path / "bars.png"
     command = ["cost", "slow_network", "--search", "--sensitivity", "--set", "search.devices=[32,64]"]
@@ -76,6 +77,7 @@ def test_search_sensitivity_and_picture(tmp_path, capsys):
     assert re.search(r"^node_bytes_per_s +-0\.[5-9]", said, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_questions_have_an_answer_each(capsys):
     """What eight bits buy, what a window changes, how much fits: each on one screen."""
 
@@ -110,6 +112,7 @@ def test_questions_have_an_answer_each(capsys):
         assert "e.g. model.moe.experts" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_answers_to_questions_are_those_of_now(capsys):
     """docs/questions.md: each command, and the time of a step beside it."""
     page = (ROOT / "docs" / "questions.md").read_text()
@@ -167,6 +170,7 @@ def test_a_device_that_does_not_exist_yet():
             evaluate_scenario(load_scenario(with_(cluster=SMALL["cluster"] | {"device": twice | change})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tables",
     [

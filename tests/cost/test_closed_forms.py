@@ -117,6 +117,7 @@ TABLE = {  # cost_formulas.md, section 6: no wait, pair ring, one-peer exponenti
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sigma", "n"), TABLE)
 def test_delays_along_graphs(sigma, n):
     kinds = ("none", "pair_ring", "one_peer_exponential", "ring", "barrier")

@@ -25,8 +25,6 @@ from decentral.cost.step_time.pipeline import bubble_s
 from decentral.cost.step_time.shards import Held
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 H100 = hardware.device("H100-SXM5")
 CLUSTER = cost.of_device(H100, devices=64, node_size=8, node_bytes_per_s=400e9)
 GPT = cost.Transformer(layers=48, hidden=4096, heads=32, ffn=16384, vocab=51200, sequence=2048, flash=False)
@@ -338,6 +336,7 @@ def test_sharding_divides_what_it_says():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "optimizer"),
     [
@@ -644,6 +643,7 @@ def test_the_bars_of_all_reduce_and_ring_are_within_fifteen_percent(found):
         assert abs(validate_cost.error(one, kernels.Constants())) < 0.15, one.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("regime", validate_cost.FITTED)
 def test_constants_in_use_are_those_the_fit_gives(found, regime):
     fitted = validate_cost.fit(found, regime=regime)

@@ -107,6 +107,7 @@ def appended(log, number):
     return log.at[jnp.sum(log != 0)].set(number, mode="drop")
 
 
+@pytest.mark.slow
 def test_a_message_key_is_independent_of_the_gradient_noise():
     @decentral.pytree
     class Compares(Probe):
@@ -132,6 +133,7 @@ def test_receiving_does_not_repeat_the_keys_of_sending():
     assert np.unique([final["sent"], final["mine"]]).size == 2 * 8 * N
 
 
+@pytest.mark.slow
 def test_servers_do_not_repeat_the_keys_of_workers():
     drawn = []
 
@@ -200,6 +202,7 @@ def test_a_fault_is_independent_of_the_keys_of_the_inner_algorithm():
 # -- random keys and empty arrays in a state ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("meeting", "protocol"), [("push", Mailbox()), ("mix", Rounds()), ("gradient", AllReduce())]
 )
@@ -209,6 +212,7 @@ def test_a_state_may_hold_keys_and_empty_arrays(meeting, protocol):
     decentral.testing.check_algorithm(algorithm, problem=QUADRATIC)
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_a_final_state_with_keys_starts_another_run(executor):
     first = replay(
@@ -220,6 +224,7 @@ def test_a_final_state_with_keys_starts_another_run(executor):
     assert_keys_advanced(final)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_restores_keys():
     stopped, resumed = (
         prepare(QUADRATIC, RING, KeepsKey(meeting="push"), Mailbox(), stop=5.0) for _ in range(2)
@@ -252,6 +257,7 @@ def test_int_bool_and_str_fields_stay_python_values():
     np.testing.assert_array_equal(seen, np.full((N, 3, 2), 12.0))
 
 
+@pytest.mark.slow
 def test_mixing_steps_may_differ_between_seeds():
     graphs = [topology.named(kind, n=N) for kind in ("path", "complete")]
     result = simulate(QUADRATIC, graphs, decentral.MSDA(), Rounds(), stop=2.0, seeds=2)

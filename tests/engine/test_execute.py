@@ -139,6 +139,7 @@ def test_recording_changes_nothing():
 # -- companions --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_seed_has_its_own_data_among_many():
     """Identical trace hash, metrics to rounding after 1,000 events."""
     problems, tolerance = [noisy(seed=seed) for seed in (3, 7, 11)], 1e-12
@@ -155,6 +156,7 @@ def test_a_seed_has_its_own_data_among_many():
     assert_close(jax.tree.map(lambda leaf: leaf[N : 2 * N], many.final), alone.final, tolerance)
 
 
+@pytest.mark.slow
 def test_a_seed_that_stops_by_gradients_ends_at_its_own_time():
     """Events, record times and metrics are those of the seed alone, though each seed needs another time."""
     options = {"stop": decentral.StopAtGradients(500), "record": Record(count=5)}
@@ -177,6 +179,7 @@ def test_divergence_after_the_last_record_is_noticed():
     assert raised.value.result.metrics["loss"].shape == (1, 2)
 
 
+@pytest.mark.slow
 def test_replicas_with_other_learning_rates_are_other_runs():
     """One trace, one compilation, three step sizes; each as if alone."""
     rates, problem = (0.01, 0.05, 0.2), noisy()
@@ -202,6 +205,7 @@ def small_chunks(monkeypatch):
     monkeypatch.setattr(inspect.getmodule(Simulation), "CHUNK_EVENTS", 64)
 
 
+@pytest.mark.slow
 def test_compiled_once_per_shape(small_chunks):
     """Several chunks, a warm-up, and a second run with the same objects: one compilation."""
     algorithm, problem = A2CiD2(optimizer=MOMENTUM), noisy.__wrapped__()  # nobody else's
@@ -283,6 +287,7 @@ def core(algorithm, problem, trace):
     return loss, simulation.context.algorithm
 
 
+@pytest.mark.slow
 def test_the_core_differentiates():
     """d loss / d every hyper-parameter, against central differences of step 1e-5 (error O(1e-10), here below 1e-6)."""
     algorithm = A2CiD2(optimizer=MOMENTUM)
@@ -297,6 +302,7 @@ def test_the_core_differentiates():
         assert slope == pytest.approx(float(difference), rel=1e-6)
 
 
+@pytest.mark.slow
 def test_the_core_vmaps_over_learning_rates():
     algorithm, problem = A2CiD2(optimizer=MOMENTUM), noisy(noise=0.0)
     trace = timeline(algorithm, stop=8.0)
@@ -338,6 +344,7 @@ def first_bad(trace, curvature, rate, start):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["batched", "eager"])
 def test_divergence_names_the_worker_and_the_records_around_it(which):
     """Against a brute-force search; the bad replica is the second: its rate is too large."""

@@ -177,6 +177,7 @@ def test_a_log_may_say_when_it_began(tmp_path):
     assert events(trace) == [(0.5, "exchange", 0, 1), (2.0, "gradient", 1)]
 
 
+@pytest.mark.slow
 def test_a_run_without_a_gradient_is_no_success_without_a_word(tmp_path):
     task = problem.quadratic(n=2, d=1)
     trace = read(tmp_path, "time_s, op, worker, peer\n1, gradient_start, 0,\n2, exchange, 0, 1")

@@ -171,6 +171,7 @@ def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, wind
     assert found.hashes == whole.hashes
 
 
+@pytest.mark.slow
 def test_messages_that_have_arrived_take_no_room(monkeypatch):
     """A stream ten times as long needs the memory of a short one."""
     draw_few(monkeypatch)
@@ -234,6 +235,7 @@ def test_a_stream_fails_as_its_timeline_does(stop):
     assert str(streamed.value) == str(kept.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_gradients_that_nobody_will_take_are_refused(protocol):
     environment = clocks(protocol, Cluster(Constant(100.0), faults=Faults(crash_every_s=1.0, down_s=1.0)))
@@ -314,6 +316,7 @@ def simulated(trace: bool, **changes):
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_run_in_windows_is_the_run_bit_for_bit(windows):
     """Each seed stopped by its gradients, at its own time."""
     kept, streamed = (simulated(trace, stop=StopAtGradients(400), seeds=3) for trace in (True, False))

@@ -61,6 +61,7 @@ def test_kernels_keep_their_seconds_and_their_overlap_whatever_the_clocks(tmp_pa
     np.testing.assert_allclose(busy[:3], [[8, 14], [6, 6], [0.3, 0.1]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["LocalSGD", "DiLoCo"])
 def test_methods_are_replayed_and_agree_after_the_last_average(method):
     protocol = decentral.Recorded(str(LOGS / "local"))

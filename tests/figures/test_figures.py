@@ -217,6 +217,7 @@ def test_a_run_that_diverges_is_a_result_only_where_the_script_says_so(root):
     assert tolerant.open(root).metric("gossip", "loss").shape[1] < 4
 
 
+@pytest.mark.slow
 def test_publish_writes_the_same_bytes_twice_and_smoke_judges_nothing(root):
     script, runs = root / TINY, root / "runs"
     tiny(root).make(runs)
@@ -298,6 +299,7 @@ def test_command_line_refuses(root, monkeypatch, capsys):
     assert str(root) in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_scripts_are_loadable_and_their_specs_valid():
     """Every script says what it shows, and every experiment and its small version is a valid spec with its own folder."""
     folders = {}

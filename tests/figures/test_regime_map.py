@@ -51,6 +51,7 @@ def test_every_cell_has_the_ratio_and_the_spread_it_says():
         assert message_ns / 1e9 == pytest.approx(ratio * regime_map.GRADIENT_S)
 
 
+@pytest.mark.slow
 def test_the_problem_sends_what_the_ratio_assumes_and_leaves_no_worker_without_data():
     spec = regime_map.PLAIN.load_spec()
     problem = spec.problem_of(spec.seed)

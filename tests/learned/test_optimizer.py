@@ -28,8 +28,6 @@ from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
-pytestmark = pytest.mark.slow
-
 TENSORS = ("w", "sq", "b", "conv", "s")
 NUMBERS = {
     name: argument.default
@@ -126,6 +124,7 @@ def test_features_of_time_are_those_of_the_released_code():
         np.testing.assert_allclose(time_features(np.int32(count), np.float32), expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_without_epsilons_the_update_does_not_see_the_scale_of_gradients():
     params, gradients = some()
     smaller = jax.tree.map(lambda g: g * 1e-6, gradients)
@@ -147,6 +146,7 @@ def test_the_hand_made_one_is_momentum_over_its_root_mean_square():
         np.testing.assert_allclose(found[name], expected, rtol=1e-13, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_blocks_of_a_tensor_are_the_tensor(monkeypatch):
     """Two blocks in the rows and in the others' axis, the last ones reaching back; largest axis first, and a vector's."""
     rng = np.random.default_rng(2)
@@ -173,6 +173,7 @@ def test_zero_gradients_give_finite_updates():
 # -- meta-parameters and their files -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_meta_training_starts_as_in_the_released_code():
     meta = initial_meta_parameters(jax.random.key(0), 32)
     assert sum(leaf.size for leaf in jax.tree.leaves(meta)) == 2409
@@ -312,6 +313,7 @@ def test_a_schedule_multiplies_the_steps_and_weight_decay_joins_the_gradient():
     close(own, expected, 1e-12)
 
 
+@pytest.mark.slow
 def test_replicas_may_differ_in_meta_parameters_and_multipliers():
     """Two replicas together are each alone: what is learned is a hyper-parameter like any other."""
     times, workers = np.arange(6.0), np.array([[0, -1], [1, -1]] * 3)

@@ -19,8 +19,6 @@ from decentral.timing.compute import Constant, DeviceTime
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 LEARNED = Optimizer("learned", meta_parameters="hand_made")
 SGD = Optimizer("sgd", learning_rate=0.1)
 N = 4
@@ -150,6 +148,7 @@ def test_stages_of_a_pipeline_take_longer_backward_passes():
     assert batch_s[2] - batch_s[0] == pytest.approx(3 * 3 * own / 2)
 
 
+@pytest.mark.slow
 def test_a_result_says_what_was_charged():
     quadratic, ring = problem.quadratic(n=N, d=2, dtype="float32"), topology.named("ring", n=N)
 

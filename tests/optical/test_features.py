@@ -15,11 +15,10 @@ from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
 from paper_figures.optical import _kernels as kernels
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 X, LABELS = load_digits(return_X_y=True)
 
 
+@pytest.mark.slow
 @parametrize_with_checks([OpticalRandomFeatures(7), FourierFeatures(7)])
 def test_contract_of_scikit_learn(estimator, check):
     check(estimator)
@@ -29,6 +28,7 @@ def relative_error(features, kernel):
     return np.linalg.norm(features @ features.T - kernel) / np.linalg.norm(kernel)
 
 
+@pytest.mark.slow
 def test_features_converge_to_the_kernel_as_one_over_the_root():
     """Squared Frobenius error on 150 digits: the summed variance over m, from blocks of one device's rows. 8 % at m = 4,096."""
     some, rows = X[:150], 16_384
@@ -45,6 +45,7 @@ def test_features_converge_to_the_kernel_as_one_over_the_root():
     assert errors[0] * sizes[0] == pytest.approx(variance, rel=0.15)
 
 
+@pytest.mark.slow
 def test_a_camera_of_eight_bits_hardly_changes_the_kernel():
     """Full scale where 0.1 % of the pixels saturate (ln 1000 means): less than a tenth more error."""
     some = X[:200]
@@ -57,6 +58,7 @@ def test_a_camera_of_eight_bits_hardly_changes_the_kernel():
     assert not np.allclose(read, ideal.transform(some), rtol=1e-3), "the camera does round"
 
 
+@pytest.mark.slow
 def test_what_stands_for_a_device():
     """Same device: nested features, whatever the batch. Another device or laboratory: others. float32 like the camera's."""
     some = X[:100]
@@ -74,6 +76,7 @@ def test_what_stands_for_a_device():
     assert model.get_feature_names_out()[-1] == "opticalrandomfeatures39"
 
 
+@pytest.mark.slow
 def test_noise_repeats_for_the_same_frames_and_not_for_others():
     some = X[:20]
     noisy = OpticalRandomFeatures(300, camera=Camera(read_noise=0.1)).fit(some)
@@ -84,6 +87,7 @@ def test_noise_repeats_for_the_same_frames_and_not_for_others():
     assert abs(np.corrcoef(first, second)[0, 1]) < 0.2
 
 
+@pytest.mark.slow
 def test_ridge_on_digits():
     """Four bits a pixel: above the pixels by 2 points, within 2 of the exact kernel; searches find the better code."""
     train, test, labels, expected = train_test_split(

@@ -14,8 +14,6 @@ from decentral.protocol import AllReduce, Rounds, StopAtGradients
 from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 UNIT, OTHER = jax.random.key(1), jax.random.key(2)
 TANH = {"activation": "tanh", "initialization": "lecun_normal"}
 OPTIMIZER = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
@@ -45,6 +43,7 @@ def matrix(feedback, width, layer=0, unit=UNIT, scores=10):
     return np.asarray(feedback.signal(jnp.eye(scores), width, layer, unit, OTHER)).T
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "variance"), [("gaussian", 1 / 10), ("shared_slice", 1 / 10), ("uniform", 1 / 3 / 400)]
 )
@@ -63,6 +62,7 @@ def test_matrices_of_layers_and_units(kind, variance):
         np.testing.assert_allclose(matrix(feedback, 30), rows[:30], rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_light_gives_what_the_matrix_of_the_unit_gives():
     """The field's part along the anchor's, of the layer's own pixels, but for what eight bits lose where the anchor is dark."""
     unit = OpticalUnit(UNIT, 10, 400, first=2 * REGION)
@@ -75,6 +75,7 @@ def test_light_gives_what_the_matrix_of_the_unit_gives():
         assert np.linalg.norm((found - expected)[seen]) < 0.06 * np.linalg.norm(expected[seen])
 
 
+@pytest.mark.slow
 def test_top_k_and_ternary_send_what_they_say():
     """Of a sample's own error, whatever the batch."""
     error = jnp.array([[0.5, -0.3, 0.1, -0.3], [0.0, 0.2, 0.6, -0.8]])
@@ -96,6 +97,7 @@ def test_top_k_and_ternary_send_what_they_say():
     )
 
 
+@pytest.mark.slow
 def test_noise_has_the_amplitude_it_should():
     error = errors(500)
     clean, noisy = (Feedback(snr=snr).signal(error, 60, 0, UNIT, OTHER) for snr in (None, 0.5))
@@ -123,6 +125,7 @@ def chain(widths=(5, 4, 4, 4, 3)):
     return task, task.initial(jax.random.key(3)), jnp.asarray(x, jnp.float32), jnp.asarray(labels)
 
 
+@pytest.mark.slow
 def test_slopes_are_those_of_the_rule():
     """d_l = (B_l e) f'(a_l), dW_l = h_(l-1)^T d_l; the last layer's are exact."""
     task, params, x, labels = chain()
@@ -141,6 +144,7 @@ def test_slopes_are_those_of_the_rule():
     np.testing.assert_allclose(found[3], passed[3].T @ error, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_controls_and_the_alignment():
     """Shallow moves the last layer alone, backprop is the gradient; alignments are cosines with it."""
     task, params, x, labels = chain()
@@ -160,6 +164,7 @@ def test_the_controls_and_the_alignment():
         assert float(cosines[2]) == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(SMALL))
 def test_every_network_takes_every_feedback(kind):
     task = PROBLEMS[kind](2, **SMALL[kind])
@@ -175,6 +180,7 @@ def test_every_network_takes_every_feedback(kind):
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(slopes))
 
 
+@pytest.mark.slow
 def test_feedback_of_a_token_is_of_its_own_error():
     """Another error of the last token changes the last token's feedback alone."""
     task = PROBLEMS["transformer"](1, **SMALL["transformer"])
@@ -270,6 +276,7 @@ def final(result):
     return jax.tree.map(lambda leaf: np.asarray(leaf)[:], result.states[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("units", ["shared", "private"])
 def test_a_seed_has_the_same_unit_alone_and_among_others(units):
     feedback = Feedback(units=units, snr=2.0)
@@ -281,6 +288,7 @@ def test_a_seed_has_the_same_unit_alone_and_among_others(units):
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_private_units_differ_and_shared_ones_do_not():
     """Two workers with the same data and the same batches, all of it: the first gradient's first layer."""
     task = mlp(partition="shared", batch_size=1437, sampling="shuffle", test_fraction=0.2)
@@ -291,11 +299,13 @@ def test_private_units_differ_and_shared_ones_do_not():
         assert bool(cosine > 0.99) is same  # sums of batches in another order
 
 
+@pytest.mark.slow
 def test_backprop_as_feedback_is_the_run_without():
     none, backprop = (trained(feedback, states=True) for feedback in (None, Feedback("backprop")))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b), final(none), final(backprop))
 
 
+@pytest.mark.slow
 def test_alignment_is_recorded_where_feedback_is_random_and_light_teaches():
     light = Feedback(matrix="optical", error="ternary", threshold=0.2)
     result = trained(light, gradients=200)
@@ -308,6 +318,7 @@ def test_alignment_is_recorded_where_feedback_is_random_and_light_teaches():
 # Targets of the reference study; five seeds there, its tolerances here.
 
 
+@pytest.mark.slow
 def test_digits_are_learned_and_the_shallow_control_is_far_below():
     """T11, T13: 64-32-32-10 tanh, 40 epochs of 39 batches; 96.3 against 97.2 and 86.3 % in the reference.
 
@@ -325,6 +336,7 @@ def test_digits_are_learned_and_the_shallow_control_is_far_below():
         assert runs["dfa"].metrics[f"alignment_{layer}"][:, -1].mean() > 0.3
 
 
+@pytest.mark.slow
 def test_parity_needs_the_first_layer_and_intensity_does_not_teach_it():
     """T11: parity of 3 of 20 bits, which the shallow control cannot learn, and |B e|^2 not either."""
     task = problem.mlp(2, data="parity", hidden=(128,), batch_size=16, partition="shared", **TANH)

@@ -12,8 +12,6 @@ from paper_figures.optical._change_detection import detection, matched, mixture_
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
-pytestmark = pytest.mark.slow
-
 REFERENCE = json.loads((DATA / "optical" / "newma.json").read_text())
 STREAM = np.array(REFERENCE["stream"])
 AUTHORS = np.array(REFERENCE["statistic_threshold_flag"])
@@ -39,6 +37,7 @@ def test_factors_and_number_of_features_are_the_authors():
         assert weights[0] == pytest.approx(weights[1], abs=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float64", 1e-9), ("float32", 1e-4)])
 def test_statistic_threshold_and_flag_are_the_authors(dtype, tolerance):
     found = Recorded(quantile=REFERENCE["params"]["quantile"]).run(STREAM.astype(dtype))
@@ -49,6 +48,7 @@ def test_statistic_threshold_and_flag_are_the_authors(dtype, tolerance):
     assert not found.flag[0]
 
 
+@pytest.mark.slow
 def test_step_by_step_and_many_streams_are_what_one_run_is():
     detector = Newma(20)
     streams = np.random.default_rng(0).standard_normal((3, 50, 4))
@@ -62,12 +62,14 @@ def test_step_by_step_and_many_streams_are_what_one_run_is():
         np.testing.assert_allclose(np.transpose(readings), [column[k] for column in together], atol=1e-14)
 
 
+@pytest.mark.slow
 def test_an_adaptive_threshold_is_passed_about_as_often_as_its_quantile_says():
     # Nothing changes. S^2 is not normal and its samples depend on each other: 5 % is a rough promise (2 to 9 %).
     flags = Newma(100).run(np.random.default_rng(2).standard_normal((4, 20_000, 50))).flag[:, 2000:]
     assert 0.02 < flags.mean() < 0.09
 
 
+@pytest.mark.slow
 def test_a_lower_quantile_never_raises_fewer_flags():
     features = np.random.default_rng(2).standard_normal((2000, 3))
     low, high = (Newma(20, quantile).run(features) for quantile in (0.01, 0.6))
@@ -75,6 +77,7 @@ def test_a_lower_quantile_never_raises_fewer_flags():
     assert (low.flag >= high.flag).all()
 
 
+@pytest.mark.slow
 def test_a_jump_of_the_mean_is_found_within_a_window():
     """A warm-up keeps flags down, and changes nothing else."""
     stream = 0.1 * np.random.default_rng(3).standard_normal((800, 10))
@@ -101,6 +104,7 @@ def test_alarms_are_rising_edges_early_ones_detections_late_ones_false():
     assert both == (3.0, 0.75, 0.75)
 
 
+@pytest.mark.slow
 def test_the_matched_threshold_is_the_lowest_with_so_few_false_alarms():
     samples, changes = mixture_stream(8, 200, inputs=20, seed=1)
     statistic = Newma(50).run(samples).statistic

@@ -11,8 +11,6 @@ from decentral.optical import PROJECTIONS, projection
 from decentral.optical.projection import Dense, threefry, walsh_hadamard
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 DIGITAL = pytest.mark.parametrize("kind", ["gaussian", "hadamard", "count_sketch", "fastfood"])
 
 
@@ -26,6 +24,7 @@ def over_matrices(function):
     return values.mean(), 5 * values.std() / np.sqrt(4000) + 1e-12
 
 
+@pytest.mark.slow
 def test_the_generator_is_threefry_and_the_transform_is_scipys_matrix():
     words, counters = jnp.array([7, 9], jnp.uint32), jnp.arange(12, dtype=jnp.uint32).reshape(2, 6)
     np.testing.assert_array_equal(np.stack(threefry(words, *counters)), threefry_2x32(words, counters))
@@ -36,6 +35,7 @@ def test_the_generator_is_threefry_and_the_transform_is_scipys_matrix():
         walsh_hadamard(jnp.ones(24))
 
 
+@pytest.mark.slow
 @DIGITAL
 def test_one_linear_map_however_it_is_used(kind):
     """A(ax + by) = aAx + bAy and <Ax, y> = <x, A'y>; mapped over keys, held, in either precision; few outputs and many.
@@ -64,6 +64,7 @@ def test_one_linear_map_however_it_is_used(kind):
         np.testing.assert_allclose(np.sqrt(7) * few, np.sqrt(33) * of_x[:, :7], rtol=1e-6, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PROJECTIONS)
 def test_no_setting_of_jax_changes_a_matrix(kind):
     """Neither the precision, also of seeds beyond 32 bits, nor the generator of JAX's keys."""
@@ -76,6 +77,7 @@ def test_no_setting_of_jax_changes_a_matrix(kind):
         np.testing.assert_allclose(projected(), expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @DIGITAL
 @pytest.mark.parametrize("outputs", [10, 80])
 def test_norms_are_unbiased_and_the_contraction_is_that_of_the_formula(kind, outputs):
@@ -96,6 +98,7 @@ def test_norms_are_unbiased_and_the_contraction_is_that_of_the_formula(kind, out
     assert abs(mean - 1 / cls(0, 24, outputs).contraction) <= error
 
 
+@pytest.mark.slow
 def test_dense_entries_have_the_moments_they_should():
     """Of 250,000 entries, within 5 standard errors."""
     for entries, moments in (
@@ -108,6 +111,7 @@ def test_dense_entries_have_the_moments_they_should():
             assert abs((found**power).mean() - moments[power - 1]) < 5 * np.sqrt(variance / found.size)
 
 
+@pytest.mark.slow
 def test_rows_of_structured_matrices():
     """Hadamard's are orthogonal within a block; Fastfood's have squared norms of chi-squared, 64 degrees of freedom."""
     rows = PROJECTIONS["hadamard"](0, 32, 12).apply(jnp.eye(32)).T
@@ -118,6 +122,7 @@ def test_rows_of_structured_matrices():
     assert abs(squares.var() / 128 - 1) < 5 * np.sqrt((2 + 12 / 64) / len(squares))
 
 
+@pytest.mark.slow
 def test_a_dense_matrix_is_drawn_in_tiles(monkeypatch):
     """They are the whole, whose later rows are those of a region; and all the memory that 256 MB of a matrix take."""
     whole, x, y = Dense(5, 40, 23), vectors(2, 40), vectors(2, 23)

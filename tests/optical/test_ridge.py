@@ -12,9 +12,8 @@ from decentral.topology import named
 from paper_figures.optical._one_shot_ridge import ridge_across_workers
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 def test_what_eight_workers_may_average():
     """Predictions of own units and weights behind one are worth the same; weights of own units less than a worker alone."""
     x, labels = load_digits(return_X_y=True)
@@ -28,6 +27,7 @@ def test_what_eight_workers_may_average():
     assert alone["private, weights"] == pytest.approx(alone["central"])
 
 
+@pytest.mark.slow
 def test_the_problem_of_one_unit_and_of_several():
     """Shards are the transformer's features; private ones are worker i's by device i, and tests are there for all devices."""
     options = {"components": 16, "dtype": "float64"}
@@ -50,6 +50,7 @@ def test_the_problem_of_one_unit_and_of_several():
         assert private.evaluate(params, private.held_out)[name] == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_constants_and_optimum_of_the_problem():
     """mu and L bound the curvature, and the optimum is where the gradient vanishes: ridge with a penalised intercept."""
     problem = random_features(2, components=16, l2=1e-2, dtype="float64")
@@ -69,6 +70,7 @@ def _samples(problem):
         yield [np.asarray(rows)[:m] for rows, m in zip(problem.shards["samples"][name], counts, strict=True)]
 
 
+@pytest.mark.slow
 def test_gossip_reaches_consensus_and_private_matrices_make_it_worthless():
     found = {}
     for units in ("shared", "private"):
@@ -82,6 +84,7 @@ def test_gossip_reaches_consensus_and_private_matrices_make_it_worthless():
     assert found["shared"] > found["private"] + 0.1
 
 
+@pytest.mark.slow
 def test_specs_know_the_problem():
     spec = load_spec("optical/ridge", overrides=["problem.units=private", "problem.components=8"], smoke=True)
     assert spec.problem_of(0).name == "random_features, private"

@@ -23,8 +23,6 @@ from decentral.optical import (
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA, ROOT
 
-pytestmark = pytest.mark.slow
-
 RECORDED = json.loads((DATA / "lightonml.json").read_text())
 
 
@@ -35,6 +33,7 @@ def binary(*shape):
 # -- the matrix --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_entries_are_circular_complex_gaussians_of_unit_variance():
     # 1e6 entries: a mean of variance v is within 5 sqrt(v / 1e6), a false alarm of 6e-7 each.
     h = np.asarray(OpticalUnit(5, 1000, 1000, device_id=3).rows()).ravel()
@@ -44,6 +43,7 @@ def test_entries_are_circular_complex_gaussians_of_unit_variance():
     assert abs((h.real**4).mean() / (h.real**2).mean() ** 2 - 3) < 0.05
 
 
+@pytest.mark.slow
 def test_what_a_matrix_belongs_to():
     """First rows do not depend on their number, and regions are later rows; devices, keys and regions are independent."""
     tall, x = OpticalUnit(0, 50, 3000, device_id=1), binary(50)
@@ -61,6 +61,7 @@ def test_what_a_matrix_belongs_to():
     assert correlation[np.triu_indices(4, 1)].max() < 0.09
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "m"), [(1, 1), (10, 3000), (1030, 1025)])
 def test_the_field_is_the_matrix_times_the_mirrors(n, m):
     """In one tile and in several; zeros and ones of any type; an ideal camera reads its square."""
@@ -73,6 +74,7 @@ def test_the_field_is_the_matrix_times_the_mirrors(n, m):
     )
 
 
+@pytest.mark.slow
 def test_lightonml_s_simulated_device_with_its_matrix():
     """T1. Its matrix is (inputs, outputs) with E|h|^2 = 2/n, and its linear output the real part."""
     parts = tuple(jnp.array(RECORDED["matrix_6x4_seed0"][part]).T for part in ("real", "imag"))
@@ -94,6 +96,7 @@ print(next(line.split()[1] for line in open("/proc/self/status") if line.startsw
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="the peak memory is read from /proc")
 def test_the_matrix_is_never_there_as_a_whole():
     """H would take 1.1 GB."""
@@ -105,6 +108,7 @@ def test_the_matrix_is_never_there_as_a_whole():
 # -- the camera --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_camera_has_a_full_scale_and_levels():
     """T9: a share exp(-k) of the pixels is above k means. 4e5 pixels: within 5 standard deviations, below 2 % of it."""
     unit = OpticalUnit(0, 64, 400_000, camera=Camera(None, 2.0), exposure=64)
@@ -115,6 +119,7 @@ def test_a_camera_has_a_full_scale_and_levels():
     np.testing.assert_allclose(levels, np.arange(8) * 32 * 4 / 7, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("photons", [0.3, 7.0, 100.0])
 def test_shot_noise_is_poisson(photons):
     read = Camera(None, None, photons).read(jnp.full(50_000, 3.0), 1.0, jax.random.key(0))
@@ -126,6 +131,7 @@ def test_shot_noise_is_poisson(photons):
     assert np.abs(empirical - scipy.stats.poisson.cdf(values, 3 * photons)).max() < 0.009
 
 
+@pytest.mark.slow
 def test_noise_takes_a_key_and_the_same_key_is_the_same_noise():
     unit, x = OpticalUnit(0, 64, 50, camera=Camera(8, 5.0, 100.0, 0.1)), binary(64)
     with raises_invalid("key"):
@@ -138,6 +144,7 @@ def test_noise_takes_a_key_and_the_same_key_is_the_same_noise():
 # -- codes -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["separated_bitplan_p3", "separated_bitplan_p6"])
 def test_bit_planes_are_lightonml_s(name):
     """T2. lightonml scales the positive and the negative part each by its largest number, and has all positive planes first."""
@@ -168,6 +175,7 @@ def test_thermometers_are_lightonml_s():
 # -- linear outputs ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_anchor_s_identity_and_its_bias():
     """T10: y = Re(conj(Ha) Hx) / |Ha|, and 2 E[y^2] = |x|^2 (1 + |x|^2 / |a|^2); 2 % of the pixels are dark."""
     for on in (50, 400):
@@ -181,6 +189,7 @@ def test_the_anchor_s_identity_and_its_bias():
         assert 2 * np.mean(exact**2) / on == pytest.approx(1 + on / 500, rel=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("on", "photons", "recorded"), [(50, 1000.0, 0.132), (50, 100.0, 0.330), (250, 100.0, 0.134)]
 )
@@ -196,6 +205,7 @@ def test_the_anchor_s_error_with_a_camera_of_eight_bits(on, photons, recorded):
     assert 0.6 * recorded < np.mean(errors) < 1.1 * recorded
 
 
+@pytest.mark.slow
 def test_a_unit_projects_numbers():
     """Linear up to 12 bits and unbiased, within 5 standard errors; a bit more halves the error (T3: 0.70 to 0.012)."""
     unit = OpticalUnit(1, 48, 400, camera=IDEAL, precision=12)
@@ -211,6 +221,7 @@ def test_a_unit_projects_numbers():
 # -- what is known -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_adjoint_needs_the_rows_only_up_to_phase_and_conjugation():
     unit = OpticalUnit(0, 100, 300, camera=Camera(8, 8.0))
     rows = np.asarray(unit.rows()) * np.exp(1j * np.arange(300))[:, None]

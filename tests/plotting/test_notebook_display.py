@@ -54,6 +54,7 @@ class Page(html.parser.HTMLParser):
             self.cells.append(data)
 
 
+@pytest.mark.slow
 def test_what_a_notebook_shows(both):
     """A table and a figure; nothing from outside, and whatever it is called is text."""
     result = both["gossip"]
@@ -99,6 +100,7 @@ def test_results_side_by_side(both):
             decentral.Comparison(wrong)
 
 
+@pytest.mark.slow
 def test_results_are_paired_by_what_they_ran_on_not_by_names():
     """Data, and what functions hold, tell problems apart."""
 

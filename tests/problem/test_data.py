@@ -18,6 +18,7 @@ from decentral.problem.data import MarkovLanguage
 from tests.helpers.errors import raises_invalid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "train", "test"),
     [

@@ -23,8 +23,6 @@ from decentral.problem.neural.parametrization import multipliers_of
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
-pytestmark = pytest.mark.slow
-
 KEY = jax.random.key(0)
 LANGUAGE = {"sequences": 64, "test_sequences": 16, "batch_size": 8}
 
@@ -80,6 +78,7 @@ def test_the_mlp_begins_as_in_the_released_code():
     assert not any(np.any(leaf) for leaf in jax.tree.leaves(params[2]))
 
 
+@pytest.mark.slow
 def test_the_teachers_classes_begin_with_the_same_score_and_none_is_most_of_them():
     problem = student(16)
     sample = jax.tree.map(lambda leaf: leaf[:1], problem.held_out)
@@ -93,6 +92,7 @@ def test_the_teachers_classes_begin_with_the_same_score_and_none_is_most_of_them
     np.testing.assert_array_equal(problem.shards["samples"]["features"], again)
 
 
+@pytest.mark.slow
 def test_the_transformers_attention_is_divided_by_the_size_of_a_head():
     """And by its root in the standard one; logits are divided by the width."""
     tokens = jnp.arange(6) % 5
@@ -138,6 +138,7 @@ def test_updates_are_multiplied_as_tensor_programs_v_has_it(kind, factors):
         np.testing.assert_allclose(scaled[layer][name], factor * update[layer][name], rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_users_own_roles_reach_the_optimizer():
     def loss(params, x):
         return jnp.sum((params["a"] @ x) ** 2) + params["b"] ** 2
@@ -210,6 +211,7 @@ SETTINGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SETTINGS)
 def test_in_mup_layers_move_alike_at_every_width_and_otherwise_do_not(kind):
     """Target U6. Three seeds, fixed: slopes of another three differ by a few hundredths, of the logits by a tenth."""
@@ -226,6 +228,7 @@ def test_in_mup_layers_move_alike_at_every_width_and_otherwise_do_not(kind):
             assert slopes["logits"] > 0.4, slopes
 
 
+@pytest.mark.slow
 def test_blocks_of_a_transformer_move_alike_at_every_width():
     """Scores of the attention apart: they begin at order 1 / sqrt(d) and come to order 1 while queries and keys come to agree."""
     begin = speaker(16, blocks=1).initial(KEY)

@@ -26,8 +26,6 @@ from decentral.problem.sampling import batch_rows, shuffled
 from decentral.runner.run import run
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 KEY = jax.random.key(0)
 LANGUAGE = {
     "vocabulary": 4,
@@ -61,6 +59,7 @@ def row(problem, worker: int = 0):
 # -- models ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_gradients_are_slopes(kind):
     problem = small(kind, dtype="float64", batch_size=8)
@@ -82,6 +81,7 @@ def test_gradients_are_slopes(kind):
     assert slope == pytest.approx(float(ends[0] - ends[1]) / (2 * step), rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_at_first_every_class_is_about_as_likely(kind):
     """The loss, averaged over all labels there could be."""
@@ -99,6 +99,7 @@ def test_at_first_every_class_is_about_as_likely(kind):
     assert {leaf.dtype for leaf in jax.tree.leaves(values)} == {np.dtype("float32")}
 
 
+@pytest.mark.slow
 def test_sizes_are_the_documented_ones():
     def size(kind, **options):
         shapes = jax.eval_shape(PROBLEMS[kind](1, **options).initial, KEY)
@@ -110,6 +111,7 @@ def test_sizes_are_the_documented_ones():
     assert size("moe") == 14_024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", layers.INITIALIZATIONS)
 def test_initialisations_have_the_variance_of_their_name(name):
     fan_in, fan_out = 300, 200
@@ -125,6 +127,7 @@ def test_initialisations_have_the_variance_of_their_name(name):
         assert not np.any(first["bias"])
 
 
+@pytest.mark.slow
 def test_convolution_is_the_librarys():
     rng = np.random.default_rng(0)
     x, kernel = rng.normal(size=(3, 5, 6, 2)), rng.normal(size=(3, 3, 2, 4))
@@ -141,6 +144,7 @@ def test_convolution_is_the_librarys():
     assert half.shape == (3, 2, 3, 2)  # the odd fifth row is left out
 
 
+@pytest.mark.slow
 def test_cross_entropy_and_accuracy_leave_out_what_has_no_label():
     scores, labels = np.random.default_rng(0).normal(size=(3, 4)), np.array([2, -1, 0])
     log = scores - np.log(np.exp(scores).sum(1, keepdims=True))
@@ -149,6 +153,7 @@ def test_cross_entropy_and_accuracy_leave_out_what_has_no_label():
     assert float(layers.accuracy(scores, labels)) == np.mean(right)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LANGUAGE_KINDS)
 def test_no_token_changes_what_was_said_before_it(kind):
     problem = small(kind, vocabulary=5, length=7, blocks=2)
@@ -162,6 +167,7 @@ def test_no_token_changes_what_was_said_before_it(kind):
         assert np.abs(after[t:] - before[t:]).max(1).min() > 1e-7  # and all that follows hears of it
 
 
+@pytest.mark.slow
 def test_tokens_go_to_the_experts_of_the_largest_probabilities_and_none_is_dropped():
     experts, k = 5, 2
     problem = small("moe", length=6, blocks=2, experts=experts, top_k=k)
@@ -176,6 +182,7 @@ def test_tokens_go_to_the_experts_of_the_largest_probabilities_and_none_is_dropp
     np.testing.assert_allclose(inside["load_expert 1"].sum(), k, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_one_expert_is_the_transformer():
     dense, mixture = (
         small("transformer", length=6, blocks=2),
@@ -195,6 +202,7 @@ def test_one_expert_is_the_transformer():
     np.testing.assert_allclose(jax.jit(mixture.stages.inside)(params, x)["balance 1"], 1, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_recorded_loads_add_up_and_balance_is_part_of_the_loss():
     weight = 0.5
     problem = small("moe", blocks=2, balance=weight)
@@ -209,6 +217,7 @@ def test_recorded_loads_add_up_and_balance_is_part_of_the_loss():
     assert float(extra) == pytest.approx(weight * float(balance), rel=1e-4)
 
 
+@pytest.mark.slow
 def test_what_experts_add_to_the_loss_counts_once_however_workers_hold_the_model():
     """The gradient of a whole model and that of a pipeline; the control of feedback alignment teaches the head alone."""
     whole, pipeline = (
@@ -226,6 +235,7 @@ def test_what_experts_add_to_the_loss_counts_once_however_workers_hold_the_model
     assert [any(leaf.any() for leaf in jax.tree.leaves(stage)) for stage in control] == [False, False, True]
 
 
+@pytest.mark.slow
 def test_a_batch_is_one_product_per_layer():
     problem = small("mlp", hidden=(32,), **SHUFFLED)
     params = jax.eval_shape(problem.initial, KEY)
@@ -239,6 +249,7 @@ def test_a_batch_is_one_product_per_layer():
 # -- shuffling ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 8, 61, 1438])
 def test_a_shuffle_is_a_permutation(size):
     keys = jax.random.split(KEY, 50)
@@ -248,6 +259,7 @@ def test_a_shuffle_is_a_permutation(size):
         assert len(np.unique(np.asarray(orders), axis=0)) == 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4])
 def test_every_order_is_equally_likely(size):
     draws, orders = 48_000, math.factorial(size)
@@ -260,6 +272,7 @@ def test_every_order_is_equally_likely(size):
     assert ((counts - draws / orders) ** 2).sum() / (draws / orders) < limit
 
 
+@pytest.mark.slow
 def test_neighbours_stand_anywhere():
     """Where positions 0 and 1 of a shuffle of 12 come from: all 132 pairs, under keys made as a run makes them."""
     pairs = jax.jit(
@@ -311,6 +324,7 @@ def gradients_only(n, each, seed):
     )
 
 
+@pytest.mark.slow
 def test_a_run_goes_through_the_samples_epoch_by_epoch():
     """After each epoch a worker's sum of gradients is the sum of all samples; on the way workers and seeds differ."""
     n, m = 4, 6
@@ -336,6 +350,7 @@ def test_a_run_goes_through_the_samples_epoch_by_epoch():
 # -- shared data -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_shared_data_are_stored_once_and_are_everybodys():
     few, many = (small("mlp", n, **SHUFFLED) for n in (2, 50))
     assert (few.n_workers, many.n_workers) == (2, 50)
@@ -353,6 +368,7 @@ def test_shared_data_are_stored_once_and_are_everybodys():
     assert heterogeneity(many, x) == 0
 
 
+@pytest.mark.slow
 def test_noise_of_shuffled_batches_is_that_of_drawing_without_replacement():
     """sigma^2 = S^2 (1/B - 1/m), S^2 the unbiased variance of the sample gradients (Cochran, Sampling Techniques, 2.3)."""
     data = [np.random.default_rng(0).normal(size=(12, 3))]
@@ -373,6 +389,7 @@ def test_the_optimum_of_shared_data_does_not_depend_on_weights():
     assert problem.optimal_value == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 def test_seeds_with_shared_data_of_their_own():
     """After an epoch, x is minus the sum of the seed's own samples, and the loss is taken on them."""
     n, m, units = 3, 6, np.array([1.0, 2.0])
@@ -390,6 +407,7 @@ def test_seeds_with_shared_data_of_their_own():
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
+@pytest.mark.slow
 def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
     problem = decentral.problem.quadratic(4, d=2, dtype="float32")
@@ -406,6 +424,7 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     np.testing.assert_allclose(none["loss"], every["loss"], rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_single_deep_models_are_recorded_on_held_out_data():
     graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
     for fraction in (None, 0.0):
@@ -420,6 +439,7 @@ def test_single_deep_models_are_recorded_on_held_out_data():
             assert of_one <= set(metrics)
 
 
+@pytest.mark.slow
 def test_many_samples_are_looked_at_some_at_a_time():
     """More samples than fit at once, and not a multiple of them: means are means over all."""
     problem = small("mlp", dtype="float64", partition="shared")
@@ -449,6 +469,7 @@ def trained(problem, steps: int, learning_rate: float):
     return learn(problem.initial(KEY))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mlp", "cnn"])
 def test_networks_read_digits(kind):
     wide = {"mlp": {"hidden": (32,)}, "cnn": {"channels": (8, 16)}}[kind]
@@ -458,6 +479,7 @@ def test_networks_read_digits(kind):
     assert float(values["accuracy"]) > 0.93
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["moe", "transformer"])
 def test_networks_learn_a_language_up_to_its_entropy_and_not_beyond(kind):
     language = LANGUAGE | {"sequences": 1024, "test_sequences": 512, "width": 16, "concentration": 0.5}
@@ -504,6 +526,7 @@ SPECS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_spec_of_each_kind_runs(kind, tmp_path):
     path = tmp_path / "network.toml"

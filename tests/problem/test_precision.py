@@ -17,8 +17,6 @@ from decentral.runner.run import run
 from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 KEY = jax.random.key(0)
 ROUNDED = PRECISIONS[1:]
 LARGE = ("transformer", "moe")
@@ -92,6 +90,7 @@ def close(got, expected):
 # -- MXFP8 ---------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(3, 64), (2, 33, 5)])
 @pytest.mark.parametrize("axis", [-1, -2])
 def test_blocks_are_those_of_ml_dtypes_bit_for_bit(shape, axis):
@@ -185,6 +184,7 @@ def test_one_scale_for_a_matrix(dtype, largest):
 # -- products ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ROUNDED)
 @pytest.mark.parametrize("sizes", [(64, 32, 96), (5, 40, 3)])
 def test_all_three_products_have_rounded_operands(precision, sizes):
@@ -205,6 +205,7 @@ def test_all_three_products_have_rounded_operands(precision, sizes):
     assert np.abs(got[2] - exact).max() > 1e-3 * np.abs(exact).max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "precision",
     ["mxfp8", "bfloat16", "fp8_tensor"],
@@ -236,6 +237,7 @@ def test_samples_of_a_batch_are_one_matrix_and_experts_and_workers_are_not(preci
     close(forward.reshape(-1, 4), by_hand(precision, x[0].reshape(-1, 5), weight[0, 0], np.ones((42, 4)))[0])
 
 
+@pytest.mark.slow
 def test_slopes_one_at_a_time_or_side_by_side():
     x, weight, slopes = normal(32, 8), normal(8, 4), normal(3, 32, 4)
     together = jax.jit(lambda slopes: jax.vmap(jax.vjp(product("mxfp8"), x, weight)[1])(slopes))(slopes)
@@ -249,6 +251,7 @@ def test_a_vector_is_a_row():
     close(jax.jit(product("mxfp8"))(x, weight), block_by_block(x, 0) @ block_by_block(weight, 0))
 
 
+@pytest.mark.slow
 def test_in_a_loop_and_in_float64():
     x, weight = normal(4, 6, 8), normal(8, 3)
     multiply = product("mxfp8")
@@ -282,6 +285,7 @@ def some_params(init):
     )
 
 
+@pytest.mark.slow
 def test_by_default_nothing_is_rounded():
     assert product("float32") is jnp.matmul
     programs = []
@@ -294,6 +298,7 @@ def test_by_default_nothing_is_rounded():
     assert "custom_vjp" not in programs[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mlp", *LARGE])
 def test_gradients_are_a_little_different(kind):
     problems = [make(kind, precision=precision) for precision in PRECISIONS]
@@ -314,6 +319,7 @@ def test_gradients_are_a_little_different(kind):
         assert 4 * errors["bfloat16"] < errors[precision] < 0.4  # where a ReLU opens or closes it is a lot
 
 
+@pytest.mark.slow
 def test_only_the_linear_layers_are_rounded():
     """Logits, norms, attention, embeddings and the router see what they saw."""
     rounded, plain = make("moe", precision="mxfp8"), make("moe")

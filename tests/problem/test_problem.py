@@ -111,6 +111,7 @@ def mlp_loss(params, sample):
 # ---------------------------------------------------------------------------------------------- gradients and losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*SMALL, "mlp"])
 def test_full_gradient_is_the_slope_of_the_loss(name):
     problem = build(name)
@@ -123,6 +124,7 @@ def test_full_gradient_is_the_slope_of_the_loss(name):
     np.testing.assert_allclose(slope, (ends[0] - ends[1]) / (2 * step), rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_without_noise_the_gradient_is_the_full_one_of_the_right_worker(name):
     problem = small(name)
@@ -221,6 +223,7 @@ def test_no_implicit_promotion_and_the_dtype_asked_for(name):
             assert {leaf.dtype for leaf in jax.tree.leaves(out)} == {np.dtype(dtype)} == {problem.dtype}
 
 
+@pytest.mark.slow
 def test_train_accuracy_adds_up_over_unequal_shards():
     problem = small("digits")
     x = jnp.asarray(np.random.default_rng(0).normal(size=(65, 10)))
@@ -294,6 +297,7 @@ def test_mini_batches_draw_every_own_sample_equally_often_and_no_other():
         assert np.sum((counts - draws / len(own)) ** 2) / (draws / len(own)) < 40
 
 
+@pytest.mark.slow
 def test_draws_depend_on_the_key_alone():
     single, double = (small("logistic", batch_size=2, dtype=dtype) for dtype in ("float32", "float64"))
     x = somewhere(double)
@@ -320,6 +324,7 @@ def log_loss(x, sample):
     return jnp.log(sample[1] ** 2 + (sample[0] @ x) ** 2)  # NaN for a sample of zeros at x = 0
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(st.lists(st.integers(1, 6), min_size=3, max_size=3), st.integers(0, 2**31))
 def test_padding_changes_nothing(counts, seed):
@@ -341,6 +346,7 @@ def test_padding_changes_nothing(counts, seed):
         assert (right, total) == (np.sum(b > 0), len(b))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["quadratic", "logistic", "digits"])
 def test_stacked_problems_keep_their_gradients(name):
     options = {"noise": 0.1} if name == "quadratic" else {"batch_size": 2}
@@ -430,6 +436,7 @@ def test_mu_and_L_are_reached():
     assert small("least_squares", samples_per_worker=3).mu == 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_HESSIAN)
 def test_the_gradient_vanishes_at_the_optimum(name):
     problem = build(name)
@@ -471,6 +478,7 @@ def test_newton_halves_steps_that_are_too_long():
     assert problem.optimum == pytest.approx(2.0, rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rates", [(0.25, 1.25, 1.25, 1.25), (0.0, 0.0, 1.0, 3.0), (1e-4, 1e-4, 1e-4, 400.0)])
 def test_a_weighted_optimum_of_float32_data_is_as_exact_as_that_of_float64_data(rates):
     random = np.random.default_rng(0)
@@ -489,6 +497,7 @@ def test_a_weighted_optimum_is_not_reported_if_the_remaining_workers_do_not_dete
     assert problem.weighted_optimum(np.array([0.0, 2.0])) is None
 
 
+@pytest.mark.slow
 def test_recorded_constants_and_minimisers(recorded_dir):
     runs = json.loads((recorded_dir / "runs.json").read_text())["runs"]
     seen = 0
@@ -526,6 +535,7 @@ def test_gradient_noise():
     assert gradient_noise(recorded, jnp.zeros(1), KEY) == pytest.approx((1 + 4 + 9) / 3)
 
 
+@pytest.mark.slow
 def test_gradient_noise_of_mini_batches_is_the_sample_variance_over_the_batch_size():
     problem = small("logistic", batch_size=4)
     x = somewhere(problem)
@@ -536,6 +546,7 @@ def test_gradient_noise_of_mini_batches_is_the_sample_variance_over_the_batch_si
     assert gradient_noise(problem, x, KEY, draws=16_000) == pytest.approx(expected, rel=0.042)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["quadratic", "logistic", "digits"])
 def test_heterogeneity(name):
     problem = small(name)
@@ -696,6 +707,7 @@ def test_starting_points():
 # ---------------------------------------------------------------------------------------------------- a user's model
 
 
+@pytest.mark.slow
 def test_from_loss_takes_a_network_and_learns():
     problem = mlp(n=4, m=32, batch_size=8, held_out={"x": np.zeros((3, 2)), "y": np.zeros(3)})
     params = problem.initial(KEY)

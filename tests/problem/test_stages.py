@@ -33,8 +33,6 @@ from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
-pytestmark = pytest.mark.slow
-
 KEY = jax.random.key(0)
 LANGUAGE = {
     "vocabulary": 4,
@@ -74,6 +72,7 @@ def dense(inputs, outputs):
 # -- recorded from the authors' code -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_six_recorded_stages_give_the_recorded_losses_and_gradients():
     recorded = np.load(engine_stages.ENGINE)
     problem = engine_stages.problem_of(recorded)
@@ -118,6 +117,7 @@ def test_the_stages_as_a_timeline_sees_them():
     assert problem.n_workers == 6
 
 
+@pytest.mark.slow
 def test_the_recorded_block_forward_inverse_and_gradient():
     recorded = np.load(DATA / "petra_block.npz")
     last = lambda name: jnp.moveaxis(jnp.asarray(recorded[name]), 1, -1)  # noqa: E731  channels
@@ -153,6 +153,7 @@ def test_the_recorded_block_forward_inverse_and_gradient():
 # -- stages ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocks", [8, 32])
 def test_a_tanh_network_of_unit_gain_is_reconstructed_in_float32(blocks):
     """P8, of the largest input: 3e-7 after 8 blocks, 2e-6 after 32 were measured with other draws."""
@@ -173,6 +174,7 @@ def test_a_tanh_network_of_unit_gain_is_reconstructed_in_float32(blocks):
     assert 0 < error / jnp.abs(jnp.stack(x)).max() < 1e-5
 
 
+@pytest.mark.slow
 def test_the_whole_model_is_its_stages_one_after_the_other():
     problem = two_workers()
     model, params = problem.stages, problem.initial(KEY)
@@ -186,6 +188,7 @@ def test_the_whole_model_is_its_stages_one_after_the_other():
     np.testing.assert_allclose(model.apply(params, start), x, rtol=1e-13)
 
 
+@pytest.mark.slow
 def test_a_kind_may_come_back_after_another():
     kinds = {
         "in": dense(3, 2),
@@ -208,6 +211,7 @@ def test_a_kind_may_come_back_after_another():
     assert model.place(6) == ("a", 2)
 
 
+@pytest.mark.slow
 def test_the_draw_of_a_stage_does_not_depend_on_the_others():
     kinds, x = {"in": dense(3, 2), "a": dense(2, 2), "out": dense(2, 4)}, jnp.zeros((5, 3))
     short, long = (Stages(kinds, ("in", *["a"] * k, "out"), x).initial(KEY) for k in (2, 4))
@@ -260,6 +264,7 @@ def no_branch(p, y):
     return y[1], y[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "block",
     [
@@ -328,6 +333,7 @@ def test_as_many_shards_as_models():
 # -- problems ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_gradient_is_that_of_the_loss_of_the_batch(kind):
     problem = two_workers()
@@ -352,6 +358,7 @@ def test_the_gradient_is_that_of_the_loss_of_the_batch(kind):
     assert float(slope) == pytest.approx(float(difference), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_losses_and_scores_are_means_over_the_samples_there_are():
     problem = two_workers()
     counts = np.asarray(problem.shards["count"])
@@ -379,6 +386,7 @@ def test_losses_and_scores_are_means_over_the_samples_there_are():
     np.testing.assert_allclose(of_held_out, wanted, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_batch_norm_has_the_statistics_of_the_batch():
     """A batch twice over has the same statistics and the same scores; a part of it has others."""
     block = residual_block(2)
@@ -402,6 +410,7 @@ def test_pipelines_share_the_data_among_them():
     assert len(stack_shards([pipelines, SMALL["mlp"](8, seed=1)])["count"]) == 4
 
 
+@pytest.mark.slow
 def test_labels_that_are_numbers_have_no_accuracy():
     data = [(np.ones((5, 3)), np.zeros((5, 2))), (np.ones((4, 3)), np.ones((4, 2)))]
     square = lambda scores, labels: jnp.mean((scores - labels) ** 2)  # noqa: E731
@@ -416,6 +425,7 @@ def test_labels_that_are_numbers_have_no_accuracy():
     assert float(found["loss"]) == pytest.approx(float(jnp.mean(output**2)), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_gradient_noise_of_two_pipelines_weighs_their_data_alike():
     """One draws samples that are alike, the other samples that are not: the mean of 0 and of a variance over the samples.
 
@@ -438,6 +448,7 @@ def test_gradient_noise_of_two_pipelines_weighs_their_data_alike():
     assert gradient_noise(problem, params, KEY) == pytest.approx(variance / 2, rel=0.4)
 
 
+@pytest.mark.slow
 def test_an_ordinary_algorithm_runs_on_stages():
     problem = SMALL["mlp"](4, pipeline=False)
     result = decentral.simulate(
@@ -450,6 +461,7 @@ def test_an_ordinary_algorithm_runs_on_stages():
     assert result.metrics["loss"][0, -1] < 0.8 * result.metrics["loss"][0, 0]
 
 
+@pytest.mark.slow
 def test_a_small_network_learns_the_clusters():
     """P6's setting: 10 stages, 4,000 batches of 32, momentum 0.9: seeds 0 and 1 got 98.0 and 99.0 % of new points right."""
     problem = reversible_mlp(1, pipeline=False)

@@ -46,6 +46,7 @@ def steps_of(trace):
 # -- what waiting costs ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 4, 8, 16, 64, 128, 512])
 def test_a_round_takes_the_expected_maximum(n):
     """Within 3 %: Blom's mu + sigma Phi^-1((n - 3/8)/(n + 1/4)) for normal times, H_n for exponential ones.

@@ -116,6 +116,7 @@ def test_a_single_worker(name):
     assert len(gradient_times_s(Faults(crash_every_s=5.0, down_s=1e6), StopAtGradients(30))) == 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [

@@ -90,6 +90,7 @@ PROTOCOLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_no_link_or_nic_carries_more_than_its_rate(name):
     """Every synchronization lasts at least as long as its busiest resource needs, and no two of them overlap."""
@@ -212,6 +213,7 @@ def diloco(compressor, links, collective="ring", n=16):
     return duration_s, result.metrics["bytes"][0, -1] / n
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compressor", "message_bytes", "messages"),
     [
@@ -227,6 +229,7 @@ def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(compressor,
     assert sent_bytes == pytest.approx(messages * message_bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collective", ["ring", "tree"])
 @pytest.mark.parametrize("links", [Links(0.1, 1e12), NodeLinks(4, inter_latency_s=0.01, nic_bytes_per_s=1e4)])
 def test_8_bits_are_never_slower_than_32(links, collective):

@@ -108,6 +108,7 @@ def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph):
             np.testing.assert_array_equal(getattr(bulk, column), getattr(looped, column))
 
 
+@pytest.mark.slow
 def test_a_changing_graph_runs_on_a_cluster_with_instant_links():
     protocol, graph = (
         d.Poisson(schedule="random_geometric", radius=0.9, switch_s=2.0),
@@ -247,6 +248,7 @@ class SumsWeights(d.Algorithm):
         return state["x"]
 
 
+@pytest.mark.slow
 def test_receive_gets_the_weight_of_its_edge_in_every_seed():
     cluster = d.Cluster(links=d.Links(2.0, latency_sigma=0.7))
     graph, quadratic = d.Topology.from_graph(nx.wheel_graph(7)), problem.quadratic(n=7, d=2)
@@ -352,6 +354,7 @@ def test_the_constants_of_the_papers_are_an_option_on_any_cluster(method):
         method(step_sizes="papers")
 
 
+@pytest.mark.slow
 def test_a_replay_needs_the_network_for_the_weights(tmp_path):
     quadratic, ring = problem.quadratic(n=4, d=2), alternating_ring(4, 2.0)
     result = d.simulate(quadratic, ring, d.Gossip(SGD), stop=30.0)
@@ -375,6 +378,7 @@ def test_a_replay_of_a_rendezvous_needs_no_weights():
     np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_wrapper_passes_the_weights_on():
     quadratic, cluster = problem.quadratic(n=4, d=2), d.Cluster(speeds=(1.0, 0.3))
     plain, wrapped = (

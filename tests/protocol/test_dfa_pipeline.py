@@ -21,8 +21,6 @@ from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 
-pytestmark = pytest.mark.slow
-
 
 def run(protocol, stages, stop, pipelines=1, cluster=None, seed=0, **sizes):
     topology = named("pipelines", n=stages * pipelines, stages=stages, broadcast=True)
@@ -43,6 +41,7 @@ def dfa(**arguments):
 # -- makespans ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [2, 4, 8, 16, 32])
 @pytest.mark.parametrize("micro_batches", [1, 4, 8, 32])
 def test_t21_makespans(stages, micro_batches):
@@ -188,6 +187,7 @@ LINKS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(PROTOCOL, LINKS, st.integers(2, 6), st.integers(1, 3), st.integers(0, 99))
 def test_timelines_are_possible(protocol, links, stages, pipelines, seed):

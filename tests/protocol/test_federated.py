@@ -167,6 +167,7 @@ REGIONS = Federated(regions=2, region_steps=3, overlap=True)
 QUORUM = Federated(steps="speed", overlap=True, quorum=2, grace_s=0.7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options", "protocol", "cluster", "servers", "merge"),
     [
@@ -207,6 +208,7 @@ def test_answers_wait_for_the_quorum_and_the_grace_window(quorum, grace_s, at_s,
         assert times.tolist() == [5, 10, 15, 20]
 
 
+@pytest.mark.slow
 def test_a_quorum_of_all_is_diloco():
     inner, graph = ALGORITHM.optimizer, named("ring", n=N)
     rounds = simulate(PROBLEM, graph, DiLoCo(inner, local_steps=3), Rounds(), stop=30.5).final.anchor[0]
@@ -235,6 +237,7 @@ def test_what_an_algorithm_cannot_do_is_refused(options, rejected):
         run(Federated(**options), algorithm=Ringleader(ALGORITHM.optimizer))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", [CLUSTER, Cluster(LogNormal(1.0, 0.5), speeds=(1.0, 0.1, 5.0))])
 def test_ringleader_keeps_a_table_of_everyones_gradients(cluster):
     """As the two phases of a round are told, without a word of masks."""
@@ -276,6 +279,7 @@ def test_ringleader_keeps_a_table_of_everyones_gradients(cluster):
     np.testing.assert_allclose(servers_of(trace, algorithm, environment)[1][0], x, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_fast_workers_do_not_pull_ringleader_to_their_own_data():
     """Speeds 1 to 16: a server that steps along each gradient ends far off, Ringleader at the optimum of the mean."""
     cluster = Cluster(speeds=(1.0, 2.0, 4.0, 8.0, 16.0))
@@ -287,6 +291,7 @@ def test_fast_workers_do_not_pull_ringleader_to_their_own_data():
     assert distance[1] < 1e-20
 
 
+@pytest.mark.slow
 def test_messages_that_take_no_time_are_one_event():
     """``sync`` is what ``upload``, ``answer`` and ``accept`` at one instant are."""
     cluster = Cluster(LogNormal(1.0, 0.5))
@@ -337,6 +342,7 @@ def test_nobody_waits_for_ever():
     assert min(last.values()) > 400
 
 
+@pytest.mark.slow
 def test_several_servers(tmp_path):
     """Each serves its own workers: two servers in a trace are two runs with one. Both seeds, saved and read again."""
 
@@ -359,6 +365,7 @@ def test_several_servers(tmp_path):
     np.testing.assert_allclose(servers_of(together)[1], alone, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "cluster"), [(Federated(), CLUSTER), (Federated(), None), (QUORUM, CLUSTER)]
 )
@@ -390,6 +397,7 @@ def test_how_late_messages_are():
     assert traffic.bytes_sent.tolist() == [30.0] * N + [300.0] * N
 
 
+@pytest.mark.slow
 def test_events_that_nobody_keeps():
     """Two seeds with servers in regions, drawn again instead of kept: the same numbers, bytes too."""
     kept, drawn = (

@@ -27,8 +27,6 @@ from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Exponential, LogNormal
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 RATE = {"kind": "sgd", "learning_rate": 0.1}
 COMPLETE = topology.named("complete", n=4)
 
@@ -48,6 +46,7 @@ def descend(task, steps, rate=0.1):
     return x
 
 
+@pytest.mark.slow
 def test_equal_workers_that_average_everything_descend_on_the_mean():
     """An all-reduce, a server that collects n gradients (Rennala), and D-PSGD that adapts, then mixes over the complete graph."""
     task = problem.quadratic(n=4, d=3, seed=2)
@@ -62,6 +61,7 @@ def test_equal_workers_that_average_everything_descend_on_the_mean():
         assert result.metrics["gradients"][0, -1] == 80
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("messages", ["paired", "atomic"])
 def test_rendezvous_without_delays_is_the_synchronous_algorithm(messages):
     """Two workers of equal constant speed that wait for their one exchange per gradient: a round of averaging."""
@@ -73,6 +73,7 @@ def test_rendezvous_without_delays_is_the_synchronous_algorithm(messages):
     np.testing.assert_allclose(final(result), final(expected), rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("messages", ["paired", "atomic", "stale"])
 def test_on_the_complete_graph_a2cid2_is_gossip(messages):
     cluster = Cluster(LogNormal(1.0, 0.5), speeds=(1.0, 0.5))
@@ -87,6 +88,7 @@ def test_on_the_complete_graph_a2cid2_is_gossip(messages):
     np.testing.assert_allclose(final(results[0]), final(results[1]), rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("protocol", "stop"), [(Mailbox(), 400.0), (Rounds(), 800.0)])
 def test_push_sum_on_a_directed_ring_reaches_the_exact_mean(protocol, stop):
     ring, start = topology.named_directed("directed_ring", n=6), np.arange(12.0).reshape(6, 2) ** 2
@@ -115,6 +117,7 @@ HALF_SLOW = Cluster(speeds=(1.0, 0.25))
 SMALL = {"kind": "sgd", "learning_rate": 0.02}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "settles_at"),
     [
@@ -144,6 +147,7 @@ def test_speed_bias(algorithm, settles_at):
     np.testing.assert_allclose(to_weighted, np.abs(mean - 0.6), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_dadao_has_no_speed_bias():
     """On clocks of unequal rates, which is its own setting; on a ring whose exchanges have to wait its rates do not hold."""
     ring = topology.named("ring", n=16)
@@ -151,6 +155,7 @@ def test_dadao_has_no_speed_bias():
     np.testing.assert_allclose(final(result), 0.0, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_int8_messages_take_a_quarter_of_the_time():
     """512 numbers of 4 bytes, or of 1 and a scale of 4; the trace's transfer times follow."""
     task = problem.quadratic(n=4, d=512, dtype="float32")
@@ -167,6 +172,7 @@ def test_int8_messages_take_a_quarter_of_the_time():
     assert took[1][0] / took[0][0] == pytest.approx(516 / 2048)
 
 
+@pytest.mark.slow
 def test_dadao_on_graphs_that_change():
     """Its own experiment's setting: a new random geometric graph every 1/chi_1; constants from the worst of them."""
     protocol = Poisson(schedule="random_geometric", rounds=10)
@@ -198,6 +204,7 @@ def test_edges_tick_only_while_their_graph_is_there():
     assert exchanges.sum() == pytest.approx(150, abs=5 * np.sqrt(150))
 
 
+@pytest.mark.slow
 def test_a_slow_round_is_not_the_last_one():
     """A stop by gradients keeps on where a round takes far longer than its gradients."""
     links = decentral.Links(latency_s=200.0)
@@ -208,6 +215,7 @@ def test_a_slow_round_is_not_the_last_one():
     assert result.metrics["gradients"][0, -1] == 20
 
 
+@pytest.mark.slow
 def test_a_recorded_trace_must_have_the_meetings_of_the_algorithm(tmp_path):
     path = tmp_path / "log.csv"
     path.write_text("time_s,op,worker,peer\n0.5,exchange,0,1\n0.9,gradient,2,\n1.5,exchange,1,2\n")
@@ -220,6 +228,7 @@ def test_a_recorded_trace_must_have_the_meetings_of_the_algorithm(tmp_path):
             decentral.simulate(task, ring, algorithm, protocol, stop=1.5)
 
 
+@pytest.mark.slow
 def test_push_sum_through_a_mailbox_does_not_blow_up():
     task, ring = problem.quadratic(n=8, d=3), topology.named("ring", n=8)
     algorithm = SGP(optimizer={"kind": "sgd", "learning_rate": 0.02})
@@ -245,6 +254,7 @@ def test_cancelled_exchanges_did_not_happen():
     np.testing.assert_allclose(rates, 0.25, rtol=0.17)
 
 
+@pytest.mark.slow
 def test_a_seed_alone_has_the_metrics_of_a_seed_among_many():
     task, ring = problem.quadratic(n=6, d=2), topology.named("ring", n=6)
     for cluster in (Cluster(Exponential(1.0)), Cluster(Exponential(1.0), slow_workers=1, slow_factor=2.0)):
@@ -271,6 +281,7 @@ def test_a_cluster_that_never_computes_is_refused():
         Cluster(Exponential(1e300))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "algorithm"),
     [
@@ -299,6 +310,7 @@ def test_where_a_run_is_cut_into_chunks_does_not_matter(protocol, algorithm, mon
     np.testing.assert_allclose(final(eager), whole, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_step_sizes_from_the_rates_that_happened():
     """Fast and slow workers in turn on a ring: exchanges wait for the slow ones, chi is 2.5 times what was assumed."""
     ring, task = topology.named("ring", n=16), problem.quadratic(n=16, d=2)
@@ -430,6 +442,7 @@ def clients(**options):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [
@@ -456,6 +469,7 @@ def test_adam_of_each_worker_would_undo_the_weights():
         decentral.simulate(clients(weights="samples"), TWO, Gossip(optimizer=adam), stop=5.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("weights", "wrong"), [("workers", 0.5), ("samples", 0.1)])
 def test_loss_and_accuracy_weigh_alike(weights, wrong):
     task = decentral.Problem.from_loss(
@@ -470,6 +484,7 @@ def test_loss_and_accuracy_weigh_alike(weights, wrong):
     np.testing.assert_allclose(shares, wrong, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [True, False])
 def test_samples_are_those_of_the_workers_that_took_the_gradients(kept):
     """Full gradients for 100 s: 25 of the slow worker's 90 samples, 100 of the other's 10."""

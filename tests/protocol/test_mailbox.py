@@ -145,6 +145,7 @@ def test_peers():
 # -- queues ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [0.3, 0.7])
 def test_poisson_arrivals_wait_as_in_mm1(load):
     """Mean wait in the sender's queue: rho / (mu - lambda); means of 120 independent queues, 4.5 standard errors: 2e-5."""
@@ -264,6 +265,7 @@ def test_the_networks_rates():
 # -- properties --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*is saturated")
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())

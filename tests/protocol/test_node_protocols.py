@@ -379,6 +379,7 @@ def test_a_long_standstill_is_warned_of_if_a_recovery_might_still_end_it():
         trace_of(protocol_of(on_gradient_done=lambda self: None), cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("latency_s", "words"), [(0.0, r" 0 s\b"), (0.1, r"\d\d,\d{3}")])
 def test_flooding_is_stopped_before_it_exhausts_memory(latency_s, words, monkeypatch):
     def flood(self, *_):

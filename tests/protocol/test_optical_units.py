@@ -340,6 +340,7 @@ def test_a_gradient_asks_for_a_projection_of_every_error(layered):
     assert turn_of(light.projection(layered), unit).frames == 16 * 2 * 2
 
 
+@pytest.mark.slow
 def test_workers_have_the_matrix_of_their_unit(layered):
     cluster = Cluster(Constant(0.1))
     light = ADPSGD(

@@ -103,6 +103,7 @@ def test_p4_one_stream_and_a_window_of_j(stages):
     assert says.delays(trace).steady()[0, 0] == stages - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stages", "delay"), list(zip(DEPTHS, (41, 84, 169, 340, 681), strict=True)))
 def test_p4_without_a_window_delays_grow_and_the_rate_does_not(stages, delay):
     trace = run(Pipeline(window="unlimited"), stages, StopAtGradients(65 * stages))

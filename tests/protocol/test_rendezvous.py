@@ -158,6 +158,7 @@ def test_workers_of_a_node_share_its_nic():
 # -- rates -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", ["poisson", "fixed"])
 @pytest.mark.parametrize("rate", [0.5, 1.0, 3.0])
 def test_every_worker_meets_so_often(count, rate):
@@ -234,6 +235,7 @@ def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("messages", ["paired", "atomic"])
 def test_the_mean_is_conserved_under_crashes_and_losses(messages):
     cluster = Cluster(links=QUARTER, faults=Faults(loss=0.2, crash_every_s=2.0, down_s=0.5))
@@ -337,6 +339,7 @@ def exchanges(trace, messages, horizon_s):
     return streams
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:rendezvous")
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())

@@ -469,6 +469,7 @@ def test_machines_of_an_edge_list_keep_their_data():
     assert result.trace.names == tuple(map(str, range(12)))
 
 
+@pytest.mark.slow
 def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
     """A path with 0.5 s between b and c; each link carries its 8 bytes at 80 bytes/s."""
     graph = nx.path_graph(["a", "b", "c"])
@@ -576,6 +577,7 @@ def test_senders_in_rows_are_told_on_a_directed_graph():
 # -- one worker, and the protocol that an algorithm needs --------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [

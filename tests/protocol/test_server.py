@@ -178,6 +178,7 @@ def test_a_crash_takes_the_draw(protocol, needs):
     assert trace.time_s[trace.gradients_of_events > 0].tolist() == [0.25, 2.5, 2.75]
 
 
+@pytest.mark.slow
 @ASYNCHRONOUS
 def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
     """Up for 1 s and down for 2 s on average, exponential times of 1 s: 1/3 gradients per worker and second.

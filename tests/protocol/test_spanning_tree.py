@@ -142,6 +142,7 @@ def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
     np.testing.assert_allclose(batch_times(batches, h, link_s).anyone_s, least_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("heterogeneity", "per_s"), [(0.0, 2 * (1 + 0.1)), (3.0, 4 / 5.5)])
 def test_bounds_of_a_run(heterogeneity, per_s):
     """Late in a run: variance over gradients so far, of everyone at full speed, at the mean time, or at the slowest's."""

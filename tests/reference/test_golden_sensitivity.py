@@ -20,7 +20,7 @@ from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.optimizer import LearningRateSchedule, Optimizer, as_optimizer
 from tests.helpers import golden
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 RESULTS = json.loads(golden.RESULTS.read_text())
 Path = tuple[str, ...]
@@ -102,6 +102,7 @@ def is_neutral(value: Any) -> bool:
     return value is None or bool(np.isin(value, (0, 0.5, 1)).all())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ALGORITHMS)
 def test_every_parameter_changes_a_golden_result_from_a_value_that_is_not_neutral(kind):
     def covered(path: Path) -> bool:

@@ -19,8 +19,6 @@ from paper_figures.a2cid2 import table_chi
 from paper_figures.dadao import table_communications, theorem_rate
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 # gossip alone takes no step; this one keeps resolve from asking for L
 SGD = {
     "kind": "sgd",
@@ -37,6 +35,7 @@ def all_hold(checked) -> set[str]:
 # -- exact -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "ids"),
     [
@@ -89,6 +88,7 @@ C1 = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "n"), C1)
 def test_c1_gossip_is_accelerated(kind, n):
     """Target C1 [RECALL high, NUM]: decay of E consensus by gossip alone, A2CiD2 / baseline, to 1e-3."""
@@ -114,6 +114,7 @@ def stationary(algorithm, n, source, momentum=0.0, kind="ring"):
     return stationary_consensus(algorithm(optimizer=optimizer).resolve(None, clocks), clocks.topology, source)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Gossip, A2CiD2])
 def test_stationary_consensus_on_the_complete_graph_by_hand(algorithm):
     """Noise adds n - 1 a second to sum (x_i - mean)^2, exchanges take n/2 / (n - 1) of it: n V = 2 (n - 1)^2 / n.
@@ -123,6 +124,7 @@ def test_stationary_consensus_on_the_complete_graph_by_hand(algorithm):
     assert stationary(algorithm, 8, "white", kind="complete") == pytest.approx(2 * 49 / 64, rel=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "momentum", "n", "ratio", "within"),
     [
@@ -168,6 +170,7 @@ def simulated_decay(algorithm, n, start, seeds, window_s):
     return -np.polyfit(result.metrics["time_s"][0], np.log(consensus), 1)[0]
 
 
+@pytest.mark.slow
 def test_c1_by_simulation():
     """Target C1 [RECALL high, NUM] on the ring of 16: both decays within 10 % of the exact ones, from 200 seeds.
 
@@ -182,6 +185,7 @@ def test_c1_by_simulation():
     assert decays[1] / decays[0] == pytest.approx(2.635, rel=0.1)
 
 
+@pytest.mark.slow
 def test_c9_the_released_order_is_slower_and_drifts():
     """Target C9 [CODE]: ring of 16, gossip from N(0, 1) to T = 60, orders of magnitude.
 

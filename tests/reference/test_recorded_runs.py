@@ -7,8 +7,6 @@ import pytest
 from decentral import Trace
 from tests.helpers import recorded
 
-pytestmark = pytest.mark.slow
-
 
 def pytest_generate_tests(metafunc):
     if "name" in metafunc.fixturenames:

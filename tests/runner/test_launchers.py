@@ -40,6 +40,7 @@ def test_in_this_process(tmp_path):
         check_answers(opened)
 
 
+@pytest.mark.slow
 def test_in_processes_of_this_machine(tmp_path):
     """Fresh ones, with one thread each; what one has compiled is there for the others."""
     with launcher_from("spawn:2", tmp_path) as opened:

@@ -22,6 +22,7 @@ from decentral.errors import NotHeld, RestartWarning
 from decentral.protocol import StopAtGradients
 from decentral.results.writer import RunWriter
 from decentral.spec.spec import load_spec
+from tests.helpers.cases import mostly_slow
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}
 RING = topology.named("ring", n=4)
@@ -103,7 +104,7 @@ def test_every_kind_of_cluster_is_compared():
     assert {(table or {}).get("kind", "uniform") for table in CLUSTERS.values()} == set(REGISTRIES["cluster"])
 
 
-@pytest.mark.parametrize("cluster", CLUSTERS)
+@pytest.mark.parametrize("cluster", mostly_slow(CLUSTERS, ("ideal", "faults", "cost model")))
 def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.toml").write_text(tomli_w.dumps({"cluster": CLUSTERS["uniform"]}))
@@ -129,6 +130,7 @@ def test_simulate_reports_the_time_to_a_given_target():
     assert "1e+09" in Comparison([result]).table(["time_s_to_target"])
 
 
+@pytest.mark.slow
 def test_results_of_a_spec_and_of_python_are_paired(tmp_path):
     decentral.run(tables(), out=tmp_path, plot=False)
     both = Comparison({"spec": decentral.load(tmp_path)[0], "python": simulated(tables())})
@@ -159,6 +161,7 @@ def own_problem():
     return decentral.Problem.from_loss(sample_loss, INITIAL, FEATURES.reshape(4, 8, 3), batch_size=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times_s", [None, (0.0, 3.0)], ids=["record at the end", "no record at the end"])
 def test_the_average_model_has_the_final_loss(times_s):
     """A2CiD2's parameters keep moving between events, so the stored state alone would have another loss."""
@@ -178,6 +181,7 @@ def test_the_average_model_has_the_final_loss(times_s):
         assert sum(jax.tree.leaves(spread)) / 4 == pytest.approx(loss["consensus_distance"][k, -1], rel=1e-4)
 
 
+@pytest.mark.slow
 def test_saved_models_are_plain_safetensors_and_come_back_as_the_pytree(tmp_path):
     result = decentral.simulate(own_problem(), RING, decentral.Gossip(SGD), stop=10.0, seeds=[7])
     loaded = decentral.load(result.save(tmp_path / "run"))[0]
@@ -193,6 +197,7 @@ def test_saved_models_are_plain_safetensors_and_come_back_as_the_pytree(tmp_path
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "name"), [({"worker": 4}, "worker"), ({"seed": 9}, "seed"), ({"like": np.zeros(4)}, "like")]
 )
@@ -293,7 +298,7 @@ def assert_extends(longer, shorter, uninterrupted):
     assert longer.info["trace_hash"] == uninterrupted.info["trace_hash"]
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", mostly_slow(METHODS, ("edge clocks", "rounds")))
 def test_an_extended_run_continues_and_equals_an_uninterrupted_one(method):
     algorithm, protocol, cluster = METHODS[method]
     arguments, options = (
@@ -306,6 +311,7 @@ def test_an_extended_run_continues_and_equals_an_uninterrupted_one(method):
     assert_extends(longer, shorter, decentral.simulate(*arguments, stop=300.0, **options))
 
 
+@pytest.mark.slow
 def test_a_stop_by_gradients_is_extended():
     arguments = QUADRATIC, RING, decentral.Gossip(SGD), decentral.Rendezvous()
     options = {"cluster": CLUSTER, "record": Record(count=4)}
@@ -335,6 +341,7 @@ def test_an_extension_warns_that_it_keeps_realized_step_sizes(tmp_path):
     assert longer.info["hyper_parameters"] == shorter.info["hyper_parameters"]
 
 
+@pytest.mark.slow
 def test_a_streamed_run_is_extended(monkeypatch):
     monkeypatch.setattr("decentral.engine.stream.WINDOW_EVENTS", 256)
     arguments, record = (QUADRATIC, RING, decentral.A2CiD2(SGD)), Record(count=4, trace=False)
@@ -346,6 +353,7 @@ def test_a_streamed_run_is_extended(monkeypatch):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -407,6 +415,7 @@ def test_a_complete_result_replaces_more_records(tmp_path):
         np.testing.assert_array_equal(arrays["gossip/loss"], result.metrics["loss"])
 
 
+@pytest.mark.slow
 def test_seeds_that_stop_at_different_times_are_computed_again(tmp_path):
     decentral.run(tables(stop={"kind": "gradients", "gradients": 100}), out=tmp_path, plot=False)
     with pytest.warns(RestartWarning):
@@ -425,6 +434,7 @@ def finished(tmp_path_factory):
     return root / "short", decentral.run(spec, out=root / "long", stop={"time_s": 400.0}, plot=False)
 
 
+@pytest.mark.slow
 def test_a_folder_is_extended_twice(finished, tmp_path):
     folder = shutil.copytree(finished[0], tmp_path / "run")
     decentral.resume(folder, stop=300.0, plot=False)
@@ -435,6 +445,7 @@ def test_a_folder_is_extended_twice(finished, tmp_path):
     assert load_spec(folder / "spec.toml") == load_spec(finished[1].folder / "spec.toml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gossip", "a2cid2"])
 def test_an_interrupted_extension_is_resumed(name, finished, tmp_path):
     def interrupt(evaluation):

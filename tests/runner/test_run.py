@@ -107,6 +107,7 @@ def three(tmp_path_factory) -> Path:
     return run(source, out=tmp_path_factory.mktemp("three") / "run", command_line=["decentral", "run"]).folder
 
 
+@pytest.mark.slow
 def test_metrics_and_manifest(three):
     assert set(contents(three)) == {
         "spec.toml", "manifest.json", "metrics.npz", "summary.json", "trace_plain.npz", "trace_dadao.npz", "overview.png",
@@ -166,6 +167,7 @@ def test_summary(three):
     assert dadao["chi_1"][0] * dadao["chi_2"][0] == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 def test_the_spec_is_resolved_and_runs_again_to_the_same_bytes(three, tmp_path):
     spec = tomllib.loads((three / "spec.toml").read_text())
     plain, acid, dadao = spec["algorithm"]
@@ -179,6 +181,7 @@ def test_the_spec_is_resolved_and_runs_again_to_the_same_bytes(three, tmp_path):
     assert tomllib.loads((again / "spec.toml").read_text()) == spec
 
 
+@pytest.mark.slow
 def test_targets(tmp_path):
     source = tables(
         problem={"kind": "breast_cancer", "seed": 0}, record={"count": 4, "target_metric": "test_accuracy"}
@@ -307,6 +310,7 @@ def cut_off(folder: Path, step: int = 4, **changes) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_killed_before_the_first_checkpoint(whole, tmp_path):
     folder = cut_off(tmp_path / "run", step=0)
     assert not list((folder / "checkpoint").glob("*.npz"))
@@ -369,6 +373,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.slow
 def test_a_damaged_checkpoint_is_told_and_the_advice_works(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     checkpoint = folder / "checkpoint" / "gossip.npz"
@@ -483,6 +488,7 @@ def test_a_loss_that_overflows_before_the_state_does(tmp_path):
         assert all(np.isfinite(metrics[key]).all() for key in metrics.files)
 
 
+@pytest.mark.slow
 def test_interrupted(whole, tmp_path, monkeypatch):
     folder = tmp_path / "run"
     with monkeypatch.context() as patch:
@@ -564,6 +570,7 @@ def test_a_full_disk(room, whole, tmp_path, monkeypatch):
     assert not list(folder.glob("trace_*"))  # it was not to be kept
 
 
+@pytest.mark.slow
 def test_faults_of_the_machine_and_of_the_program(whole, tmp_path, monkeypatch):
     """A traceback for whoever mends it, a manifest that says so, and what was recorded."""
     full = jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED: Out of memory allocating 9 bytes")
@@ -711,6 +718,7 @@ def test_float64_where_the_environment_says_no(tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_resume_refuses_an_input_file_that_has_changed(tmp_path):
     data = tmp_path / "data.svm"
     original = "".join(f"{k % 2} 1:{k} 2:{k % 5}\n" for k in range(40))

@@ -140,6 +140,7 @@ def test_what_is_wrong_is_told_before_anything_is_written(arguments, words, caps
     assert not Path("there").exists()
 
 
+@pytest.mark.slow
 def test_all_problems_at_once_in_the_words_of_a_single_run():
     with pytest.raises(InvalidInputs) as caught:
         sweeps.plan_sweep(BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]})
@@ -265,6 +266,7 @@ WARNS = BASE | {  # too few exchanges for DADAO
 }
 
 
+@pytest.mark.slow
 def test_what_runs_warn_of_is_told_once_with_a_name_and_kept():
     with pytest.warns(UserWarning, match="chi_1 chi_2") as caught:
         found = decentral.sweep(WARNS, {"seed": [3, 4]})
@@ -276,6 +278,7 @@ def test_what_runs_warn_of_is_told_once_with_a_name_and_kept():
     assert mentions(told[0], found.runs[0].id, "seed = 3")
 
 
+@pytest.mark.slow
 def test_a_run_that_cannot_begin_spares_its_group():
     """In one of a group's two runs a worker waits for ever for one that is gone; both would be replicas of one trace."""
     tables = BASE | {
@@ -415,6 +418,7 @@ def test_the_command_line_tells_what_it_would_do_does_it_and_finds_it_again(caps
     assert "decentral sweep" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_runs_computed_together_report_their_own_message_sizes():
     cluster = {"kind": "cost_model", "network": "jean_zay_a100", "model": "1b", "batch": 8, "workers": 4}
     spec = BASE | {"cluster": cluster, "protocol": {"kind": "rendezvous"}, "seeds": 1}

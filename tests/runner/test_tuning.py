@@ -18,8 +18,6 @@ from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import load_spec
 from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
 
-pytestmark = pytest.mark.slow
-
 RATE = "optimizer.learning_rate"
 BOWL = {"kind": "quadratic", "d": 3, "condition_number": 1.0, "heterogeneity": 0.0}
 """Workers that all have the same round bowl: a step of 1 leads to its bottom, from everywhere."""
@@ -113,6 +111,7 @@ def test_a_metric_that_is_not_recorded_leaves_nothing_behind(tmp_path):
 # -- trials ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     """Every point on every tuning seed, with graph and data drawn anew for each seed, is the run one gets alone.
 
@@ -135,6 +134,7 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     assert entry["chosen"] == best["values"]
 
 
+@pytest.mark.slow
 def test_values_that_are_no_numbers_make_runs_of_their_own(tmp_path):
     """Local steps are part of the program, and move the rounds: other events."""
     local = {"kind": "local_sgd", "optimizer": {"learning_rate": 0.1}, "protocol": {"kind": "rounds"}}
@@ -148,12 +148,14 @@ def test_values_that_are_no_numbers_make_runs_of_their_own(tmp_path):
     assert entry["chosen"][RATE] == 2e-4  # so small a step is better the larger it is
 
 
+@pytest.mark.slow
 def test_every_point_diverges(tmp_path):
     with raises_with(RunFailed, "gossip", "2 points"):
         decentral.run(tables(rates(1e29, 1e30)), out=tmp_path / "run")
     assert json.loads((tmp_path / "run" / "manifest.json").read_text())["status"] == "failed"
 
 
+@pytest.mark.slow
 def test_time_to_a_target_decides(tmp_path):
     """Steps of 0.01 never get there, those of 0.5 later than those of 1, and those of 5 climb."""
     source = tables(rates(0.01, 0.5, 1.0, 5.0), problem=BOWL, tune={"target": 1e-4})
@@ -169,6 +171,7 @@ def test_time_to_a_target_decides(tmp_path):
     assert entry["chosen"] == {RATE: 0.02}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*of those tried")
 def test_more_is_better_where_it_is_accuracy(tmp_path):
     """Held-out samples that decide are then reported, which is warned of."""
@@ -188,6 +191,7 @@ def test_more_is_better_where_it_is_accuracy(tmp_path):
 # -- files -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_cut_off(tmp_path, monkeypatch):
     """On the run's own seeds; no algorithm is tuned twice."""
     source = tables(

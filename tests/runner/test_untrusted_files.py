@@ -161,6 +161,7 @@ def test_a_run_that_finished_meanwhile_stays(tmp_path, monkeypatch):
     assert folders.read_manifest(tmp_path / "run") == {"status": "finished"}
 
 
+@pytest.mark.slow
 def test_places_that_cannot_be_written(tmp_path, capsys):
     run = make_run(tmp_path / "run")
     long = str(tmp_path / ("a" * 300))

@@ -24,6 +24,7 @@ print(float(jax.jit(lambda x: 2 * x + 1)(3.0)), "/jax/compilation_cache/cache_hi
 """
 
 
+@pytest.mark.slow
 def test_programs_are_read_back_and_damaged_ones_compiled_again(tmp_path):
     usual = {name: value for name, value in os.environ.items() if not name.startswith("JAX_")}
 
@@ -103,6 +104,7 @@ print(one.optimal_value, *one.optimum, "scipy.optimize" in sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_an_optimum_is_found_once(tmp_path):
     def run(l2):
         command = [sys.executable, "-c", OPTIMUM, str(l2)]

@@ -25,6 +25,7 @@ def run(bytes_per_s, *, trace=True):
     return simulate(QUADRATIC, ring, ALGORITHM, Mailbox(), cluster=cluster, stop=100.0, record=record)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kept", "streamed", "replayed"])
 def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch):
     slow = MODEL_BYTES / 10  # A worker sends one message per second, and each takes ten seconds.

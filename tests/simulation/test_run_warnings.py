@@ -61,6 +61,7 @@ def descend(objective, learning_rate, stop=20.0, **options):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "record",
     [Record(), Record(count=1), Record(times_s=(20.0,)), Record(times_s=(0.0, 1.0))],
@@ -85,6 +86,7 @@ def test_divergence_is_reported_in_any_units():
     assert result.metrics["loss"][0, -1] < 0.01
 
 
+@pytest.mark.slow
 def test_only_the_seeds_that_diverge_are_named():
     trace = prepare(bowl(), RING, Gossip(sgd(0.1)), stop=20.0, seeds=[3, 5, 7]).trace
     methods = [Gossip(sgd(rate)) for rate in (0.1, 4.0, 0.1)]
@@ -103,6 +105,7 @@ def test_a_known_optimum_and_a_streamed_run(monkeypatch):
     assert messages[0] == messages[1]
 
 
+@pytest.mark.slow
 def test_step_sizes_that_ignore_delays_are_named():
     def run(step_sizes):
         cluster = Cluster(compute=NOISY_COMPUTE, links=decentral.Links(latency_s=1.0))
@@ -130,6 +133,7 @@ def test_a_resumed_run_remembers_its_unrecorded_start():
     assert "loss grew from 0.5 " in warning_of(lambda: run_to_end(second))[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("record", [Record(), Record(count=1), Record(spacing="log")])
 @pytest.mark.parametrize("start", [0.0, 1e-6])
 def test_a_noise_floor_far_above_the_start_is_no_divergence(start, record):
@@ -138,6 +142,7 @@ def test_a_noise_floor_far_above_the_start_is_no_divergence(start, record):
     assert result.warnings == result.diverged_seeds == ()
 
 
+@pytest.mark.slow
 def test_negative_losses():
     assert descend(bowl(offset=-0.5), 0.5).metrics["loss"][0, [0, -1]] == pytest.approx([0.0, -0.5])
     _, message = warning_of(lambda: descend(bowl(offset=-2.5), 3.0))
@@ -243,6 +248,7 @@ class Complaining(Rendezvous):
         warnings.warn(f"link 3 has {run.seed + 10} messages queued.", stacklevel=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep", [True, False])
 def test_a_protocol_warns_once_with_the_name_of_the_algorithm(keep, monkeypatch):
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 64)
@@ -271,6 +277,7 @@ def spec(**tables):
     } | tables  # fmt: skip
 
 
+@pytest.mark.slow
 def test_the_command_line_the_summary_and_the_report_have_each_warning_once(tmp_path, capsys):
     tables = spec(
         protocol={"kind": "rendezvous"},
@@ -291,6 +298,7 @@ def test_the_command_line_the_summary_and_the_report_have_each_warning_once(tmp_
     assert [page.count(text) for text in printed] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
     tables = spec(tune={"algorithm": {"optimizer": {"learning_rate": [1e-4, 0.1, 4.0]}}})
     decentral.run(tables, out=tmp_path / "run")
@@ -301,6 +309,7 @@ def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
         decentral.run(tables, out=tmp_path / "wild")
 
 
+@pytest.mark.slow
 def test_a_sweep_warns_once_and_never_chooses_a_diverged_run(tmp_path):
     # Every run is below this target from the start, so the time to reach it does not reveal the divergence.
     tables = spec(record={"count": 10, "target": 1e3})

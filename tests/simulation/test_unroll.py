@@ -23,8 +23,6 @@ from decentral.topology import named
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 N = 6
 SGD = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.5}
 
@@ -73,6 +71,7 @@ CASES = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_an_unrolled_run_is_the_run(case):
     """At every record the same numbers, to rounding, as of the loop that overwrites its state."""
@@ -89,6 +88,7 @@ def test_an_unrolled_run_is_the_run(case):
     np.testing.assert_allclose(values.T, result.metrics[metric][:, at], rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_many_runs_at_once():
     """Hyper-parameters side by side give what each gives alone."""
     unroll = Unroll(CASES["mixing"]())
@@ -116,6 +116,7 @@ def small_task(algorithm=None, problem=None, steps=5):
     return trace_task(problem or line, named("ring", n=4), algorithm, stop=StopAtGradients(40), steps=steps)
 
 
+@pytest.mark.slow
 def test_a_trace_as_a_task():
     """Episodes: the same events, other draws; the meta-parameters given are those that train."""
     task, meta = small_task(), load_meta_parameters("hand_made")

@@ -117,6 +117,7 @@ def test_a_spec_is_frozen_and_its_source_left_as_it_was():
             setattr(thing, name, 3)
 
 
+@pytest.mark.slow
 @given(
     n=st.integers(2, 40),
     seed=st.integers(0, 2**31 - 200),

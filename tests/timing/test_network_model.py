@@ -138,6 +138,7 @@ def capacities_used(links, places, link):
     return {name: capacity for name, capacity in used.items() if capacity < math.inf}
 
 
+@pytest.mark.slow
 @ignores_saturation
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
@@ -248,6 +249,7 @@ def test_arrival_times_equal_those_of_simgrid(scenario):
     )
 
 
+@pytest.mark.slow
 def test_slow_clients_do_not_block_a_server_with_an_unlimited_nic():
     """Each of 20 clients computes for 10 s, uploads for 10 s and downloads for 10 s, which makes 100 rounds in 3,000 s."""
     n = 20
@@ -358,6 +360,7 @@ def test_invalid_settings_are_rejected(settings):
         Links(**settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("links", "message"),
     [
@@ -441,6 +444,7 @@ def test_a_protocol_of_the_user_is_warned_too():
         timeline(Scripted(script), RING, Cluster(links=Links(0.0, 100.0)), 50.0, message_bytes=100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(PROTOCOLS.keys() - {"mailbox"}))
 def test_bounded_queues_raise_no_alarm(name):
     """The network is the bottleneck of all these runs, but their senders wait for replies or limit their rates."""

@@ -31,6 +31,7 @@ def random_links(rng, n):
     return TableLinks(((0.0,) * n,) * n, bandwidth, nic_bytes_per_s=tuple(rates(n)), duplex=duplex)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["mesh", "star"])
 def test_finish_times_equal_those_of_progressive_filling(shape):
     for seed in range(150):

@@ -558,6 +558,7 @@ def test_persistent_speeds_are_log_normal_of_mean_1():
     np.testing.assert_array_equal(spread.speed_of(7, 2), speeds[:7])
 
 
+@pytest.mark.slow
 def test_the_expected_rate_is_the_one_realised():
     """64 workers and 2,000 s, four seeds: within 3 % (standard error 0.6 %)."""
     cluster = Cluster(Gamma(0.5, 2.0), speeds=(1.0, 3.0), slow_workers=16, slow_factor=2.0, speed_sigma=0.1)

@@ -20,8 +20,6 @@ from decentral.topology import RATES, TOPOLOGIES, Topology, named, named_directe
 from decentral.topology.rates import MAX_OPTIMAL_N, optimal_shares
 from tests.helpers.errors import raises_invalid
 
-pytestmark = pytest.mark.slow
-
 WITHIN = 0.01  # of the least sqrt(chi_1 chi_2); "optimal" stops at half of that where it can
 
 
@@ -67,6 +65,7 @@ def test_gains_of_the_prototype(kind, arguments, prototype):
     assert gain(kind, **arguments) == pytest.approx(prototype, rel=0.01)
 
 
+@pytest.mark.slow
 def test_geometric_graphs_gain_as_much_as_the_prototypes():
     """Its graph is not known; its gain, 1.92, is among those of three graphs of the kind."""
     gains = [gain("random_geometric", n=32, seed=seed) for seed in (0, 1, 2)]
@@ -122,6 +121,7 @@ def test_optimal_is_that_of_a_semidefinite_program(kind, arguments):
     compare_with_semidefinite(kind, **arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["random_geometric", "erdos_renyi", "watts_strogatz", "lollipop", "grid"])
 def test_optimal_is_that_of_a_semidefinite_program_at_30(kind):
     compare_with_semidefinite(kind, n=30)
@@ -144,6 +144,7 @@ def test_the_bound_is_below_what_other_rates_reach():
 # -- properties --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(graphs())
 def test_optimal_is_never_worse(graph):

@@ -452,6 +452,7 @@ def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
         write_cluster(trace, tmp_path / "mine.toml")
 
 
+@pytest.mark.slow
 def test_a_trace_knows_the_unit_of_its_time_or_a_replay_says_that_it_does_not(tmp_path):
     result = d.simulate(
         noisy(), RING, d.A2CiD2(), d.Rendezvous(), cluster=d.Cluster(Constant(0.01)), stop=0.2

@@ -24,8 +24,6 @@ from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA
 
-pytestmark = pytest.mark.slow
-
 estimate = jax.jit(pes_gradient)
 TOY = PES(
     outer_steps=40, perturbations=8, truncation=4, episode_steps=(4, 9), learning_rate=0.3, warmup_steps=2
@@ -110,6 +108,7 @@ def test_windows_together_have_the_gradient_of_the_whole_episode():
     assert found == pytest.approx(expected, rel=0.02)
 
 
+@pytest.mark.slow
 def test_episodes_have_the_lengths_asked_for_and_do_not_end_together(toy):
     seen = []
     for _ in range(12):
@@ -273,6 +272,7 @@ def finished(tmp_path_factory):
     return run_meta_training(spec(), out=tmp_path_factory.mktemp("meta") / "whole")
 
 
+@pytest.mark.slow
 def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
     files = {path.name for path in finished.folder.iterdir()}
     assert files == {"spec.toml", "manifest.json", "history.npz", "meta_parameters.npz", "meta_loss.png"}
@@ -293,6 +293,7 @@ def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
         resume_meta_training(finished.folder)
 
 
+@pytest.mark.slow
 def test_cut_off_and_resumed_the_files_are_the_same(finished, tmp_path, monkeypatch):
     path, steps, step = tmp_path / "cut", [], MetaTraining.step
 
@@ -319,6 +320,7 @@ def test_cut_off_and_resumed_the_files_are_the_same(finished, tmp_path, monkeypa
     assert resumed.meta_parameters == finished.meta_parameters
 
 
+@pytest.mark.slow
 def test_pairs_on_two_devices_are_those_on_one(finished):
     """Two devices are forced in a process of its own: the sum over pairs is taken in another order, nothing else changes."""
     script = (
@@ -340,6 +342,7 @@ def test_pairs_on_two_devices_are_those_on_one(finished):
     np.testing.assert_allclose(found, finished.history["losses"], rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_fixed_trace_is_a_task(tmp_path):
     history = run_meta_training("mulo_stale", smoke=True, out=tmp_path / "run").history
     assert history["losses"].shape == (3, 1)
@@ -347,6 +350,7 @@ def test_a_fixed_trace_is_a_task(tmp_path):
     assert history["gradient_norm"].min() > 0, "the network of random weights moves the models"
 
 
+@pytest.mark.slow
 def test_a_short_meta_training_learns():
     """One width, shorter windows and episodes, 150 outer steps: the loss falls below ln 8, where models begin in µP."""
     student = problem.mlp(n=1, data="teacher", hidden=(16, 16, 16), batch_size=64, parametrization="mup")

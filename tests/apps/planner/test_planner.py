@@ -46,6 +46,7 @@ def test_a_gradient_takes_what_a_projection_of_one_worker_says():
     assert cost_model_cluster("jean_zay_a100", "1b", 64).compute.mean_s <= cluster.compute.mean_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compressor", "bytes_each", "passes"), [(None, 2, 2 * 7 / 8), ("int8", 1, 2 * 7 / 8)]
 )
@@ -84,6 +85,7 @@ def test_an_annealed_rate_falls_with_the_clock(inner, protocol):
     assert result.final.inner.x.item() == pytest.approx(1.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_the_proxy_has_the_times_of_the_real_run_and_the_closed_form_knows_them(name):
     question = ask("a40_25gbe", "300m", None, None, None, {"network.graph.n": 16, "bandwidth_factor": 0.03})
@@ -96,6 +98,7 @@ def test_the_proxy_has_the_times_of_the_real_run_and_the_closed_form_knows_them(
         assert tokens == pytest.approx(question.tokens, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", network_names())
 def test_every_packaged_network_has_candidates_and_a_budget_sets_the_target(name):
     question = ask(name, "1b", "3h", None, None, {})
