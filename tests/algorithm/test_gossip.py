@@ -251,6 +251,7 @@ class HalvesItsStep(Plain):
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Algorithm) else None,
 )
+@pytest.mark.slow
 def test_the_battery_fails_what_is_wrong(algorithm, check, message):
     with raises_with(AssertionError, type(algorithm).__name__) as caught:
         check_algorithm(algorithm)

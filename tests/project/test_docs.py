@@ -117,7 +117,9 @@ def mostly_slow_pages():
 @pytest.fixture
 def own_registries():
     """What a page adds to them is gone after it."""
-    before = [(registry, dict(registry)) for registry in (OPS, INSTRUCTIONS, *REGISTRIES.values())]
+    # A ChainMap is restored map by map, because writing to it would copy all its entries into the first one.
+    maps = [own for registry in REGISTRIES.values() for own in getattr(registry, "maps", [registry])]
+    before = [(registry, dict(registry)) for registry in (OPS, INSTRUCTIONS, *maps)]
     yield
     for registry, entries in before:
         registry.clear()

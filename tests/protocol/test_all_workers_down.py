@@ -76,6 +76,7 @@ def test_a_stop_by_gradients_waits_for_the_recovery(name):
 
 
 @pytest.mark.parametrize("name", PROTOCOLS)
+@pytest.mark.slow
 def test_a_stop_by_gradients_before_or_after_a_permanent_outage(name):
     """Gradients that were sent before the outage count even if they are applied during it."""
     faults = everyone(10.0, math.inf)

@@ -323,6 +323,7 @@ def test_a_stop_by_gradients_is_extended():
     )
 
 
+@pytest.mark.slow
 def test_a_second_extension_keeps_the_counters_of_the_first_stop(tmp_path):
     """All workers finish at the same instants, so each stop falls between simultaneous events."""
     algorithm = {"kind": "sgd", "optimizer": SGD, "protocol": {"kind": "server"}}
@@ -333,6 +334,7 @@ def test_a_second_extension_keeps_the_counters_of_the_first_stop(tmp_path):
         assert third.metrics["gradients"][0, [4, 6, -1]].tolist() == [402, 602, 802]
 
 
+@pytest.mark.slow
 def test_an_extension_warns_that_it_keeps_realized_step_sizes(tmp_path):
     spec = tables(seeds=1, algorithm=[{"kind": "a2cid2", "constants": "realized"}])
     shorter = decentral.run(spec, out=tmp_path, stop={"time_s": 200.0}, plot=False)[0]
@@ -393,12 +395,14 @@ def test_optax_transformations_are_told_apart_by_their_numbers():
         gossip(optax.sgd(0.03), 300.0, resume_from=shorter)
 
 
+@pytest.mark.slow
 def test_a_saved_state_in_bfloat16_is_continued(tmp_path):
     optimizer = optax.sgd(0.01, momentum=0.9, accumulator_dtype=jnp.bfloat16)
     shorter = decentral.load(gossip(optimizer, 200.0).save(tmp_path))[0]
     assert_extends(gossip(optimizer, 300.0, resume_from=shorter), shorter, gossip(optimizer, 300.0))
 
 
+@pytest.mark.slow
 def test_a_restarted_run_has_its_own_records():
     """The other run has fewer events, and their number must not limit the events before a record."""
     other = gossip(SGD, 200.0, cluster=decentral.Cluster(decentral.timing.compute.LogNormal(10.0, 0.3)))
@@ -462,6 +466,7 @@ def test_an_interrupted_extension_is_resumed(name, finished, tmp_path):
 
 
 @pytest.mark.parametrize("method", ["write_spec", "write_trace", "write_summary"])
+@pytest.mark.slow
 def test_an_extension_that_is_cut_off_between_two_files_is_resumed(method, finished, tmp_path, monkeypatch):
     def kill(*arguments):
         raise SystemExit  # No handler of the package sees this, as with SIGKILL.

@@ -196,6 +196,7 @@ def test_a_spec_states_the_placement():
     )
 
 
+@pytest.mark.slow
 def test_server_settings_without_a_server_warn():
     run = (
         decentral.problem.quadratic(n=2, d=2),
