@@ -851,11 +851,11 @@ def networks(table: Table, quick: bool) -> None:
     )
     problem = decentral.problem.mlp(n, partition="shared", batch_size=8, sampling="shuffle")
     algorithm = decentral.A2CiD2(optimizer={"kind": "sgd", "learning_rate": LEARNING_RATE, "momentum": 0.9})
-    trace, network = make_trace("ring", n, time_s, algorithm)
+    trace, environment = make_trace("ring", n, time_s, algorithm)
 
     def simulation():
         once = decentral.Record(count=1)
-        return Simulation(replay_setup(trace, problem, algorithm, network=network, record=once))
+        return Simulation(replay_setup(trace, problem, algorithm, environment=environment, record=once))
 
     begun = simulation()
     loop = network_loop(trace, problem, begun.algorithms[0], begun.context.keys)
