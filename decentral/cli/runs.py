@@ -201,7 +201,7 @@ def _print_results(finished) -> None:
         if cost := result.info.get("optimizer"):
             share, meeting_s = cost["share_of_gradient"], cost["after_meeting_s"]
             print(
-                f"{name}: its learned optimizer adds {share:.2g} of each gradient's time, {meeting_s:.2g} s to a meeting"
+                f"{name}: its learned optimizer adds {share:.2g} of each gradient's time, {meeting_s:.2g} s per synchronization"
             )
         if cost := result.info.get("cost"):
             energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"

@@ -182,7 +182,7 @@ def explaining_failures(writer: RunWriter) -> Iterator[None]:
     try:
         yield
     except (OSError, MemoryError, jax.errors.JaxRuntimeError) as error:
-        advice = how_to_continue(writer, "When there is room again")
+        advice = how_to_continue(writer, "To continue once the cause, such as a full disk, is fixed")
         raise RunFailed(f"{type(error).__name__}: {error}\n{advice}") from error
     except Diverged as error:
         writer.manifest["diverged"] = True

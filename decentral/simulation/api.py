@@ -57,7 +57,7 @@ def simulate(
     Args:
         problem: the objective, or one per seed.
         topology: the graph, or one per seed.
-        algorithm: step sizes left open are resolved from the problem and the network.
+        algorithm: The algorithm. Step sizes that are None are derived from the problem, the topology and the cluster.
         protocol: decides when things happen; independent Poisson clocks by default.
         cluster: Compute times, links and failures. Without it, Poisson clocks are ideal, so that no event takes time. Other
             protocols then have gradients of one second and links that take no time.
@@ -151,7 +151,7 @@ def replay(
         trace: the events.
         problem: the objective, or one per replica.
         algorithm: one, or one per replica (same class, same static fields).
-        environment: where step sizes left open come from; not needed when all are given. Unless it is a ``Environment``,
+        environment: The rates from which unset step sizes are derived, if there are any. Unless it is an ``Environment``,
             ``flow`` counts in the unit of time that the trace has stored, and in seconds where it has none.
         record: when to record what.
         initial: the starting point, shaped like the parameters (common to all workers) or with a leading axis of
@@ -205,6 +205,6 @@ def replay(
         trace.counts[op.name] * (each.opens - each.closes)
         for op in trace.ops for each in op.operands if each.bank == "gradient"
     )  # fmt: skip
-    if under_way or not len(trace):  # there is nothing wrong with a trace of meetings alone
+    if under_way or not len(trace):  # A trace that has only communication is valid.
         require_gradients(trace, [None] * len(trace.replicas))
     return with_target([run_to_end(simulation, progress=progress, callback=callback)], setup.record)[0]

@@ -39,9 +39,9 @@ def kind_of(setup: Setup) -> tuple:
         environment.exchanges_overlap is None,
         step_weights(algorithms, environments, np.float32)[0] is None,
     )
-    # The meetings that occur decide who holds the model and how gradients are scaled.
-    meetings = {op.meeting for op in trace.ops if trace.counts[op.name]}
-    return trace.ops, trace.banks, clock, sizes, weights, meetings, jax.tree.structure(algorithms[0])
+    # The communication patterns that occur decide who holds the model and how gradients are scaled.
+    patterns = {op.meeting for op in trace.ops if trace.counts[op.name]}
+    return trace.ops, trace.banks, clock, sizes, weights, patterns, jax.tree.structure(algorithms[0])
 
 
 def alike(kinds: Mapping[Key, Any]) -> list[list[Key]]:
