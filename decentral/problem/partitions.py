@@ -6,7 +6,7 @@ import warnings
 
 import numpy as np
 
-from decentral.errors import check_choice, check_integer, check_number
+from decentral.errors import Conflict, check_choice, check_integer, check_number
 from decentral.problem.finite_sum import check_workers
 
 PARTITIONS = ("iid", "label", "dirichlet")
@@ -50,14 +50,14 @@ def partition(
         seed: The seed of the random split, or a NumPy generator.
         alpha: The positive concentration parameter of ``"dirichlet"``. Small values give each worker few classes, and large
             values approach an IID partition.
-        at_least: The desired minimum number of samples per worker for ``"dirichlet"``. The proportions are redrawn until every
-            worker has that many. After 5,000 draws, the last one is used.
+        at_least: The minimum number of samples per worker for ``"dirichlet"``, which is usually the batch size. The proportions
+            are redrawn up to 5,000 times until every worker has that many.
 
     Returns:
         A list with one array of sample indices per worker. Every index occurs exactly once.
 
     Raises:
-        InvalidInput: There are fewer samples than workers, or the last Dirichlet draw still leaves a worker without samples.
+        InvalidInput: There are fewer samples than workers, or no Dirichlet draw gives every worker ``at_least`` samples.
 
     Example:
         >>> import numpy as np
@@ -75,7 +75,7 @@ def partition(
     labels, n = np.asarray(labels), check_integer("problem.n", n)
     order = rng.permutation(len(labels))
     if kind == "dirichlet" and len(labels) >= n:
-        at_least = min(at_least, len(labels) // n)  # The caller reports a batch size that is too large.
+        at_least = check_integer("at_least", at_least)
         members = [order[labels[order] == label] for label in np.unique(labels)]
         totals = np.array([[len(indices)] for indices in members])
         sizes = cuts = np.zeros(n, int)
@@ -89,6 +89,14 @@ def partition(
             sizes,
             f"The Dirichlet proportions were drawn {DRAWS:,} times. Increase alpha, or use fewer workers.",
         )
+        if sizes.min() < at_least:
+            raise Conflict(
+                "problem.batch_size",
+                f"Every worker needs at least {at_least} samples, but none of {DRAWS:,} Dirichlet partitions of {len(labels)} "
+                f"samples among {n} workers achieved this. Use a smaller batch size (at_least), increase alpha, or use fewer "
+                "workers.",
+                got=at_least,
+            )
         pieces = [np.split(indices, points) for indices, points in zip(members, cuts, strict=True)]
         return [np.concatenate(parts) for parts in zip(*pieces, strict=True)]
     if kind == "label":

@@ -624,6 +624,13 @@ def test_a_hundred_clients_of_few_classes_all_have_samples():
         assert min(map(len, parts)) >= at_least
 
 
+@pytest.mark.parametrize("at_least", [95, 101])
+def test_dirichlet_partition_rejects_a_minimum_size_that_it_cannot_reach(at_least):
+    labels = np.arange(400) % 10
+    with pytest.raises(InvalidInput, match=f"at least {at_least} samples.*smaller batch size"):
+        partition(labels, 4, "dirichlet", 0, alpha=0.001, at_least=at_least)
+
+
 @pytest.mark.parametrize("name", ["breast_cancer", "digits"])
 def test_label_partition_is_heterogeneous(name):
     spread = {}
