@@ -118,11 +118,15 @@ def add_commands(commands: Commands) -> None:
 def sweep(options: argparse.Namespace) -> int:
     """Run ``decentral sweep``, which repeats an experiment for many values of its settings.
 
-    With ``--dry-run``, the runs are only listed.
+    With ``--dry-run``, the runs are only listed and the launcher is only checked.
 
     Return the exit status, which is 1 if all runs failed and 0 otherwise.
     """
+    from pathlib import Path
+    from tempfile import TemporaryDirectory
+
     from decentral.config.grid import parse_axes, read_points
+    from decentral.runner.launchers import launcher_from
     from decentral.runner.sweep import plan_sweep, run_plan
 
     plan = plan_sweep(
@@ -137,7 +141,9 @@ def sweep(options: argparse.Namespace) -> int:
         command_line=options.command_line,
     )
     if options.dry_run:
-        print(plan.table(), end="")
+        # Opening the launcher checks its name and options. submitit creates a folder, which must not remain.
+        with TemporaryDirectory() as folder, launcher_from(options.launcher, Path(folder)):
+            print(plan.table(), end="")
         return 0
     found = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
     return _print_sweep(found, plan.specs)

@@ -396,6 +396,18 @@ def test_a_run_is_the_same_alone_under_every_protocol(changes):
         assert {key for key in same if ours.info[key] != alone.info[key]} == set()
 
 
+@pytest.mark.parametrize(
+    ("launcher", "status"),
+    [("spawn:2", 0), ("submitit?cluster=local", 0), ("spwan", 2), ("submitit?cluster=local&timeout=5", 2)],
+)
+def test_a_dry_run_checks_the_launcher_and_writes_nothing(launcher, status):
+    if launcher.startswith("submitit"):
+        pytest.importorskip("submitit")
+    words = ["sweep", "quickstart", "--smoke", "--set", "topology.n=4,6", "--out", "there", "--dry-run"]
+    assert cli.main([*words, "--launcher", launcher]) == status
+    assert not Path("there").exists()
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("always")
 def test_the_command_line_plans_runs_and_reuses_a_sweep(capsys):
