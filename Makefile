@@ -52,7 +52,7 @@ demo: $(VENV)/.installed-run ## run the quickstart, which prints a table and the
 	$(BIN)/decentral run quickstart
 
 plan: $(VENV)/.installed-run ## recommend a method to train a 1B model on 32 A40 GPUs with 25 GbE (several minutes)
-	$(BIN)/decentral plan topologies/a40_25gbe.toml --model 1b
+	$(BIN)/decentral plan a40_25gbe --model 1b
 
 notebooks: $(VENV)/.installed-notebooks ## open the notebooks in Jupyter
 	JUPYTER_CONFIG_PATH=notebooks/jupyter $(BIN)/jupyter lab notebooks
