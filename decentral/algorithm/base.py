@@ -44,6 +44,19 @@ def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return arguments
 
 
+def innermost(algorithm: Any) -> Any:
+    """Return the algorithm inside all wrappers, such as ``Annealed``. An algorithm that wraps no other is returned unchanged."""
+    while isinstance(getattr(algorithm, "inner", None), Algorithm):
+        algorithm = algorithm.inner
+    return algorithm
+
+
+def name_in_messages(algorithm: Any) -> str:
+    """Return the name of an algorithm for an error message, such as ``"SGD"`` or ``"SGD (wrapped in Annealed)"``."""
+    name, inner = type(algorithm).__name__, innermost(algorithm)
+    return name if inner is algorithm else f"{type(inner).__name__} (wrapped in {name})"
+
+
 def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
     """Convert a user's description of an algorithm to an :class:`Algorithm`.
 

@@ -945,8 +945,6 @@ def check_proportional(algorithm: Any) -> None:
         InvalidInput: An optimizer clips gradients. It is also raised if an optimizer normalizes gradients, unless the workers
             average their optimizer states (``accumulators="average"``).
     """
-    while hasattr(algorithm, "inner"):
-        algorithm = algorithm.inner
     check_unclipped(algorithm)
     for node in jax.tree.leaves(algorithm, is_leaf=_is_optimizer):
         # A ready-made optax transformation has no name as its kind. It cannot be inspected, so it passes the check.

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import innermost
 from decentral.errors import RunFailed
 from decentral.protocol import Environment
 from decentral.results.result import Result
@@ -60,6 +61,7 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
         environment: The run's rates and cluster, if they are known.
         holder: The kind of node that stores the model: ``"worker"``, ``"server"`` or ``"stage"``.
     """
+    algorithm = innermost(algorithm)  # A wrapper has no step sizes of its own.
     optimizer = getattr(algorithm, "optimizer", None)
     if getattr(optimizer, "kind", None) == "learned":
         smaller = (

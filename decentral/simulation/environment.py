@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.cost.optimizers import OptimizerCost
 from decentral.cost.simulated_cluster import CostModelCluster
@@ -84,7 +85,7 @@ def environment_of(
     if not isinstance(protocol, Recorded):
         cluster = linked(cluster, topology)
     requirements = algorithm.requirements(Environment(topology))
-    requirements = dataclasses.replace(requirements, algorithm_name=type(algorithm).__name__)
+    requirements = dataclasses.replace(requirements, algorithm_name=name_in_messages(algorithm))
     if {"stages", "feedback"} & set(requirements.patterns):
         resolved = algorithm.resolve(problem, None)  # This rejects a problem without stages.
         elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
@@ -221,10 +222,7 @@ def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, Optimiz
     If the algorithm wraps another one, the costs are those of the inner algorithm. A cost is None for an optax optimizer, or if
     there is no such optimizer.
     """
-    inner = getattr(algorithm, "inner", None)
-    if isinstance(inner, Algorithm):
-        return optimizer_costs(inner)
-    given = (getattr(algorithm, name, None) for name in ("optimizer", "outer_optimizer"))
+    given = (getattr(innermost(algorithm), name, None) for name in ("optimizer", "outer_optimizer"))
     own, outer = (None if one is None else as_optimizer(one).cost for one in given)
     return own, outer
 

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.optimizer import bound_to, check_proportional, check_unclipped, own_noise
 from decentral.analysis.pipeline import broadcasts_errors
 from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
@@ -393,7 +394,7 @@ def gradient_scale(
     if program.occurs and all(op.pattern != AVERAGE.pattern for op in program.active_groups()):
         scale = worker_weights(problems, trace.n_workers)
     if scale is not None and (holder == "worker" or served) and np.ptp(scale):
-        check_proportional(algorithm)
+        check_proportional(innermost(algorithm))
     elif scale is not None and PUSH.name in program.occurs and np.ptp(scale):
         check_unclipped(algorithm)
     if algorithm.rescale == "realized_rate":
@@ -448,7 +449,7 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
         InvalidInput: The events were generated for another kind of algorithm or problem, or several devices were requested for an
             algorithm that does not keep one model per worker.
     """
-    kind, per_model = type(algorithm).__name__, program.problem.workers_per_model
+    kind, per_model = name_in_messages(algorithm), program.problem.workers_per_model
     own = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
     sending = [op for op in own if op.messages or op.is_group]
 

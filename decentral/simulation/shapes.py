@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import name_in_messages
 from decentral.engine.instructions import Actor, Local, Pair
 from decentral.engine.model_state import ModelStateRule, WithModelState
 from decentral.errors import Conflict
@@ -63,7 +64,7 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
     """
     if not isinstance(problem, ModelProblem):
         return
-    name = type(algorithm).__name__
+    name = name_in_messages(algorithm)
     if type(algorithm).forward is not Algorithm.forward or algorithm.feedback is not None:
         message = (
             f"{name} works on the model's layers, but this problem is defined by a loss function, which does not expose them. "
