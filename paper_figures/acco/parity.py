@@ -79,6 +79,9 @@ CAUSES = {
         "Our setting: the two methods have almost the same loss, and the variation over twelve seeds exceeds their "
         "difference."
     ),
+    "near the stability limit": (
+        "Our setting: at this learning rate the losses vary so much that five seeds cannot resolve a difference of 0.1."
+    ),
 }
 
 
