@@ -39,10 +39,10 @@ def draw(runs):
     if not runs.smoke:
         gathered = charged.metric("acco", "samples")[0, -1] / charged.metric("acco", "updates")[0, -1]
         note += (
-            f"ACCO never waits, so during one learned step it accumulates {gathered:,.0f} samples for the next. Its final loss "
+            f" ACCO never waits, so during one learned step it accumulates {gathered:,.0f} samples for the next. Its final loss "
             f"is {final(charged, 'acco', 'loss').mean():.2f}."
         )
-    title = "A learned optimizer on asynchronous workers is efficient per sample but slow in wall-clock time"
+    title = "A learned optimizer reaches a similar loss on one or four workers, but its steps are slow"
     with canvas(title, columns=3, panel=(4.2, 3.6), note=note) as (figure, ((left, middle, right),)):
         large = {} if runs.smoke else {"large": series("one worker, batches of 128", SILVER)}
         curves(
