@@ -53,7 +53,9 @@ def add_commands(commands: Commands) -> None:
     )
     parser.add_argument("--out", metavar="DIR", help="the sweep folder (default: runs/NAME-sweep)")
     parser.add_argument(
-        "--dry-run", action="store_true", help="list the runs and their sizes, and write nothing"
+        "--dry-run",
+        action="store_true",
+        help="list the runs and their sizes, check the launcher, and write nothing",
     )
     parser.add_argument("--smoke", action="store_true", help="run the small version of the spec")
     parser.add_argument("--retry", action="store_true", help="repeat the runs that failed")
@@ -141,10 +143,10 @@ def sweep(options: argparse.Namespace) -> int:
         command_line=options.command_line,
     )
     if options.dry_run:
+        print(plan.table(), end="", flush=True)
         # Opening the launcher checks its name and options. submitit creates a folder, which must not remain.
         with TemporaryDirectory() as folder, launcher_from(options.launcher, Path(folder)):
-            print(plan.table(), end="")
-        return 0
+            return 0
     found = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
     return _print_sweep(found, plan.specs)
 

@@ -50,8 +50,8 @@ def partition(
         seed: The seed of the random split, or a NumPy generator.
         alpha: The positive concentration parameter of ``"dirichlet"``. Small values give each worker few classes, and large
             values approach an IID partition.
-        at_least: The minimum number of samples per worker for ``"dirichlet"``, which is usually the batch size. The proportions
-            are redrawn up to 5,000 times until every worker has that many.
+        at_least: The minimum number of samples per worker for ``"dirichlet"``, a positive integer that is usually the batch size.
+            The proportions are redrawn up to 5,000 times until every worker has that many.
 
     Returns:
         A list with one array of sample indices per worker. Every index occurs exactly once.
@@ -75,7 +75,14 @@ def partition(
     labels, n = np.asarray(labels), check_integer("problem.n", n)
     order = rng.permutation(len(labels))
     if kind == "dirichlet" and len(labels) >= n:
-        at_least = check_integer("at_least", at_least)
+        smaller = "Use a smaller batch size (or a smaller at_least if you call partition directly)"
+        if check_integer("at_least", at_least) > len(labels) // n:
+            raise Conflict(
+                "problem.batch_size",
+                f"Every worker needs at least {at_least} samples, but {len(labels)} samples among {n} workers allow at most "
+                f"{len(labels) // n}. {smaller}, or use fewer workers.",
+                got=at_least,
+            )
         members = [order[labels[order] == label] for label in np.unique(labels)]
         totals = np.array([[len(indices)] for indices in members])
         sizes = cuts = np.zeros(n, int)
@@ -93,8 +100,7 @@ def partition(
             raise Conflict(
                 "problem.batch_size",
                 f"Every worker needs at least {at_least} samples, but none of {DRAWS:,} Dirichlet partitions of {len(labels)} "
-                f"samples among {n} workers achieved this. Use a smaller batch size (at_least), increase alpha, or use fewer "
-                "workers.",
+                f"samples among {n} workers achieved this. {smaller}, increase alpha, or use fewer workers.",
                 got=at_least,
             )
         pieces = [np.split(indices, points) for indices, points in zip(members, cuts, strict=True)]

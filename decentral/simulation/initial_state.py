@@ -550,7 +550,7 @@ def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | 
     check_trains_model(problem, algorithm)
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=as_feedback(algorithm.feedback))
-        check_feedback(algorithm.feedback, algorithm.oracle, type(algorithm).__name__, problem)
+        check_feedback(algorithm.feedback, algorithm.oracle, name_in_messages(algorithm), problem)
     return bound_to(algorithm.resolve(problem, environment), problem)
 
 

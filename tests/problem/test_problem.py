@@ -624,10 +624,10 @@ def test_a_hundred_clients_of_few_classes_all_have_samples():
         assert min(map(len, parts)) >= at_least
 
 
-@pytest.mark.parametrize("at_least", [95, 101])
-def test_dirichlet_partition_rejects_a_minimum_size_that_it_cannot_reach(at_least):
+@pytest.mark.parametrize(("at_least", "advice"), [(95, "increase alpha"), (101, "at most 100")])
+def test_dirichlet_partition_rejects_a_minimum_size_that_it_cannot_reach(at_least, advice):
     labels = np.arange(400) % 10
-    with pytest.raises(InvalidInput, match=f"at least {at_least} samples.*smaller batch size"):
+    with pytest.raises(InvalidInput, match=f"at least {at_least} samples.*{advice}"):
         partition(labels, 4, "dirichlet", 0, alpha=0.001, at_least=at_least)
 
 
