@@ -1,43 +1,45 @@
 """Optimization algorithms, each defined by pure functions of one worker's state, and their optimizers and compressors."""
 
 from decentral.algorithm.a2cid2 import A2CiD2, A2CiD2State
-from decentral.algorithm.accelerated import (
-    ADOM,
-    DADAO,
-    MSDA,
-    ADOMState,
-    Continuized,
-    ContinuizedState,
-    DADAOState,
-    MSDAState,
-)
-from decentral.algorithm.acco import ACCO, DPU, WP, ACCOState, DPUState, WPState
-from decentral.algorithm.async_local_sgd import (
-    AsyncLocalSGD,
-    DecoupledDiLoCo,
-    FedBuff,
-    HALoS,
-    MomentumLookAhead,
-)
-from decentral.algorithm.averaging import ADPSGD, DPSGD, SGD, Gossip, LocalSGD
+from decentral.algorithm.acco import ACCO, ACCOState
+from decentral.algorithm.adom import ADOM, ADOMState
+from decentral.algorithm.adpsgd import ADPSGD
+from decentral.algorithm.annealed import Annealed
+from decentral.algorithm.async_local_sgd import AsyncLocalSGD
 from decentral.algorithm.base import ALGORITHMS, Algorithm, State, pytree, static
-from decentral.algorithm.choco import CHOCO, CHOCOState, EventTriggered, EventTriggeredState
+from decentral.algorithm.choco import CHOCO, CHOCOState
 from decentral.algorithm.compression import COMPRESSORS, Compressor
-from decentral.algorithm.diloco import DeMo, DiLoCo, DiLoCoState, SparseLoCo, StreamingDiLoCo, StreamingState
-from decentral.algorithm.gradient_tracking import (
-    D2,
-    EXTRA,
-    D2State,
-    EXTRAState,
-    GradientTracking,
-    GradientTrackingState,
-)
+from decentral.algorithm.continuized import Continuized, ContinuizedState
+from decentral.algorithm.d2 import D2, D2State
+from decentral.algorithm.dadao import DADAO, DADAOState
+from decentral.algorithm.decoupled_diloco import DecoupledDiLoCo
+from decentral.algorithm.demo import DeMo
+from decentral.algorithm.dfa import DFA
+from decentral.algorithm.diloco import DiLoCo, DiLoCoState
+from decentral.algorithm.dpsgd import DPSGD
+from decentral.algorithm.dpu import DPU, DPUState
+from decentral.algorithm.event_triggered import EventTriggered, EventTriggeredState
+from decentral.algorithm.extra import EXTRA, EXTRAState
+from decentral.algorithm.faulty import Faulty
+from decentral.algorithm.fedbuff import FedBuff
+from decentral.algorithm.gasloc import GASLoC, GASLoCState
+from decentral.algorithm.gossip import Gossip
+from decentral.algorithm.gradient_tracking import GradientTracking, GradientTrackingState
+from decentral.algorithm.halos import HALoS
+from decentral.algorithm.local_sgd import LocalSGD
+from decentral.algorithm.momentum_look_ahead import MomentumLookAhead
+from decentral.algorithm.monitored import Monitored
+from decentral.algorithm.msda import MSDA, MSDAState
+from decentral.algorithm.noloco import NoLoCo, NoLoCoState
 from decentral.algorithm.optimizer import Optimizer
-from decentral.algorithm.outer_gossip import GASLoC, GASLoCState, NoLoCo, NoLoCoState
-from decentral.algorithm.pipeline import DFA, PETRA, StageState
+from decentral.algorithm.petra import PETRA
+from decentral.algorithm.pipeline import StageState
 from decentral.algorithm.ringleader import Ringleader
+from decentral.algorithm.sgd import SGD
 from decentral.algorithm.sgp import SGP, SGPState
-from decentral.algorithm.wrapper import Annealed, Faulty, Monitored
+from decentral.algorithm.sparse_loco import SparseLoCo
+from decentral.algorithm.streaming_diloco import StreamingDiLoCo, StreamingState
+from decentral.algorithm.wp import WP, WPState
 
 ALGORITHMS |= {
     "gossip": Gossip,

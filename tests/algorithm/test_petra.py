@@ -8,7 +8,7 @@ import pytest
 
 import decentral
 from decentral import PETRA, Pipeline, Record, problem, replay, simulate, topology
-from decentral.algorithm.pipeline import VARIANTS
+from decentral.algorithm.petra import VARIANTS
 from decentral.protocol import StopAtGradients, StopAtTime
 from decentral.simulation.environment import environment_of
 from decentral.simulation.outcome import RunOutcome

@@ -1,0 +1,59 @@
+"""AD-PSGD, or asynchronous decentralized parallel SGD."""
+
+from __future__ import annotations
+
+from decentral.algorithm.averaging import (
+    Averaging,
+)
+from decentral.algorithm.base import pytree, static
+from decentral.protocol.base import Environment, Requirements
+
+
+@pytree
+class ADPSGD(Averaging):
+    r"""AD-PSGD (asynchronous decentralized parallel SGD), in which a worker averages with each model that it receives.
+
+    .. math:: x_i \leftarrow (x_i + x_j) / 2
+
+    In the paper, both workers are updated at once under a lock, so the sum of all models is conserved. Here, this depends on the
+    protocol (the rule for when workers communicate):
+
+    - Under :class:`~decentral.Poisson` without link delays, both workers are updated at once, as in the paper.
+    - If a two-sided exchange takes time, as under :class:`~decentral.Rendezvous`, both workers by default send their models at
+      its start. At its end, each worker moves by half the difference of the two messages, which also conserves the sum.
+    - Under :class:`~decentral.Mailbox`, a worker averages with each message or reply whenever it arrives. The sender's model may
+      have changed by then, so the sum is not conserved.
+
+    Args:
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
+            transformation. Its learning rate must be given.
+        reply: Whether the receiver of a message replies with the model that it had before averaging. ``False`` gives gossip
+            learning (Ormándi, Hegedűs, Jelasity, 2013).
+        accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
+            it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's gradients by its relative speed (its gradient rate
+            over the mean rate of all workers). This removes the bias toward the data of fast workers.
+
+    References:
+        Lian, Zhang, Zhang, Liu: Asynchronous decentralized parallel stochastic gradient descent, ICML 2018
+        (not checked against the paper).
+    """
+
+    reply: bool = static(default=True)
+
+    @property
+    def alpha(self) -> float:
+        return 0.5
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Return the communication that AD-PSGD needs, which is between a worker and one neighbor at a time.
+
+        Two patterns are supported:
+
+        - One-sided: a worker sends its model to a neighbor. If ``reply`` is True, the neighbor sends its own model back.
+        - Two-sided: two workers exchange their models at the same time.
+
+        Args:
+            environment: The run's communication graph, rates and delays. The result does not depend on them.
+        """
+        return Requirements(patterns=("push", "exchange"), reply=self.reply)

@@ -1,0 +1,59 @@
+"""The base class of methods that correct the bias of D-PSGD on non-IID data."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from decentral.algorithm.base import Algorithm, fill, known, pytree
+from decentral.errors import Conflict, InvalidInput
+from decentral.protocol.base import Environment
+
+Own = TypeVar("Own", bound="Corrected")
+
+
+@pytree
+class Corrected(Algorithm):
+    """The base class of EXTRA, D² and gradient tracking, which remove the bias of decentralized SGD on non-IID data.
+
+    In every round, each worker computes one gradient and mixes once with its neighbors.
+
+    Args:
+        learning_rate: The constant step size.
+    """
+
+    learning_rate: float | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        rate = self.learning_rate
+        if rate is not None and (isinstance(rate, str | list | tuple | dict) or not 0 <= rate < float("inf")):
+            raise InvalidInput("learning_rate", rate, "a finite number, at least 0")
+
+    def resolve(self, problem: Any, environment: Environment | None) -> Any:
+        """Return the algorithm unchanged, after checking that its learning rate is set.
+
+        Raises:
+            InvalidInput: The learning rate is ``None``.
+        """
+        if self.learning_rate is None:
+            raise Conflict(
+                "learning_rate",
+                f"{type(self).__name__} has no default learning rate for this run, and learning_rate is None. "
+                "Set algorithm.learning_rate.",
+            )
+        return self
+
+    def eval_params(self, state):
+        return state.x
+
+
+def with_rate(algorithm: Own, smooth: float | None, problem: Any, share: float) -> Own:
+    """Return a copy of the algorithm with the learning rate ``share / L``, where L is ``smooth`` or the problem's."""
+    if smooth is None:
+        smooth = getattr(problem, "L", None)
+    smooth = known(
+        "L",
+        smooth,
+        "The default learning rate depends on this smoothness constant. Set algorithm.L or algorithm.learning_rate.",
+    )
+    return fill(algorithm, L=smooth, learning_rate=share / smooth)

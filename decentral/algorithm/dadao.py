@@ -1,0 +1,338 @@
+"""DADAO, which accelerates gradients and gossip on independent clocks."""
+
+from __future__ import annotations
+
+import copy
+import math
+import warnings
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.algorithm.accelerated import Accelerated, check_order
+from decentral.algorithm.base import STEP_SIZES, fill, known, leafwise, pytree, static
+from decentral.errors import Conflict, check_choice, check_number
+from decentral.protocol.base import Environment, Requirements
+
+
+class DADAOState(NamedTuple):
+    """The state of a worker of :class:`DADAO`, which consists of three variables and their momentum counterparts.
+
+    Attributes:
+        x: The worker's parameters.
+        x_tilde: The momentum counterpart of ``x``.
+        y: The dual variable that is updated with the local gradients.
+        y_tilde: The momentum counterpart of ``y``.
+        z: The dual variable of the consensus constraint.
+        z_tilde: The momentum counterpart of ``z``.
+    """
+
+    x: Any
+    x_tilde: Any
+    y: Any
+    y_tilde: Any
+    z: Any
+    z_tilde: Any
+
+
+@pytree
+class DADAO(Accelerated):
+    r"""DADAO, an asynchronous method that accelerates both gradients and communication, which run on independent Poisson clocks.
+
+    The problem must be smooth and strongly convex. Each worker has parameters x and two dual variables y and z. Each of the three
+    has a momentum counterpart, which is marked with a tilde. Between events, they follow differential equations, which we solve
+    in closed form:
+
+    .. math::
+
+        x' &= \eta (\tilde x - x)      & \tilde x' &= \eta (x - \tilde x) \\
+        y' &= \alpha (\tilde y - y)    & \tilde y' &= -\theta (y + z + \nu \tilde x) \\
+        z' &= \alpha (\tilde z - z)    & \tilde z' &= \tilde\alpha (z - \tilde z)
+
+    Here :math:`\nu` is half the strong convexity constant :math:`\mu`. When worker i computes a gradient, it sets
+    :math:`g = \nabla f_i(x_i) - \nu x_i - \tilde y_i` and updates
+
+    .. math:: x_i \mathrel{-}= \gamma g, \quad \tilde x_i \mathrel{-}= \tilde\gamma g, \quad
+        \tilde y_i \mathrel{+}= (\delta + \tilde\delta) g
+
+    In an exchange, workers i and j send each other :math:`y + z`. Worker i sets :math:`m = (y_i + z_i) - (y_j + z_j)` and updates
+
+    .. math:: z_i \mathrel{-}= \beta m, \quad \tilde z_i \mathrel{-}= \tilde\beta m
+
+    Worker j makes the opposite update, so :math:`\sum_i z_i = \sum_i \tilde z_i = 0` always holds.
+
+    *Exchange rate.* Time is measured in a unit in which each worker computes one gradient on average. Weight each edge of the
+    communication graph by its number of exchanges per time unit. Let :math:`\chi_1` be the inverse of this graph's algebraic
+    connectivity, and :math:`\chi_2` half the largest effective resistance of an edge. Both constants fall as the workers
+    communicate more often, and the theory requires :math:`\chi_1 \chi_2 \le 1/2`. By default, the workers communicate just often
+    enough to meet this bound. Setting a lower exchange rate gives a warning, unless the method is adapted to a cluster as
+    described next.
+
+    *Delays and unequal speeds.* The paper assumes that events take no time. If the run has a :class:`~decentral.Cluster`, which
+    models compute times and link delays, we adapt the method by a rule of our own (:doc:`/delays`):
+
+    - Exchanges on edges with long delays take smaller steps, and :math:`\chi_1` and :math:`\chi_2` account for the delays.
+    - The differential equations run more slowly. Their time unit becomes :math:`\sqrt{2 \chi_1 \chi_2}` or the slowest worker's
+      time per gradient, whichever is larger.
+    - Each worker's gradient steps are multiplied by its time per gradient, measured in this new time unit. Slow and fast workers
+      thus count equally.
+
+    *Protocols.* DADAO needs exchanges on independent clocks. The protocol :class:`~decentral.Rendezvous` instead makes its
+    exchanges in bursts after gradients. Bursts mix less well, so DADAO diverges at the default exchange rate, and this protocol
+    is rejected. To use it anyway, set ``step_sizes="paper"`` and raise the protocol's ``exchanges_per_gradient``. On a ring of 16
+    workers, raising it from 5 to 8 prevents the divergence if compute times are constant or log-normal, but not if they are
+    exponential.
+
+    Args:
+        chi_1: The inverse :math:`\chi_1` of the algebraic connectivity of the graph, weighted by its exchange rates. By default
+            it is computed from the graph.
+        mu_factor, L_factor: Factors that multiply ``mu`` and ``L``, for studying the effect of misspecified constants.
+        eta, alpha, alpha_tilde, theta, beta, beta_tilde, gamma, gamma_tilde, delta, delta_tilde, nu: The constants of the
+            equations above. With :math:`s = \sqrt{\nu / L}`, the defaults are :math:`\eta = \tilde\alpha = s/8`,
+            :math:`\alpha = \delta = s/4`, :math:`\theta = 1/(2s)`, :math:`\beta = 1/2`, :math:`\tilde\beta = 2 \chi_1 / s`,
+            :math:`\tilde\delta = 1`, :math:`\gamma = 1/(4L)` and :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.
+        time_unit: The time unit of the differential equations, as a multiple of the workers' mean time per gradient. The default
+            is 1 without a cluster. With a cluster, it is chosen to suit the delays and the workers' speeds.
+        step_sizes: ``"cluster"`` adapts the method to link delays and unequal worker speeds. ``"paper"`` keeps the paper's
+            constants, with which a latency of 5 % of the time of a gradient can cause divergence.
+        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+
+    Example:
+        >>> import decentral
+        >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0, dtype="float32")
+        >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=8), decentral.DADAO(), stop=300.0)
+        >>> error = result.metrics["distance_to_optimum"][0]
+        >>> print(error[-1] < 1e-4 * error[0])  # It converges to the optimum although the data are non-IID.
+        True
+
+    References:
+        Nabli, Oyallon: DADAO: Decoupled accelerated decentralized asynchronous optimization, ICML 2023 (PMLR 202). The updates
+        and constants are checked against recorded runs of the authors' code, https://github.com/AdelNabli/DADAO (commit eed1ed1).
+        The authors' code implements the first version of the paper, and the published versions (ICML and JMLR) may differ from
+        it. Unlike the authors, we do not round the coefficients to float32, and we support parameters of any dimension.
+    """
+
+    chi_1: float | None = None
+    mu_factor: float = 1.0
+    L_factor: float = 1.0
+    nu: float | None = None
+    eta: float | None = None
+    alpha: float | None = None
+    alpha_tilde: float | None = None
+    theta: float | None = None
+    beta: float | None = None
+    beta_tilde: float | None = None
+    gamma: float | None = None
+    gamma_tilde: float | None = None
+    delta: float | None = None
+    delta_tilde: float | None = None
+    time_unit: float | None = None
+    step_sizes: str = static(default="cluster", kw_only=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
+        if self.time_unit is not None:
+            check_number("algorithm.time_unit", self.time_unit, 0, math.inf, above=True)
+
+    def _adapts_to(self, environment: Environment | None) -> bool:
+        return (
+            self.step_sizes == "cluster" and environment is not None and bool(environment.exchanges_overlap)
+        )
+
+    def update_weights(self, environment: Environment) -> np.ndarray | None:
+        """Return a weight for each worker's gradient steps, so that slow and fast workers influence the model equally.
+
+        A slow worker takes fewer steps, so its steps must be larger. :meth:`with_update_weight` applies the weights.
+
+        Args:
+            environment: The run's communication graph, rates and delays.
+
+        Returns:
+            Each worker's mean time per gradient, as an array of shape ``(workers,)``, or None if no weighting is needed. It is
+            None if the run has no cluster (a model of compute times and links), if ``step_sizes="paper"`` keeps the published
+            step sizes, or if the weights would not change any step.
+        """
+        if not self._adapts_to(environment):
+            return None
+        times = environment.delayed.gradient_times
+        # ``with_update_weight`` scales the steps by ``weight / time_unit``, which has no effect if both are 1.
+        return None if self.time_unit == 1 and (times == 1).all() else times
+
+    def with_update_weight(self, weight) -> DADAO:
+        """Return one worker's copy of the algorithm, with its gradient steps scaled to compensate for the worker's speed.
+
+        The step sizes ``gamma``, ``gamma_tilde``, ``delta`` and ``delta_tilde`` are multiplied by ``weight / time_unit``. The
+        hyperparameter ``time_unit`` is the unit of time in DADAO's differential equations.
+
+        Args:
+            weight: The worker's mean time per gradient, which is its entry of :meth:`update_weights`.
+        """
+        weighted = copy.copy(self)  # The constructor would check values that are traced here.
+        for name in ("gamma", "gamma_tilde", "delta", "delta_tilde"):
+            object.__setattr__(weighted, name, weight / self.time_unit * getattr(self, name))
+        return weighted
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Return the communication that DADAO needs, which is pairwise exchanges at the rate that its theory prescribes.
+
+        The prescribed rate, summed over all edges, is ``sqrt(2 chi_1 chi_2)`` exchanges per time unit. To define the two
+        constants, weight each edge of the communication graph by its share of all exchanges. Then chi_1 is the inverse of the
+        graph's algebraic connectivity, and chi_2 is half the largest effective resistance of an edge.
+
+        Args:
+            environment: The run's communication graph, rates and delays.
+        """
+        return Requirements(
+            exchanges_per_time_unit=2.0 * environment.dadao_rate / environment.topology.n,
+            conserved_sum=True,
+            independent_clocks=self.step_sizes == "cluster",
+        )
+
+    def resolve(self, problem: Any, environment: Environment | None) -> DADAO:
+        """Return a copy of the algorithm in which all unset hyperparameters have their default values.
+
+        The step sizes follow from the problem's strong convexity ``mu`` and smoothness ``L``, and from ``chi_1``, the inverse of
+        the communication graph's algebraic connectivity. If ``chi_1`` is set, the graph is not needed.
+
+        The default of ``time_unit``, the unit of time in DADAO's differential equations, is 1. If the method is adapted to a
+        simulated cluster, this default follows from the link delays and the workers' speeds instead.
+
+        Args:
+            problem: The optimization problem of the run.
+            environment: The run's communication graph and rates, or None if they are unknown.
+
+        Raises:
+            InvalidInput: A default needs ``mu``, ``L`` or ``chi_1``, which is unknown, or ``mu`` exceeds ``L``. It is also raised
+                if the workers do not compute one gradient each per time unit, as DADAO assumes.
+        """
+        if (
+            environment is not None
+            and abs(environment.gradients_per_s * environment.time_unit_s - 1.0) > 1e-9
+        ):
+            raise Conflict(
+                "protocol.gradients_per_s",
+                "DADAO needs one gradient per worker and time unit, but protocol.gradients_per_s is "
+                f"{environment.gradients_per_s}. Set it to 1.0, or leave it unset.",
+                environment.gradients_per_s,
+            )
+        unit = 1.0
+        if environment is not None and self._adapts_to(environment):
+            delayed = environment.delayed
+            unit = max(float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2))
+            if self.time_unit is not None and self.time_unit < 0.8 * unit:
+                warnings.warn(
+                    f"DADAO's time_unit is {self.time_unit:.3g}, but this cluster's delays and speeds need {unit:.3g}, so it "
+                    "may diverge. Leave time_unit unset, and do not reuse the resolved algorithm of another run.",
+                    stacklevel=2,
+                )
+        # Rounding must not change the paper's constants where they apply.
+        return fill(self, time_unit=1.0 if math.isclose(unit, 1.0) else unit)._filled(problem, environment)
+
+    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+        # The resolved algorithm stores mu and L without the factors, so resolving it again does not apply them twice.
+        mu *= known("mu_factor", self.mu_factor, "Use 1.0 to leave the problem's constant unchanged.")
+        smooth *= known("L_factor", self.L_factor, "Use 1.0 to leave the problem's constant unchanged.")
+        check_order(mu, smooth)
+        graph, unit = (
+            environment.delayed if self._adapts_to(environment) else environment,
+            self.time_unit or 1.0,
+        )
+        chi_1 = known(
+            "chi_1",
+            graph.chi_1 if self.chi_1 is None and graph else self.chi_1,
+            "Pass a topology, or set algorithm.chi_1.",
+        )
+        product = chi_1 * graph.chi_2 / unit**2 if graph is not None and self.chi_1 is None else 0.0
+        if product > 0.5 * (1 + 1e-9) and not self._adapts_to(environment):
+            warnings.warn(
+                f"DADAO needs chi_1 chi_2 <= 1/2, but the exchange rates of this run give {product:.3g}, so it may "
+                "diverge. These two graph constants decrease as the workers communicate more often. Raise "
+                "protocol.exchanges_per_time_unit or leave it unset.",
+                stacklevel=4,
+            )
+        nu = mu / 2 if self.nu is None else self.nu
+        s = math.sqrt(nu / smooth)
+        return {
+            "chi_1": chi_1,
+            "nu": nu,
+            "eta": s / 8,
+            "alpha": s / 4,
+            "alpha_tilde": s / 8,
+            "theta": 1 / (2 * s),
+            "beta": 0.5,
+            "beta_tilde": 2 * (chi_1 / unit) / s,
+            "gamma": 1 / (4 * smooth),
+            "gamma_tilde": 1 / (4 * math.sqrt(smooth * nu)),
+            "delta": s / 4,
+            "delta_tilde": 1.0,
+        }
+
+    def init(self, params, key) -> DADAOState:
+        zero = jax.tree.map(jnp.zeros_like, params)
+        return DADAOState(params, zero, zero, zero, zero, zero)
+
+    def flow(self, state, dt) -> DADAOState:
+        a, b, dt = 2 * self.eta, self.alpha + self.alpha_tilde, dt / self.time_unit
+        omega = jnp.sqrt(self.alpha * self.theta - self.alpha**2 / 4)
+        decay_a, decay_b, decay = jnp.exp(-a * dt), jnp.exp(-b * dt), jnp.exp(-self.alpha * dt / 2)
+        cosine, sine = jnp.cos(omega * dt), jnp.sin(omega * dt) / omega
+
+        def particular(rate):
+            return self.theta / (rate - rate**2 / self.alpha - self.theta)
+
+        def leaf(x, x_tilde, y, y_tilde, z, z_tilde):
+            x_mean, x_gap = (x + x_tilde) / 2, (x - x_tilde) / 2
+            z_mean = (self.alpha_tilde * z + self.alpha * z_tilde) / b
+            z_gap = z - z_tilde
+            # y is forced by y + z + nu x_tilde = y + constant + force_a e^{-a t} + force_b e^{-b t}.
+            constant = z_mean + self.nu * x_mean
+            force_a = particular(a) * -self.nu * x_gap
+            force_b = particular(b) * (self.alpha / b) * z_gap
+            tilde_a, tilde_b = 1 - a / self.alpha, 1 - b / self.alpha
+            h = y - (-constant + force_a + force_b)
+            h_tilde = y_tilde - (-constant + tilde_a * force_a + tilde_b * force_b)
+            free = decay * (cosine * h + sine * self.alpha * (h_tilde - h / 2))
+            free_tilde = decay * (cosine * h_tilde + sine * (self.alpha / 2 * h_tilde - self.theta * h))
+            return (
+                x_mean + x_gap * decay_a,
+                x_mean - x_gap * decay_a,
+                free - constant + force_a * decay_a + force_b * decay_b,
+                free_tilde - constant + tilde_a * force_a * decay_a + tilde_b * force_b * decay_b,
+                z_mean + (self.alpha / b) * z_gap * decay_b,
+                z_mean - (self.alpha_tilde / b) * z_gap * decay_b,
+            )
+
+        return DADAOState(*leafwise(leaf, *state))
+
+    def update(self, state, gradient, key) -> DADAOState:
+        def leaf(gradient, x, x_tilde, y_tilde):
+            g = gradient - self.nu * x - y_tilde
+            return (
+                x - self.gamma * g,
+                x_tilde - self.gamma_tilde * g,
+                y_tilde + (self.delta + self.delta_tilde) * g,
+            )
+
+        x, x_tilde, y_tilde = leafwise(leaf, gradient, state.x, state.x_tilde, state.y_tilde)
+        return state._replace(x=x, x_tilde=x_tilde, y_tilde=y_tilde)
+
+    def message(self, state, local, key):
+        return jax.tree.map(jnp.add, state.y, state.z), state
+
+    def receive(self, state, message, mine, weight) -> DADAOState:
+        def leaf(z, z_tilde, ours, theirs):
+            gap = weight * (ours - theirs)
+            return z - self.beta * gap, z_tilde - self.beta_tilde * gap
+
+        z, z_tilde = leafwise(leaf, state.z, state.z_tilde, mine, message)
+        return state._replace(z=z, z_tilde=z_tilde)
+
+    def eval_params(self, state):
+        return state.x
+
+    def conserved(self, state):
+        return state.z, state.z_tilde

@@ -1,0 +1,264 @@
+"""Decoupled DiLoCo, in which a server merges the model fragments of a quorum of workers."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral.algorithm.base import choose, pytree, static
+from decentral.algorithm.compression import compress
+from decentral.algorithm.fragments import Fragments, check_fragments, check_unpadded
+from decentral.algorithm.pseudo_gradients import (
+    PseudoGradients,
+)
+from decentral.errors import check_choice
+from decentral.protocol.base import Environment, Requirements
+
+
+class LearnerState(NamedTuple):
+    """The state of a worker in :class:`DecoupledDiLoCo`.
+
+    The model's parameters are divided into consecutive parts, called fragments. The worker sends the change of one fragment at a
+    time to the server. It then overwrites that fragment with the values in the server's reply.
+
+    Attributes:
+        x: The worker's parameters.
+        start: The values of each fragment when it was last overwritten, of shape ``(fragments, fragment size)``. The worker
+            measures its changes from these values.
+        optimizer: The state of the worker's optimizer.
+        steps: For each fragment, the number of local steps since it was last overwritten, int32 of shape ``(fragments,)``.
+        requested: The index of the fragment that the server has asked the worker to send next, int32.
+    """
+
+    x: Any
+    start: Any
+    optimizer: Any
+    steps: Any
+    requested: Any
+
+
+class FragmentSums(NamedTuple):
+    """The buffer in which the server of :class:`DecoupledDiLoCo` sums the workers' messages until it applies them.
+
+    The model's parameters are divided into parts, called fragments. A message holds a pseudo-gradient, which is the change that a
+    worker's local steps made to one fragment. The sums weight each message by its number of local steps. Every array has a
+    leading axis with one entry per fragment.
+
+    Attributes:
+        directions: The weighted sum of the pseudo-gradients. If the algorithm has ``merge="radial"``, each tensor of a
+            pseudo-gradient is normalized before it is added.
+        lengths: For each parameter tensor, the weighted sum of the pseudo-gradients' norms. ``merge="radial"`` uses it to restore
+            the scale that the normalization removed.
+        steps: The total number of local steps behind the summed messages, int32.
+        messages: The number of summed messages, int32.
+    """
+
+    directions: Any
+    lengths: Any
+    steps: Any
+    messages: Any
+
+
+class SyncerState(NamedTuple):
+    """The state of the server in :class:`DecoupledDiLoCo`.
+
+    The model's parameters are divided into consecutive parts, called fragments. Each worker message holds the change of one
+    fragment. The server collects these messages, and each of its optimizer steps (outer steps) updates one fragment.
+
+    Attributes:
+        x: The global parameters.
+        momentum: The momentum of the server's optimizer, of shape ``(fragments, fragment size)``.
+        buffer: For each fragment, the sums of the messages that have arrived but have not been applied yet.
+        is_due: Whether the server must take an outer step before it replies, because a new message has arrived.
+        requested: The index of the fragment that the server asks the workers to send next, int32. The fragments are requested
+            in cyclic order, so this is the successor of the most recently updated one.
+    """
+
+    x: Any
+    momentum: Any
+    buffer: FragmentSums
+    is_due: Any
+    requested: Any
+
+
+@pytree
+class DecoupledDiLoCo(PseudoGradients):
+    r"""Decoupled DiLoCo, whose outer step uses only the workers that have reported in time.
+
+    It runs under the protocol ``Federated(quorum=..., grace_s=...)``. Before each outer step, the server waits for messages from
+    ``quorum`` workers, and then for another ``grace_s`` seconds. It replies only to the workers that have reported.
+
+    *Messages.* The model is divided into P parts, called fragments. A worker sends all of them in H local steps, one every H / P
+    steps. A message holds worker i's pseudo-gradient :math:`g_i` of one fragment. This is the fragment as the server last sent
+    it, minus the worker's current fragment. The server's reply overwrites that fragment of the worker's parameters.
+
+    *Outer step.* The server gives each pseudo-gradient a weight :math:`w_i` that is proportional to its number of local steps.
+    For each tensor of the fragment, the server averages norms and directions separately, so that the step does not shrink with
+    more workers:
+
+    .. math:: d = \sum_i w_i \frac{g_i}{\|g_i\|}, \qquad \Delta = \frac{d}{\|d\|} \sum_i w_i \|g_i\|
+
+    The fragment then takes a Nesterov step with :math:`\Delta` as its gradient.
+
+    *Order of the fragments.* Workers send without waiting for each other, so the server may hold messages for different
+    fragments. These rules determine the order:
+
+    - Each outer step updates the fragment for which the most messages are waiting. Messages for another fragment wait until that
+      fragment is updated.
+    - Each reply asks the worker to send the fragment that follows the updated one.
+    - If a worker has not sent some fragment for two cycles through the model, it sends that fragment instead of the requested
+      one.
+
+    If all workers report before every outer step, the fragments are simply updated in turn.
+
+    *Differences from the paper.*
+
+    - The rules for the order of the fragments are ours. In the paper, the server fetches one fragment from the workers and
+      broadcasts the result to all of them.
+    - Our weights :math:`w_i` equal the paper's if all batches have the same size.
+    - Our :math:`\Delta` always includes the norms :math:`\|g_i\|`. The paper includes them in its unweighted average, but omits
+      them in its weighted average.
+    - Our waiting time ``grace_s`` is fixed.
+    - We measure a pseudo-gradient from the last reply that its worker got.
+    - We average embeddings like all other tensors.
+    - By default, our workers wait for the server's reply. With the protocol's option ``overlap``, they continue to train as in
+      the paper. The reply then overwrites their recent progress on that fragment.
+
+    Args:
+        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation.
+            Its learning rate must be given.
+        outer_learning_rate: The learning rate of the outer Nesterov step. The default is DiLoCo's.
+        outer_momentum: The momentum of the outer Nesterov step. The default is DiLoCo's.
+        local_steps: H, the number of local steps in which a worker sends all fragments. It must be a multiple of ``fragments``.
+            The protocol also has a setting ``local_steps``. If that is set, it replaces H / P as the number of steps between two
+            messages.
+        merge: How the pseudo-gradients are combined. ``"radial"`` averages norms and directions separately, as in the formula
+            above, and ``"mean"`` gives :math:`\sum_i w_i g_i`.
+        fragments: P, the number of fragments. With the default of 1, every message holds the whole model.
+        fragment_by: ``"size"`` for equal slices of the parameters, or ``"tensors"`` for groups of whole tensors (see
+            :class:`StreamingDiLoCo`).
+        compressor: The compressor of the pseudo-gradients, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
+            ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. There is no error feedback, and the server's replies
+            are not compressed.
+        accumulators: ``"local"`` keeps the inner optimizer's state, and ``"reset"`` starts a new optimizer once per cycle of all
+            fragments.
+
+    References:
+        Douillard et al.: Decoupled DiLoCo for resilient distributed pre-training, 2026, https://arxiv.org/abs/2604.21428.
+        The method is checked against Algorithms 1 and 2 of the paper.
+    """
+
+    local_steps: int = static(default=24, kw_only=True)
+    merge: str = static(default="radial")
+    fragments: int = static(default=1, kw_only=True)
+    fragment_by: str = static(default="size", kw_only=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_choice("algorithm.merge", self.merge, ("radial", "mean"))
+        check_fragments(self.fragments, self.fragment_by, self.local_steps)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Return the communication that Decoupled DiLoCo needs, in which all workers synchronize with a single server.
+
+        The model is divided into ``fragments`` parts. After each reply of the server, a worker takes ``local_steps / fragments``
+        steps and then uploads one part.
+
+        Args:
+            environment: The run's communication graph, rates and delays. The result does not depend on them.
+        """
+        steps = self.local_steps // self.fragments
+        return dataclasses.replace(
+            super().requirements(environment), local_steps=steps, restarts=True, one_server=True
+        )
+
+    def _layout(self, params: Any) -> Fragments:
+        return Fragments(params, self.fragments, self.fragment_by)
+
+    def init(self, params, key) -> LearnerState:
+        if self.compressor is not None:
+            check_unpadded(params, self.fragments, self.fragment_by)
+        steps, optimizer = jnp.zeros(self.fragments, jnp.int32), self.optimizer.transformation().init(params)
+        return LearnerState(params, self._layout(params).split(params), optimizer, steps, steps[0])
+
+    def message(self, state, local, key):
+        # The protocol may replace H / P, so the length of a cycle is taken from the steps since the last reply.
+        is_overdue = state.steps.max() >= 2 * self.fragments * state.steps.min()
+        index = jnp.where(is_overdue, state.steps.argmax().astype(jnp.int32), state.requested)
+        change = state.start[index] - self._layout(state.x).split(state.x)[index]
+        # One integer holds both the steps and the index, so that the size of the header does not depend on P.
+        return (compress(self.compressor, change, key), state.steps[index] * self.fragments + index), state
+
+    def receive(self, state, message, mine, weight):
+        (fragment, requested), index = message, mine[1] % self.fragments
+        state = state._replace(
+            x=self._layout(state.x).replace(state.x, index, fragment),
+            start=state.start.at[index].set(fragment),
+            steps=state.steps.at[index].set(0),
+            requested=requested,
+        )
+        return self._next_cycle(state, index == self.fragments - 1)
+
+    def init_server(self, params, key) -> SyncerState:
+        zeros, counts = (
+            optax.tree.zeros_like(self._layout(params).split(params)),
+            jnp.zeros(self.fragments, jnp.int32),
+        )
+        lengths = jax.tree.map(lambda leaf: jnp.zeros(self.fragments, leaf.dtype), params)
+        return SyncerState(
+            params, zeros, FragmentSums(zeros, lengths, counts, counts), jnp.asarray(False), counts[0]
+        )
+
+    def collect(self, server, message, key) -> SyncerState:
+        layout, (change, header) = self._layout(server.x), message
+        steps, index = jnp.divmod(header, self.fragments)
+        tensors = layout.replace(optax.tree.zeros_like(server.x), index, change)
+        direction = layout.split(jax.tree.map(_unit, tensors))[index] if self.merge == "radial" else change
+        lengths = jax.tree.map(lambda leaf: steps * _length(leaf), tensors)
+        new = FragmentSums(steps * direction, lengths, steps, 1)
+        buffer = jax.tree.map(lambda total, own: total.at[index].add(own), server.buffer, new)
+        return server._replace(buffer=buffer, is_due=jnp.asarray(True))
+
+    def respond(self, server, message) -> tuple[SyncerState, Any]:
+        # The first reply of a quorum makes the outer step.
+        server = choose(server.is_due, self._outer_step(server), server)
+        return server, (self._layout(server.x).split(server.x)[message[1] % self.fragments], server.requested)
+
+    def _outer_step(self, server: SyncerState) -> SyncerState:
+        """Return the server's state after an outer Nesterov step on one fragment (part of the model).
+
+        The server chooses the fragment with the largest number of waiting worker messages. Ties are broken in cyclic order,
+        starting at the fragment that the server last asked the workers to send.
+        """
+        layout = self._layout(server.x)
+        ahead = jnp.roll(server.buffer.messages, -server.requested).argmax().astype(jnp.int32)
+        index = (server.requested + ahead) % self.fragments
+        total, lengths, steps, _ = jax.tree.map(lambda sums: sums[index], server.buffer)
+        if self.merge == "radial":
+            directions = layout.replace(optax.tree.zeros_like(server.x), index, total)
+            total = layout.split(jax.tree.map(lambda d, length: length * _unit(d), directions, lengths))[
+                index
+            ]
+        change = total / jnp.maximum(steps, 1)
+        momentum = self.outer_momentum * server.momentum[index] + change
+        step = self.outer_learning_rate * (self.outer_momentum * momentum + change)
+        return SyncerState(
+            x=layout.join(layout.split(server.x).at[index].add(-step)),
+            momentum=server.momentum.at[index].set(momentum),
+            buffer=jax.tree.map(lambda sums: sums.at[index].set(0), server.buffer),
+            is_due=jnp.asarray(False),
+            requested=(index + 1) % self.fragments,
+        )
+
+
+def _length(leaf: jax.Array) -> jax.Array:
+    return optax.safe_norm(leaf.ravel(), 0.0)
+
+
+def _unit(leaf: jax.Array) -> jax.Array:
+    length = _length(leaf)
+    return leaf / jnp.where(length > 0, length, 1)

@@ -1,0 +1,96 @@
+"""EXTRA, an exact first-order method with a constant step size."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from decentral.algorithm.base import leafwise, pytree
+from decentral.algorithm.corrected import Corrected, with_rate
+from decentral.errors import Needs
+from decentral.protocol.base import Environment, Requirements
+
+
+class EXTRAState(NamedTuple):
+    """The state of a worker of :class:`EXTRA`.
+
+    Attributes:
+        x: The worker's parameters.
+        gradient: The gradient of the current round.
+        correction: The term that removes the bias caused by non-IID data. It is half the sum of ``x - W x`` over all previous
+            rounds, where W is the mixing matrix.
+    """
+
+    x: Any
+    gradient: Any
+    correction: Any
+
+
+@pytree
+class EXTRA(Corrected):
+    r"""EXTRA, which is decentralized gradient descent with a correction that removes the bias caused by non-IID data.
+
+    Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their gradients. With the mixing
+    matrix W and the correction :math:`p^k`, each round computes
+
+    .. math:: x^{k+1} = W x^k - \alpha \nabla F(x^k) - p^k, \qquad p^{k+1} = p^k + \tfrac12 (x^k - W x^k), \qquad p^0 = 0
+
+    This is equivalent to the paper's recursion
+    :math:`x^{k+2} = (I + W) x^{k+1} - \tfrac12 (I + W) x^k - \alpha (\nabla F(x^{k+1}) - \nabla F(x^k))`. The correction needs no
+    extra communication, so a worker sends only its model in each round.
+
+    Args:
+        learning_rate: The step size :math:`\alpha`. The default is :math:`(1 + \lambda_{min}(W)) / (2 L)`. As far as we know,
+            this is half of the largest step size that the paper allows (not checked against the paper).
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+
+    References:
+        Shi, Ling, Wu, Yin: EXTRA, SIAM J. Optim. 2015, https://arxiv.org/abs/1404.6264. We fix the paper's second mixing matrix
+        to :math:`\tilde W = (I + W)/2`. The recursion and its first step are checked against the implementation of EXTRA by Li,
+        Shi and Yan, https://github.com/mingyan08/NIDS (``fcns/NIDS.m``).
+    """
+
+    needs: ClassVar[Needs] = {"L": ("learning_rate is given", lambda self, _: self.learning_rate is None)}
+    L: float | None = None
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), fixed_weights=True, exact_rounds=True)
+
+    def resolve(self, problem: Any, environment: Environment | None) -> EXTRA:
+        """Return a copy of the algorithm in which an unset learning rate has its default value.
+
+        The default is computed from the smoothness constant and the mixing matrix.
+
+        Args:
+            problem: The optimization problem, which provides the smoothness constant ``L``.
+            environment: The run's communication graph and rates, or None if they are unknown.
+
+        Raises:
+            InvalidInput: The learning rate is unset, and the smoothness constant or the graph is unknown.
+        """
+        if environment is None or self.learning_rate is not None:
+            return super().resolve(problem, environment)
+        return with_rate(self, self.L, problem, (2 - environment.gossip_spectrum[1]) / 2)
+
+    def init(self, params, key) -> EXTRAState:
+        zero = jax.tree.map(jnp.zeros_like, params)
+        return EXTRAState(params, zero, zero)
+
+    def update(self, state, gradient, key) -> EXTRAState:
+        return state._replace(gradient=gradient)
+
+    def message(self, state, local, key):
+        return state.x, state
+
+    def receive(self, state, message, mine, weight) -> EXTRAState:
+        def leaf(x, gradient, correction, ours, mean):
+            gap = weight * (ours - mean)
+            return x - gap - self.learning_rate * gradient - correction, correction + gap / 2
+
+        x, correction = leafwise(leaf, *state, mine, message)
+        return state._replace(x=x, correction=correction)
+
+    def conserved(self, state):
+        return state.correction

@@ -1,0 +1,158 @@
+"""A wrapper that runs a change detector on each worker."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from decentral.algorithm.base import pytree, static
+from decentral.algorithm.faulty import Faulty
+from decentral.algorithm.wrapper import Wrapper, WrapperState
+from decentral.errors import Conflict, InvalidInput, check_choice
+from decentral.optical.maps import Direction, as_code, as_features
+from decentral.optical.newma import Newma, as_detector
+
+STREAMS = ("gradient", "consensus")
+WINDOW = 100
+
+
+class MonitorState(NamedTuple):
+    """The state of the change detector with which a worker watches its own training.
+
+    The algorithm wrapper :class:`Monitored` gives each worker such a detector. The detector's input is a sequence of samples.
+    Depending on the settings, a sample is a gradient, or the difference between a received message and the worker's own.
+
+    Attributes:
+        detector: The detector's internal state.
+        statistic: The value of the detector's test statistic after the latest sample.
+        threshold: The detector's threshold for that statistic after the latest sample.
+        flag: Whether the detector reported a change at the latest sample.
+        alarms: The number of alarms so far, int32. An alarm is a switch of ``flag`` from False to True.
+        last: The number of the sample that raised the latest alarm, counted from 1, int32. It is 0 before the first alarm.
+    """
+
+    detector: Any
+    statistic: Any
+    threshold: Any
+    flag: Any
+    alarms: Any
+    last: Any
+
+
+@pytree
+class Monitored(Wrapper):
+    """A wrapper that runs a change detector on each worker's gradients or messages, to detect data drift or faulty neighbors.
+
+    The detector only observes, so the wrapped algorithm's models, messages and timing do not change. Each *sample*, which is a
+    gradient or the difference of two messages, passes through three stages:
+
+    - It is encoded as a short vector (the argument ``code``).
+    - This vector is mapped to random features (``features``).
+    - The detector compares recent features with older ones, and raises an alarm if they differ too much (``detector``).
+
+    By default, the encoding keeps only the direction of a sample (see :class:`~decentral.optical.maps.Direction`), because norms
+    change all the time as a run converges. A change in the data that affects only the norms is therefore not detected.
+
+    The wrapper adds two metrics. ``alarms`` is the number of alarms so far, and ``statistic`` is the detector's current measure
+    of change. Both are means over the workers, and ``alarms_worst`` and ``statistic_worst`` are the maxima.
+
+    Args:
+        inner: The wrapped algorithm, as an object, a name such as ``"gossip"``, or a dict with the name under ``"kind"`` and the
+            arguments. Its workers must send messages to each other.
+        detector: A change detector, or a dict of its settings. The default is ``{"kind": "newma", "window": 100}``, which is the
+            NEWMA detector with a window of 100 samples.
+        stream: The samples to monitor. ``"gradient"`` uses the worker's gradients, which reveal drift in its data.
+            ``"consensus"`` uses the difference between the received and the sent message of each exchange, which reveals faulty
+            neighbors.
+        features: The random feature map, as an object, a name, or a dict such as ``{"kind": "optical", "rows": 534}``. The
+            default is random Fourier features, whose number is chosen to suit the detector's window.
+        code: The encoding of a sample, as ``Direction(size, levels)`` or a dict of its arguments. By default, a sample is encoded
+            as real values. Features of the kind ``"optical"`` need binary inputs, so with them the default is ``levels=4``, which
+            turns each value into 4 bits.
+
+    References:
+        Keriven, Garreau, Poli: NEWMA, 2020, https://arxiv.org/abs/1805.08061, for the detector. Its use in decentralized training
+        is ours.
+    """
+
+    detector: Any = static(default=None)
+    stream: str = static(default="gradient")
+    features: Any = static(default=None)
+    code: Any = static(default=None)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if isinstance(self.inner, Faulty):
+            raise Conflict(
+                "algorithm.inner",
+                "Monitored cannot wrap 'Faulty', because in this order its change detector would not see the corrupted "
+                "messages. Use Faulty(inner=Monitored(...)) instead.",
+                "Faulty",
+            )
+        check_choice("algorithm.stream", self.stream, STREAMS)
+        detector = as_detector(Newma(WINDOW) if self.detector is None else self.detector)
+        default = {"kind": "fourier", "rows": detector.factors.features}
+        features = as_features(default if self.features is None else self.features)
+        optical = features.kind == "optical"
+        code = Direction(levels=4 if optical else 0) if self.code is None else as_code(self.code)
+        if optical and not code.levels:
+            advice = "An optical processing unit takes only binary inputs, and levels = 0 would leave the values real."
+            raise InvalidInput("algorithm.code.levels", 0, "at least 1 with optical features", advice)
+        if features.scale is None and not optical:
+            features = dataclasses.replace(features, scale=code.distance)
+        for name, value in (("detector", detector), ("features", features), ("code", code)):
+            object.__setattr__(self, name, value)
+
+    def init(self, params, key) -> WrapperState:
+        dtype = jnp.result_type(*jax.tree.leaves(params))
+        none, zero = jnp.zeros((), jnp.int32), jnp.zeros((), dtype)
+        detector = self.detector.init(self.features.outputs(self.code.outputs), dtype)
+        own = MonitorState(detector, zero, zero, jnp.zeros((), bool), none, none)
+        return WrapperState(self.inner.init(params, key), own)
+
+    def _observe(self, own: MonitorState, sample) -> MonitorState:
+        leaves = [leaf for leaf in jax.tree.leaves(sample) if jnp.issubdtype(leaf.dtype, jnp.floating)]
+        if not leaves:
+            raise Conflict(
+                "algorithm.stream",
+                f"stream = {self.stream!r} monitors the messages of {type(self.inner).__name__}, but they contain no "
+                "floating-point values. Set stream = 'gradient'.",
+                self.stream,
+            )
+        vector = jnp.concatenate([leaf.reshape(-1) for leaf in leaves]).astype(own.statistic.dtype)
+        detector, seen = self.detector.step(own.detector, self.features(self.code(vector)))
+        alarm = seen.flag & ~own.flag
+        alarms, last = own.alarms + alarm.astype(jnp.int32), jnp.where(alarm, detector.count, own.last)
+        return MonitorState(detector, seen.statistic, seen.threshold, seen.flag, alarms, last)
+
+    def update(self, state, gradient, key) -> WrapperState:
+        state = super().update(state, gradient, key)
+        if self.stream != "gradient":
+            return state
+        return state._replace(own=self._observe(state.own, gradient))
+
+    def receive(self, state, message, mine, weight) -> WrapperState:
+        state = super().receive(state, message, mine, weight)
+        if self.stream != "consensus":
+            return state
+        return state._replace(own=self._observe(state.own, jax.tree.map(_difference, message, mine)))
+
+    def metrics(self, state) -> dict[str, Any]:
+        return super().metrics(state) | {"alarms": state.own.alarms, "statistic": state.own.statistic}
+
+
+def _difference(theirs, ours):
+    """Return ``theirs - ours``, with entries that are as small as rounding errors set to 0.
+
+    ``theirs`` is an array that a worker has received, and ``ours`` is the corresponding array that it has sent. The wrapper
+    ``Monitored`` passes their difference to a change detector.
+    """
+    difference = theirs - ours
+    if not jnp.issubdtype(difference.dtype, jnp.floating):
+        return difference
+    # The detector looks at the direction of the difference, and rounding errors would give it an arbitrary direction.
+    rounding = 32 * jnp.finfo(difference.dtype).eps * (jnp.abs(theirs) + jnp.abs(ours))
+    return jnp.where(jnp.abs(difference) > rounding, difference, 0)

@@ -1,0 +1,51 @@
+"""The base class of methods that overlap each all-reduce with the computation of the next gradients."""
+
+from __future__ import annotations
+
+import jax
+import jax.numpy as jnp
+
+from decentral.algorithm.base import WithOptimizer, pytree
+from decentral.protocol.base import Environment, Requirements
+
+
+@pytree
+class Overlapping(WithOptimizer):
+    """The base class of algorithms that compute the next gradients while the previous ones are being all-reduced.
+
+    A subclass defines ``reduce``, which applies the result of an all-reduce. All workers train one global model with one
+    optimizer state, which is sharded over the workers.
+    """
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Return the communication that the algorithm needs, which is all-reduces that overlap with computation.
+
+        There is a single global model, and its gradients are all-reduced while the next ones are computed.
+        """
+        return Requirements(patterns=("batches",))
+
+    def update(self, state, gradient, key):
+        return self.reduce(state, gradient, 1, key)
+
+
+def together(mean, count, other, others):
+    """Merge the means of two groups of gradients into the mean of all these gradients.
+
+    Args:
+        mean: The mean gradient of the first group.
+        count: The number of gradients in the first group.
+        other: The mean gradient of the second group.
+        others: The number of gradients in the second group.
+
+    Returns:
+        The overall mean and the total number of gradients.
+    """
+    others = jnp.asarray(others, jnp.int32)
+    total = count + others
+    share = jnp.asarray(others, float) / total
+
+    def weighted(a, b):
+        part = share.astype(a.dtype)
+        return (1 - part) * a + part * b
+
+    return jax.tree.map(weighted, mean, other), total

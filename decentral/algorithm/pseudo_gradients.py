@@ -1,0 +1,207 @@
+"""The base classes of methods in which a server applies the stale pseudo-gradients of its workers."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any, ClassVar, NamedTuple, Self
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from decentral.algorithm.averaging import LocalOptimizers
+from decentral.algorithm.base import fill, pytree, static
+from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.errors import check_integer, check_number
+from decentral.protocol.base import Environment, Requirements
+
+_SENT = -1
+"""A special version number for the field ``start`` of a worker's state.
+
+It indicates that ``start`` holds the parameters that the worker had when it sent its compressed message.
+"""
+
+
+class Versioned(NamedTuple):
+    """A message between a worker and its server, tagged with a model version so that its staleness can be measured.
+
+    Attributes:
+        value: The server's parameters, or a worker's pseudo-gradient (the change made by its local steps).
+        version: The version of the server's model on which ``value`` is based, int32. The version is the number of messages that
+            the server had received when it sent the model.
+    """
+
+    value: Any
+    version: Any
+
+
+class LocalState(NamedTuple):
+    """The state of a worker that takes local steps and sends pseudo-gradients to a server.
+
+    A pseudo-gradient is the parameters at the start of the local steps minus the current parameters.
+
+    Attributes:
+        x: The worker's parameters.
+        start: The server's parameters from which the worker started, and their version number.
+        optimizer: The state of the inner optimizer.
+        steps: The number of local steps taken, int32.
+    """
+
+    x: Any
+    start: Versioned
+    optimizer: Any
+    steps: Any
+
+
+class ServerState(NamedTuple):
+    """The state of a parameter server in asynchronous local SGD.
+
+    Workers send pseudo-gradients, which are the changes made by their local steps. The server uses them as the gradients of its
+    own (outer) optimizer. Servers may form two levels. A regional server then acts like a worker toward the global server.
+
+    Attributes:
+        x: The server's parameters.
+        start: The parameters that a regional server last received from the global server, with their version number. Other
+            servers do not use this field.
+        version: The version number of ``x``, which is the number of messages received so far, int32.
+        momentum: The momentum of the outer optimizer.
+        buffer: The pseudo-gradients that have been accumulated since the momentum was last updated.
+    """
+
+    x: Any
+    start: Versioned
+    version: Any
+    momentum: Any
+    buffer: Any
+
+
+@pytree
+class PseudoGradients(LocalOptimizers):
+    r"""The base class of algorithms whose workers send the pseudo-gradient :math:`g = x^{start} - x` to a server.
+
+    Subclasses define the outer step in ``collect``. When the reply arrives, a worker continues from the server's parameters
+    :math:`\theta`, plus any local progress that it has made since it sent its message.
+
+    Args:
+        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation.
+            Its learning rate must be given. The papers use AdamW.
+        outer_learning_rate: The server's learning rate :math:`\epsilon`.
+        outer_momentum: The server's momentum :math:`\beta`.
+        local_steps: H, the number of local steps between two messages to the server. A protocol may give slow workers fewer.
+        accumulators: ``"local"`` keeps the inner optimizer's state, and ``"reset"`` starts a new optimizer at every reply of the
+            server. If the model is sent in fragments (parts), the reset happens only at the reply for the last fragment.
+            ``"average"`` is not available, because workers report at different times and share no round.
+        compressor: The compressor of the pseudo-gradients, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
+            ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. There is no error feedback, and the server's replies
+            are not compressed.
+    """
+
+    _accumulator_choices: ClassVar[tuple[str, ...]] = ("local", "reset")
+    outer_learning_rate: float = 0.7
+    outer_momentum: float = 0.9
+    local_steps: int = static(default=50, kw_only=True)
+    compressor: Any = static(default=None, kw_only=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        object.__setattr__(self, "compressor", as_compressor(self.compressor))
+        check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
+        check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
+        check_integer("algorithm.local_steps", self.local_steps)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Return the communication that the algorithm needs, which is a round trip to a server every ``local_steps`` steps."""
+        return Requirements(patterns=("sync", "quorum"), local_steps=self.local_steps)
+
+    def init(self, params, key) -> LocalState:
+        none = jnp.zeros((), jnp.int32)
+        return LocalState(params, Versioned(params, none), self.optimizer.transformation().init(params), none)
+
+    def update(self, state, gradient, key):
+        return super().update(state, gradient, key)._replace(steps=state.steps + 1)
+
+    def message(self, state, local, key) -> tuple[Any, Any]:
+        change = jax.tree.map(jnp.subtract, state.start.value, state.x)
+        message = Versioned(compress(self.compressor, change, key), state.start.version)
+        if self.compressor is not None:
+            # The parameters of this moment cannot be recovered from a compressed change, and ``receive`` needs them.
+            state = state._replace(start=Versioned(state.x, jnp.full_like(message.version, _SENT)))
+        return message, state
+
+    def decode(self, message):
+        return decompress(message)
+
+    def receive(self, state, message, mine, weight):
+        def moved(new, x, start, change):
+            if self.compressor is not None:
+                # A sampled worker that dropped out has sent nothing, and keeps none of its local progress.
+                return new + jnp.where(state.start.version == _SENT, x - start, 0)
+            return new + (x - (start - change))
+
+        x = jax.tree.map(moved, message.value, state.x, state.start.value, mine.value)
+        return self._next_round(state._replace(x=x, start=message))
+
+    def _next_round(self, state, received=(), rate=1.0):
+        # A regional server receives replies too, but it has no inner optimizer.
+        return state if isinstance(state, ServerState) else super()._next_round(state, received, rate)
+
+    def init_server(self, params, key) -> ServerState:
+        none = jnp.zeros((), jnp.int32)
+        return ServerState(
+            params,
+            Versioned(params, none),
+            none,
+            optax.tree.zeros_like(params),
+            optax.tree.zeros_like(params),
+        )
+
+    def respond(self, server, message) -> tuple[Any, Any]:
+        return server, Versioned(server.x, server.version)
+
+    def serve(self, server, message, key) -> tuple[ServerState, Versioned]:
+        return self.respond(self.collect(server, message, key), message)
+
+    def _nesterov(self, server: ServerState, change: Any, entering: Any = 1.0) -> ServerState:
+        """Update the server's parameters by one step of SGD with Nesterov momentum, and return the server's new state.
+
+        The step also empties the buffer in which the server accumulates the workers' messages.
+
+        Args:
+            server: The server's state.
+            change: The gradient for this step. It is a pseudo-gradient, that is, a change made by workers' local steps.
+            entering: The factor with which ``change`` is added to the momentum:
+                ``momentum = outer_momentum * momentum + entering * change``.
+        """
+        rate, beta = self.outer_learning_rate, self.outer_momentum
+        momentum = jax.tree.map(lambda m, g: beta * m + entering * g, server.momentum, change)
+        x = jax.tree.map(lambda x, m, g: x - rate * (beta * m + g), server.x, momentum, change)
+        return server._replace(x=x, momentum=momentum, buffer=optax.tree.zeros_like(server.buffer))
+
+
+@pytree
+class Buffered(PseudoGradients):
+    r"""The base class of algorithms whose server accumulates several pseudo-gradients in a buffer.
+
+    Args:
+        buffer: N, the number of messages that fill the buffer. The default is the number of workers.
+        discount: The staleness exponent p. A pseudo-gradient that is :math:`\tau` server steps old is multiplied by
+            :math:`(1 + \tau)^{-p}`.
+    """
+
+    buffer: int | None = static(default=None)
+    discount: float = dataclasses.field(default=0.0, kw_only=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_number("algorithm.discount", self.discount)
+        if self.buffer is not None:
+            check_integer("algorithm.buffer", self.buffer)
+
+    def resolve(self, problem: Any, environment: Environment | None) -> Self:
+        return fill(super().resolve(problem, environment), buffer=self._default_buffer(problem.n_workers))
+
+    def _default_buffer(self, n_workers: int) -> int:
+        return n_workers
+
+    def _discounted(self, change: Any, age: Any) -> Any:
+        return jax.tree.map(lambda leaf: (1 + age).astype(leaf.dtype) ** -self.discount * leaf, change)

@@ -1,0 +1,200 @@
+"""Streaming DiLoCo, which synchronizes one model fragment at a time while training continues."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, ClassVar, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from decentral.algorithm.averaging import LocalOptimizers
+from decentral.algorithm.base import pytree, static
+from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.fragments import Fragments, check_fragments, check_unpadded
+from decentral.errors import InvalidInput, check_integer, check_number
+from decentral.protocol.base import Environment, Requirements
+
+
+class StreamingState(NamedTuple):
+    """The state of a worker of :class:`StreamingDiLoCo`.
+
+    The model is divided into fragments (consecutive parts of the parameters), and each round synchronizes one of them.
+
+    Attributes:
+        x: The worker's parameters.
+        anchor: The global parameters, shape ``(fragments, fragment size)``.
+        momentum: The outer momentum, of the same shape.
+        in_flight: A ring buffer with one row for each sent message whose all-reduce has not been applied yet. A message is the
+            pseudo-gradient (global minus local parameters) of one fragment.
+        round: The number of completed rounds, int32. A round has ``local_steps / fragments`` steps.
+        steps: The number of steps in the current round, int32.
+        optimizer: The state of the inner optimizer.
+    """
+
+    x: Any
+    anchor: Any
+    momentum: Any
+    in_flight: Any
+    round: Any
+    steps: Any
+    optimizer: Any
+
+
+@pytree
+class StreamingDiLoCo(LocalOptimizers):
+    r"""Streaming DiLoCo, which synchronizes one fragment of the model at a time while the workers continue to compute.
+
+    The model is divided into P parts, called fragments. They are synchronized in turn, starting with fragment 0, so that each is
+    synchronized once every H local steps. A synchronization has two steps:
+
+    - The workers start an all-reduce of the fragment's pseudo-gradient, which is the global parameters minus the worker's local
+      parameters.
+    - After :math:`\tau` more local steps, this fragment of the global parameters :math:`\theta` takes an outer Nesterov step
+      along the mean pseudo-gradient. Each worker then merges the result into its own parameters :math:`x_i`:
+
+    .. math:: x_i \leftarrow \alpha x_i + (1 - \alpha)\, \theta
+
+    There is one merge every H / P steps. The protocol :class:`~decentral.Rounds` describes this timing in detail. With one
+    fragment, ``delay=0`` and ``keep=0``, the method is :class:`DiLoCo`.
+
+    Our timing follows torchft, a PyTorch library that implements the method. Our defaults of ``keep`` and ``delay`` are those of
+    the paper, whereas torchft sets both to 0. Unlike torchft, we allow a ``delay`` above H / P.
+
+    Args:
+        optimizer: The inner optimizer, which can be any optax optimizer. Its learning rate must be given.
+        outer_learning_rate: The learning rate of the outer Nesterov step.
+        outer_momentum: The momentum of the outer Nesterov step.
+        local_steps: H, the number of steps between two outer steps of one fragment. It must be a multiple of ``fragments``.
+        fragments: P, the number of fragments.
+        keep: :math:`\alpha`, the weight of a worker's own parameters in a merge.
+        compressor: The compressor of the pseudo-gradients (the paper uses 4 bits per value). It treats a fragment as one
+            vector, so there is one scale or one top-k selection per fragment and not per tensor.
+        delay: :math:`\tau`, the number of steps between sending a fragment and merging it, from 0 to H. With 0, workers wait for
+            the whole all-reduce. Above H / P, the all-reduces of several fragments are in progress at once.
+        fragment_by: How the model is divided. ``"size"`` cuts the flattened parameters into P equal slices. ``"tensors"`` gives
+            each fragment the same number of whole tensors, in the order of ``jax.tree.leaves``, like the groups of layers in the
+            paper. If these groups differ in size, every message is padded to the largest one, and a compressor is not supported.
+            A model that consists of one tensor is always cut into slices.
+        accumulators: ``"local"`` keeps the inner optimizer's state, as in the paper. ``"reset"`` starts a new optimizer every H
+            steps. ``"average"`` is not available, because no message holds the whole model.
+
+    References:
+        Douillard et al.: Streaming DiLoCo with overlapping communication, 2025, https://arxiv.org/abs/2501.18512, Algorithm 2.
+        The updates are checked against recorded runs of https://github.com/meta-pytorch/torchft (commit 7eb7087). Our definition
+        of the pseudo-gradient is torchft's. Algorithm 2 instead defines it as the worker's parameters of H steps ago minus its
+        current ones. The paper's strided fragments, which consist of nonconsecutive layers, are not implemented.
+    """
+
+    _accumulator_choices: ClassVar[tuple[str, ...]] = ("local", "reset")
+    outer_learning_rate: float = 0.4
+    outer_momentum: float = 0.9
+    local_steps: int = static(default=48)
+    fragments: int = static(default=4)
+    keep: float = 0.5
+    compressor: Any = static(default=None)
+    delay: int = static(default=1)
+    fragment_by: str = static(default="size")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
+        check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
+        check_number("algorithm.keep", self.keep, 0.0, 1.0, below=True)
+        check_fragments(self.fragments, self.fragment_by, self.local_steps)
+        if check_integer("algorithm.delay", self.delay, 0) > self.local_steps:
+            allowed = f"at most local_steps = {self.local_steps}"
+            advice = "Each model fragment is sent every local_steps steps, and its previous average must be applied by then."
+            raise InvalidInput("algorithm.delay", self.delay, allowed, advice)
+        object.__setattr__(self, "compressor", as_compressor(self.compressor))
+
+    @property
+    def _round_steps(self) -> int:
+        return self.local_steps // self.fragments
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Return the communication that Streaming DiLoCo needs, which is an all-reduce that overlaps with the local steps.
+
+        There is one all-reduce every ``local_steps / fragments`` steps, and its result is applied ``delay`` steps after it
+        starts.
+
+        Args:
+            environment: The run's communication graph, rates and delays. The result does not depend on them.
+        """
+        return Requirements(
+            patterns=("average",),
+            local_steps=self._round_steps,
+            common_state=True,
+            delay_steps=self.delay,
+            gathered=self.compressor is not None and not self.compressor.reducible,
+        )
+
+    def _layout(self, params: Any) -> Fragments:
+        return Fragments(params, self.fragments, self.fragment_by)
+
+    def init(self, params, key) -> StreamingState:
+        if self.compressor is not None:
+            check_unpadded(params, self.fragments, self.fragment_by)
+        anchor, zero = self._layout(params).split(params), jnp.zeros((), jnp.int32)
+        in_flight = jnp.zeros((math.ceil(self.delay / self._round_steps), anchor.shape[1]), anchor.dtype)
+        inner = self.optimizer.transformation().init(params)
+        return StreamingState(params, anchor, jnp.zeros_like(anchor), in_flight, zero, zero, inner)
+
+    def _pseudo_gradient(self, state: StreamingState) -> jax.Array:
+        """Return the pseudo-gradient of the fragment (part of the model) that is sent in this round.
+
+        It is the fragment's global parameters minus the worker's own.
+        """
+        index = state.round % self.fragments
+        return state.anchor[index] - self._layout(state.x).split(state.x)[index]
+
+    def _send(self, state: StreamingState) -> jax.Array:
+        """Store the message that the worker sends in this round, and return the updated buffer ``state.in_flight``.
+
+        The message is the global minus the local parameters of one part of the model. Its all-reduce is applied only ``delay``
+        steps later, so the message must be kept until then. The buffer has one row per message, and reuses its rows cyclically.
+        """
+        return state.in_flight.at[state.round % len(state.in_flight)].set(self._pseudo_gradient(state))
+
+    def update(self, state, gradient, key):
+        state = super().update(state, gradient, key)._replace(steps=state.steps + 1)
+        if steps_after_sending := self.delay % self._round_steps:
+            is_due = state.steps == self._round_steps - steps_after_sending
+            state = state._replace(in_flight=jnp.where(is_due, self._send(state), state.in_flight))
+        return state
+
+    def _sent_in(self, state: StreamingState) -> jax.Array:
+        """Return the starting round of the all-reduce whose result is due next.
+
+        In Streaming DiLoCo, a worker starts an all-reduce on one part of the model in every round. It keeps training, and applies
+        the result ``delay`` local steps later, which may be in a later round. A negative number means that no result is due yet.
+        """
+        return state.round - self.delay // self._round_steps
+
+    def message(self, state, local, key):
+        if self.delay == 0:
+            return compress(self.compressor, self._pseudo_gradient(state), key), state
+        # The trace has one event per all-reduce, at its merge. The message is therefore the one that was stored earlier.
+        change = state.in_flight[self._sent_in(state) % len(state.in_flight)]
+        return compress(self.compressor, change, key), state
+
+    def decode(self, message):
+        return decompress(message)
+
+    def receive(self, state, message, mine, weight) -> StreamingState:
+        layout, sent_in = self._layout(state.x), self._sent_in(state)
+        index = sent_in % self.fragments
+        # While no fragment is due, the message and the momentum are zero, so the outer step changes nothing.
+        momentum = self.outer_momentum * state.momentum[index] + message
+        anchor = state.anchor[index] - self.outer_learning_rate * (message + self.outer_momentum * momentum)
+        own = layout.split(state.x)[index]
+        merged = jnp.where(sent_in >= 0, self.keep * own + (1 - self.keep) * anchor, own)
+        state = state._replace(
+            x=layout.replace(state.x, index, merged),
+            anchor=state.anchor.at[index].set(anchor),
+            momentum=state.momentum.at[index].set(momentum),
+        )
+        if self.delay and self.delay % self._round_steps == 0:
+            state = state._replace(in_flight=self._send(state))
+        state = state._replace(round=state.round + 1, steps=jnp.zeros_like(state.steps))
+        return self._next_cycle(state, state.round % self.fragments == 0)
