@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm import Algorithm
+from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.engine.arrays import unwrap_keys
 from decentral.engine.instructions import INSTRUCTIONS, Actor, Local, communicate
 from decentral.errors import Conflict, DecentralError, InvalidInput
@@ -115,7 +116,7 @@ def check_algorithm(
             "an instance of a subclass of decentral.Algorithm",
             "If you passed the class itself, pass an instance instead, such as Gossip() instead of Gossip.",
         )
-    if type(algorithm).forward is not Algorithm.forward:
+    if isinstance(algorithm, StageAlgorithm):
         raise InvalidInput(
             "algorithm",
             type(algorithm).__name__,

@@ -33,8 +33,9 @@ from decentral.algorithm.msda import MSDA, MSDAState
 from decentral.algorithm.noloco import NoLoCo, NoLoCoState
 from decentral.algorithm.optimizer import Optimizer
 from decentral.algorithm.petra import PETRA
-from decentral.algorithm.pipeline import StageState
+from decentral.algorithm.pipeline import StageAlgorithm, StageState
 from decentral.algorithm.ringleader import Ringleader
+from decentral.algorithm.server import QuorumAlgorithm, ServerAlgorithm
 from decentral.algorithm.sgd import SGD
 from decentral.algorithm.sgp import SGP, SGPState
 from decentral.algorithm.sparse_loco import SparseLoCo
@@ -134,9 +135,12 @@ __all__ = [
     "NoLoCo",
     "NoLoCoState",
     "Optimizer",
+    "QuorumAlgorithm",
     "Ringleader",
     "SGPState",
+    "ServerAlgorithm",
     "SparseLoCo",
+    "StageAlgorithm",
     "StageState",
     "State",
     "StreamingDiLoCo",

@@ -84,7 +84,8 @@ class Algorithm:
 
     To write an algorithm, define a subclass and decorate it with :func:`~decentral.pytree`. Its fields are the hyperparameters.
     Define the methods :meth:`init`, :meth:`update`, :meth:`message`, :meth:`receive` and :meth:`eval_params`. The other methods
-    have defaults, or are needed only in special settings such as a server or a pipeline.
+    have defaults. An algorithm with a server of its own derives from :class:`~decentral.algorithm.ServerAlgorithm`, and one that
+    trains a pipeline from :class:`~decentral.algorithm.StageAlgorithm`.
 
     The methods that take a worker's state must be pure functions, because JAX traces them. To give a hyperparameter a default
     that depends on the problem or the graph, leave it ``None`` and compute it in :meth:`resolve`. See :doc:`/write_an_algorithm`
@@ -323,90 +324,6 @@ class Algorithm:
         """
         return self.update(state, gradient, key)
 
-    def forward(self, stage, state, inputs, samples) -> tuple[Any, Any]:
-        """Run the forward pass of one batch through a pipeline stage other than the last.
-
-        Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            state: The algorithm's state at this stage, including the stage's parameters.
-            inputs: The activations from the previous stage. The first stage has none.
-            samples: The input data of the batch at the first stage, and ``None`` at the others. The stage need not store the
-                data, because :meth:`backward` receives them again.
-
-        Returns:
-            A pair ``(outputs, stash)`` of the activations for the next stage and the values kept for the backward pass.
-        """
-        raise self._lacks("forward(stage, state, inputs, samples)")
-
-    def forward_backward(self, stage, loss, state, inputs, labels, count) -> tuple[Any, Any]:
-        """Run the forward and backward passes of one batch at the last stage of a pipeline.
-
-        Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            loss: A function of the stage's outputs and the labels that returns the scalar loss.
-            state: The algorithm's state at this stage, including the stage's parameters.
-            inputs: The activations from the previous stage.
-            labels: The labels of the batch.
-            count: The number of gradients that this stage has computed before.
-
-        Returns:
-            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage.
-        """
-        raise self._lacks("forward_backward(stage, loss, state, inputs, labels, count)")
-
-    def backward(self, stage, state, activation_gradient, stash, count, samples) -> tuple[Any, Any]:
-        """Run the backward pass of one batch through a pipeline stage other than the last.
-
-        Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            state: The algorithm's state at this stage, including the stage's parameters.
-            activation_gradient: The message from the next stage's backward pass.
-            stash: The values that :meth:`forward` kept for this batch.
-            count: The number of gradients that this stage has computed before.
-            samples: The input data of the batch at the first stage, and ``None`` at the others.
-
-        Returns:
-            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage.
-        """
-        raise self._lacks("backward(stage, state, activation_gradient, stash, count, samples)")
-
-    def forward_error(self, stage, loss, state, inputs, labels) -> tuple[Any, Any]:
-        """Run the forward pass of one batch at the last stage of a pipeline, and compute the output error.
-
-        This method is for direct feedback alignment, in which every stage learns from the output error and there is no backward
-        pass. The output error is the gradient of the loss with respect to the neural network's output.
-
-        Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            loss: A function of the stage's outputs and the labels that returns the scalar loss.
-            state: The algorithm's state at this stage, including the stage's parameters.
-            inputs: The activations from the previous stage.
-            labels: The labels of the batch.
-
-        Returns:
-            A pair ``(error, stash)`` of the output error, which is sent to all stages, and the values kept for
-            :meth:`feedback_update`.
-        """
-        raise self._lacks("forward_error(stage, loss, state, inputs, labels)")
-
-    def feedback_update(self, stage, state, error, stash, count, samples, projection) -> Any:
-        """Return the new state of a pipeline stage after it has learned from one batch by direct feedback alignment.
-
-        In direct feedback alignment, there is no backward pass through the pipeline. Each stage instead computes its update from
-        a random projection of the output error, which is the gradient of the loss with respect to the neural network's output.
-
-        Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            state: The algorithm's state at this stage, including the stage's parameters.
-            error: The output error of the batch, which :meth:`forward_error` has computed at the last stage.
-            stash: The values that the forward pass kept for this batch.
-            count: The number of errors that this stage has processed before.
-            samples: The input data of the batch at the first stage, and ``None`` at the others.
-            projection: An ``engine.instructions.FeedbackArguments`` with the layer index and the random keys that define this
-                stage's projection of the error. It is ``None`` at the last stage, which uses the error directly.
-        """
-        raise self._lacks("feedback_update(stage, state, error, stash, count, samples, projection)")
-
     def message(self, state, local, key) -> tuple[Any, Any]:
         """Return the message that a worker sends, and its state after sending it.
 
@@ -442,68 +359,6 @@ class Algorithm:
                 always 1 unless the run has both link delays and pairwise exchanges on Poisson clocks.
         """
         raise self._lacks("receive(state, message, mine, weight)")
-
-    def init_server(self, params, key) -> Any:
-        """Return the initial state of the server, whose model starts at ``params``.
-
-        This method is for algorithms in which workers train local models and synchronize with a server. The default calls
-        :meth:`init`, so the server has the same kind of state as a worker.
-
-        If you give the server another kind of state, some methods must handle both kinds:
-
-        - :meth:`eval_params`, :meth:`flow` and :meth:`metrics`, because the run's metrics are computed on the server.
-        - :meth:`message` and :meth:`receive`, if the run has a hierarchy of servers. Each regional server then sends messages to
-          a global server, as a worker would.
-
-        Args:
-            params: The initial parameters, as a pytree of arrays.
-            key: A JAX random key.
-        """
-        return self.init(params, key)
-
-    def serve(self, server, message, key) -> tuple[Any, Any]:
-        """Apply a worker's message at the server, and compute the server's reply.
-
-        Args:
-            server: The server's state.
-            message: The worker's decoded message. It must contain whatever the server needs to know about staleness, such as the
-                version of the model that the worker started from.
-            key: A JAX random key for this step.
-
-        Returns:
-            A pair ``(server, reply)`` of the server's new state and its reply. The worker's :meth:`receive` gets the reply as it
-            is, because :meth:`decode` is not applied to replies. The shapes of the reply must not change during a run.
-        """
-        raise self._lacks("serve(server, message, key)")
-
-    def collect(self, server, message, key) -> Any:
-        """Process one worker's message at the server without replying yet, and return the server's new state.
-
-        This method is for a server that waits for several workers (a quorum) before it replies. The simulator calls it for each
-        of their messages, and then calls :meth:`respond` to compute the replies. A server that replies to every message
-        immediately uses :meth:`serve` instead.
-
-        Args:
-            server: The server's state.
-            message: A worker's decoded message.
-            key: A JAX random key.
-        """
-        raise self._lacks("collect(server, message, key)")
-
-    def respond(self, server, message) -> tuple[Any, Any]:
-        """Return the server's new state and its reply to one worker.
-
-        This method is for a server that waits for several workers (a quorum) before it replies. It is called once for each of
-        these workers, after :meth:`collect` has processed all their messages.
-
-        Args:
-            server: The server's state.
-            message: The decoded message of the worker that gets the reply.
-
-        Returns:
-            A pair ``(server, reply)``.
-        """
-        raise self._lacks("respond(server, message)")
 
     def eval_params(self, state):
         """Return the model parameters in ``state`` on which the loss and the other metrics are evaluated."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, ClassVar
 
 import jax
 
@@ -55,6 +55,7 @@ class DFA(StageAlgorithm):
         NeurIPS 2020.
     """
 
+    broadcasts_error: ClassVar[bool] = True
     keep_weights: bool = static(default=True)
 
     def __post_init__(self) -> None:

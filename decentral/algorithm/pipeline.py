@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -53,6 +53,8 @@ class StageAlgorithm(WithOptimizer):
         accumulate: k, the number of gradients that are averaged for one update.
     """
 
+    broadcasts_error: ClassVar[bool] = False
+    """Whether the stages learn from the broadcast output error (:meth:`feedback_update`) instead of a backward pass."""
     accumulate: int = static(default=1)
 
     def __post_init__(self) -> None:
@@ -112,6 +114,90 @@ class StageAlgorithm(WithOptimizer):
         if isinstance(state, StageState):
             return state.x
         return {kind: stages.x for kind, stages in state.items()}
+
+    def forward(self, stage, state, inputs, samples) -> tuple[Any, Any]:
+        """Run the forward pass of one batch through a pipeline stage other than the last.
+
+        Args:
+            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
+            state: The algorithm's state at this stage, including the stage's parameters.
+            inputs: The activations from the previous stage. The first stage has none.
+            samples: The input data of the batch at the first stage, and ``None`` at the others. The stage need not store the
+                data, because :meth:`backward` receives them again.
+
+        Returns:
+            A pair ``(outputs, stash)`` of the activations for the next stage and the values kept for the backward pass.
+        """
+        raise self._lacks("forward(stage, state, inputs, samples)")
+
+    def forward_backward(self, stage, loss, state, inputs, labels, count) -> tuple[Any, Any]:
+        """Run the forward and backward passes of one batch at the last stage of a pipeline.
+
+        Args:
+            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
+            loss: A function of the stage's outputs and the labels that returns the scalar loss.
+            state: The algorithm's state at this stage, including the stage's parameters.
+            inputs: The activations from the previous stage.
+            labels: The labels of the batch.
+            count: The number of gradients that this stage has computed before.
+
+        Returns:
+            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage.
+        """
+        raise self._lacks("forward_backward(stage, loss, state, inputs, labels, count)")
+
+    def backward(self, stage, state, activation_gradient, stash, count, samples) -> tuple[Any, Any]:
+        """Run the backward pass of one batch through a pipeline stage other than the last.
+
+        Args:
+            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
+            state: The algorithm's state at this stage, including the stage's parameters.
+            activation_gradient: The message from the next stage's backward pass.
+            stash: The values that :meth:`forward` kept for this batch.
+            count: The number of gradients that this stage has computed before.
+            samples: The input data of the batch at the first stage, and ``None`` at the others.
+
+        Returns:
+            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage.
+        """
+        raise self._lacks("backward(stage, state, activation_gradient, stash, count, samples)")
+
+    def forward_error(self, stage, loss, state, inputs, labels) -> tuple[Any, Any]:
+        """Run the forward pass of one batch at the last stage of a pipeline, and compute the output error.
+
+        This method is for direct feedback alignment, in which every stage learns from the output error and there is no backward
+        pass. The output error is the gradient of the loss with respect to the neural network's output.
+
+        Args:
+            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
+            loss: A function of the stage's outputs and the labels that returns the scalar loss.
+            state: The algorithm's state at this stage, including the stage's parameters.
+            inputs: The activations from the previous stage.
+            labels: The labels of the batch.
+
+        Returns:
+            A pair ``(error, stash)`` of the output error, which is sent to all stages, and the values kept for
+            :meth:`feedback_update`.
+        """
+        raise self._lacks("forward_error(stage, loss, state, inputs, labels)")
+
+    def feedback_update(self, stage, state, error, stash, count, samples, projection) -> Any:
+        """Return the new state of a pipeline stage after it has learned from one batch by direct feedback alignment.
+
+        In direct feedback alignment, there is no backward pass through the pipeline. Each stage instead computes its update from
+        a random projection of the output error, which is the gradient of the loss with respect to the neural network's output.
+
+        Args:
+            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
+            state: The algorithm's state at this stage, including the stage's parameters.
+            error: The output error of the batch, which :meth:`forward_error` has computed at the last stage.
+            stash: The values that the forward pass kept for this batch.
+            count: The number of errors that this stage has processed before.
+            samples: The input data of the batch at the first stage, and ``None`` at the others.
+            projection: An ``engine.instructions.FeedbackArguments`` with the layer index and the random keys that define this
+                stage's projection of the error. It is ``None`` at the last stage, which uses the error directly.
+        """
+        raise self._lacks("feedback_update(stage, state, error, stash, count, samples, projection)")
 
     def descend(self, state: StageState, gradient, count) -> StageState:
         """Apply a new gradient to a pipeline stage, with gradient accumulation, and return the stage's new state.

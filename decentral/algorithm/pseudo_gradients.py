@@ -12,6 +12,7 @@ import optax
 from decentral.algorithm.averaging import LocalOptimizers
 from decentral.algorithm.base import fill, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.server import QuorumAlgorithm
 from decentral.errors import check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
 
@@ -76,7 +77,7 @@ class ServerState(NamedTuple):
 
 
 @pytree
-class PseudoGradients(LocalOptimizers):
+class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
     r"""The base class of algorithms whose workers send the pseudo-gradient :math:`g = x^{start} - x` to a server.
 
     Subclasses define the outer step in ``collect``. When the reply arrives, a worker continues from the server's parameters
@@ -157,9 +158,6 @@ class PseudoGradients(LocalOptimizers):
 
     def respond(self, server, message) -> tuple[Any, Any]:
         return server, Versioned(server.x, server.version)
-
-    def serve(self, server, message, key) -> tuple[ServerState, Versioned]:
-        return self.respond(self.collect(server, message, key), message)
 
     def _nesterov(self, server: ServerState, change: Any, entering: Any = 1.0) -> ServerState:
         """Update the server's parameters by one step of SGD with Nesterov momentum, and return the server's new state.

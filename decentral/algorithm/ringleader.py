@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, choose, fill, pytree, static
+from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment, Requirements
 
@@ -61,7 +62,7 @@ class LeaderState(NamedTuple):
 
 
 @pytree
-class Ringleader(WithOptimizer):
+class Ringleader(WithOptimizer, ServerAlgorithm):
     r"""Ringleader ASGD, an asynchronous SGD whose server weights all workers equally regardless of their speeds.
 
     The server works in rounds. Let :math:`g_i^j` be the j-th of the :math:`b_i` gradients that worker i has sent in the current

@@ -8,6 +8,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from decentral.algorithm.adpsgd import ADPSGD
 from decentral.algorithm.base import Algorithm, as_algorithm, pytree
+from decentral.algorithm.pipeline import StageAlgorithm
+from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
 from decentral.optical.feedback import as_feedback
 from decentral.protocol.base import Environment, Requirements
@@ -49,8 +51,8 @@ class Wrapper(Algorithm):
         inner = as_algorithm(self.inner, "algorithm.inner")
         object.__setattr__(self, "inner", inner)
         alone = self.watches_messages and type(inner).message is Algorithm.message
-        served = type(inner).serve is not Algorithm.serve
-        if alone or served or type(inner).forward is not Algorithm.forward:
+        served = isinstance(inner, ServerAlgorithm)
+        if alone or served or isinstance(inner, StageAlgorithm):
             reason = "synchronizes with a server" if served else "trains a pipeline"
             reason = "sends no messages between workers" if alone else reason
             raise Conflict(

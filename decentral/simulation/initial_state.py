@@ -15,6 +15,8 @@ import numpy as np
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.optimizer import bound_to, check_proportional, check_unclipped, own_noise
+from decentral.algorithm.pipeline import StageAlgorithm
+from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
 from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.engine.edge_weights import EdgeWeights
@@ -487,7 +489,7 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
     if served and shapes.server is None:
         syncs = [op for op in trace.ops if op.pattern == SYNC.pattern]
         reject(syncs, f"in which workers synchronize with a server, but {kind} has no server")
-    if COLLECT.name in program.occurs and type(algorithm).collect is Algorithm.collect:
+    if COLLECT.name in program.occurs and not isinstance(algorithm, QuorumAlgorithm):
         reject(
             [COLLECT],
             f"in which a server waits for a quorum before it replies, but {kind} does not support that",
@@ -505,11 +507,7 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
     """
     stages, own = problem.stages.shapes, type(algorithm)
     broadcasts = broadcasts_errors(trace)
-    if (
-        own.feedback_update is Algorithm.feedback_update
-        if broadcasts
-        else own.forward_backward is Algorithm.forward_backward
-    ):
+    if not isinstance(algorithm, StageAlgorithm) or algorithm.broadcasts_error != broadcasts:
         action, example = ("broadcasts the error", "DFA") if broadcasts else ("backpropagates", "PETRA")
         message = (
             f"The events were generated for a pipeline that {action}, but {own.__name__} does not support this kind of backward "

@@ -12,6 +12,8 @@ import jax.numpy as jnp
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.pipeline import StageAlgorithm
+from decentral.algorithm.server import ServerAlgorithm
 from decentral.engine.instructions import Actor, Local, Pair
 from decentral.engine.model_state import ModelStateRule, WithModelState
 from decentral.errors import Conflict
@@ -65,7 +67,7 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
     if not isinstance(problem, ModelProblem):
         return
     name = name_in_messages(algorithm)
-    if type(algorithm).forward is not Algorithm.forward or algorithm.feedback is not None:
+    if isinstance(algorithm, StageAlgorithm) or algorithm.feedback is not None:
         message = (
             f"{name} works on the model's layers, but this problem is defined by a loss function, which does not expose them. "
             "Build the problem with problem.from_stages, or use an algorithm that needs only gradients of the whole model."
@@ -105,7 +107,13 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     sent = jax.eval_shape(message, state, key, problem.shards)
     if rule is not None and sent.payload is None:  # The wrapped algorithm has a single global model.
         sent = None
-    if kind.serve is Algorithm.serve:
+    if not isinstance(algorithm, ServerAlgorithm):
+        if hasattr(algorithm, "serve"):
+            raise Conflict(
+                "algorithm",
+                f"{kind.__name__} defines serve, so it must derive from decentral.algorithm.ServerAlgorithm.",
+                kind.__name__,
+            )
         return Shapes(params, point, model, state, sent)
     server = jax.eval_shape(own.init_server, params, key)
 
@@ -186,7 +194,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
         "reply": Pair(shapes.reply, shapes.message),
         "pair": Pair(shapes.message, shapes.message),
     }
-    if not isinstance(problem, StagedProblem) or not isinstance(shapes.state, dict):
+    if not isinstance(problem, StagedProblem) or not isinstance(algorithm, StageAlgorithm):
         return elements
     key, count = jax.eval_shape(lambda: jax.random.key(0)), jax.ShapeDtypeStruct((), jnp.uint32)
     shard = jax.ShapeDtypeStruct((), jnp.int32)
@@ -205,7 +213,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
             arguments = (state, activation, None) if shape.takes else (state, None, activation)
             activation, stash = jax.eval_shape(partial(algorithm.forward, stage), *arguments)
             elements |= {f"token:{shape.gives}": activation, f"stash:{shape.kind}": stash}
-    if type(algorithm).feedback_update is not Algorithm.feedback_update:
+    if algorithm.broadcasts_error:
         shape, stage, state, activation = below[-1]
         error = partial(algorithm.forward_error, stage, problem.stages.loss)
         elements["error"], elements[f"stash:{shape.kind}"] = jax.eval_shape(error, state, activation, labels)

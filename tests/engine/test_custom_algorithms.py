@@ -11,7 +11,7 @@ import pytest
 
 import decentral
 from decentral import Record, Trace, problem, replay, simulate, topology
-from decentral.algorithm import PETRA, Faulty
+from decentral.algorithm import PETRA, Faulty, ServerAlgorithm
 from decentral.protocol import AllReduce, Federated, Mailbox, Pipeline, Rounds
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
@@ -85,7 +85,7 @@ def test_the_mean_of_integer_messages_is_not_truncated():
 
 
 @decentral.pytree
-class Draws(Probe):
+class Draws(Probe, ServerAlgorithm):
     """Sends a random number. A worker records the numbers it draws when it sends and when it receives."""
 
     def init(self, params, key):
@@ -138,7 +138,7 @@ def test_servers_do_not_repeat_the_keys_of_workers():
     drawn = []
 
     @decentral.pytree
-    class Reports(Probe):
+    class Reports(Probe, ServerAlgorithm):
         def init(self, params, key):
             jax.debug.callback(lambda words: drawn.append(tuple(words.tolist())), jax.random.key_data(key))
             return super().init(params, key)

@@ -1,0 +1,96 @@
+"""The base classes of algorithms whose workers train local models and synchronize with a server."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from decentral.algorithm.base import Algorithm, pytree
+from decentral.protocol.base import Environment, Requirements
+
+
+@pytree
+class ServerAlgorithm(Algorithm):
+    """The base class of algorithms with a server that replies to each worker's message.
+
+    Define :meth:`serve` in addition to the methods of :class:`~decentral.Algorithm`. The default protocol is
+    :class:`~decentral.Federated`, and the metrics are those of the server's model.
+
+    Args:
+        feedback: An alternative to backpropagation, as in :class:`~decentral.Algorithm`.
+    """
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("sync",))
+
+    def init_server(self, params, key) -> Any:
+        """Return the initial state of the server, whose model starts at ``params``.
+
+        The default calls ``init``, so the server has the same kind of state as a worker.
+
+        If you give the server another kind of state, some methods must handle both kinds:
+
+        - ``eval_params``, ``flow`` and ``metrics``, because the run's metrics are computed on the server.
+        - ``message`` and ``receive``, if the run has a hierarchy of servers. Each regional server then sends messages to
+          a global server, as a worker would.
+
+        Args:
+            params: The initial parameters, as a pytree of arrays.
+            key: A JAX random key.
+        """
+        return self.init(params, key)
+
+    def serve(self, server, message, key) -> tuple[Any, Any]:
+        """Apply a worker's message at the server, and compute the server's reply.
+
+        Args:
+            server: The server's state.
+            message: The worker's decoded message. It must contain whatever the server needs to know about staleness, such as the
+                version of the model that the worker started from.
+            key: A JAX random key for this step.
+
+        Returns:
+            A pair ``(server, reply)`` of the server's new state and its reply. The worker's ``receive`` gets the reply as it
+            is, because ``decode`` is not applied to replies. The shapes of the reply must not change during a run.
+        """
+        raise self._lacks("serve(server, message, key)")
+
+
+@pytree
+class QuorumAlgorithm(ServerAlgorithm):
+    """The base class of algorithms whose server can wait for several workers (a quorum) before it replies.
+
+    Define :meth:`collect` and :meth:`respond`. A server that replies at once calls one after the other.
+
+    Args:
+        feedback: An alternative to backpropagation, as in :class:`~decentral.Algorithm`.
+    """
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("sync", "quorum"))
+
+    def serve(self, server, message, key) -> tuple[Any, Any]:
+        return self.respond(self.collect(server, message, key), message)
+
+    def collect(self, server, message, key) -> Any:
+        """Process one worker's message at the server without replying yet, and return the server's new state.
+
+        Args:
+            server: The server's state.
+            message: A worker's decoded message.
+            key: A JAX random key.
+        """
+        raise self._lacks("collect(server, message, key)")
+
+    def respond(self, server, message) -> tuple[Any, Any]:
+        """Return the server's new state and its reply to one worker.
+
+        It is called once for each worker of the quorum, after :meth:`collect` has processed all their messages.
+
+        Args:
+            server: The server's state.
+            message: The decoded message of the worker that gets the reply.
+
+        Returns:
+            A pair ``(server, reply)``.
+        """
+        raise self._lacks("respond(server, message)")
