@@ -5,11 +5,8 @@ A run measures both how well a method converges and how long it would take on a 
 A first run in Python (from a shell, try ``decentral run quickstart``)::
 
     import decentral
-    from decentral import problem, topology
 
-    result = decentral.simulate(
-        problem.quadratic(n=16, d=5, dtype="float32"), topology.named("ring", n=16), decentral.A2CiD2(), stop=100.0
-    )
+    result = decentral.simulate(decentral.problem.quadratic(n=16, d=5), "ring", decentral.A2CiD2(), stop=100.0)
     result.metrics["loss"]  # The shape is (seeds, record times).
 
     runs = decentral.run("quickstart", seeds=3, out="runs/a")  # decentral run quickstart --seeds 3 --out runs/a

@@ -224,7 +224,7 @@ METHODS: dict[str, tuple[str, dict[str, Any] | None, Any]] = {
     "overlapped one-peer": ("dpsgd", _ONE_PEER | {"overlap": True}, "complete"),
     "ring": ("dpsgd", {"kind": "rounds"}, "ring"),
     "all to all": ("dpsgd", {"kind": "rounds"}, "complete"),
-    "adpsgd": ("adpsgd", None, None),
+    "adpsgd": ("adpsgd", {"kind": "rendezvous"}, None),
 }
 """The kind of algorithm, the protocol and the graph of each simulated method. None selects the default of ``price``."""
 

@@ -6,7 +6,9 @@ from decentral.algorithm.averaging import (
     Averaging,
 )
 from decentral.algorithm.base import pytree, static
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol import Poisson
+from decentral.protocol.base import Environment, Protocol, Requirements
+from decentral.timing import Cluster
 
 
 @pytree
@@ -44,6 +46,10 @@ class ADPSGD(Averaging):
     @property
     def alpha(self) -> float:
         return 0.5
+
+    def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
+        """Return Poisson clocks, under which both workers of an exchange are updated, as in the paper."""
+        return Poisson()
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that AD-PSGD needs, which is between a worker and one neighbor at a time.

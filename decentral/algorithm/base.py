@@ -11,11 +11,14 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer
-from decentral.errors import Conflict, InvalidInput, Needs, function_of, split_table
+from decentral.errors import Conflict, InvalidInput, Needs, check_choice, function_of, split_table
 from decentral.optical.feedback import as_feedback
 from decentral.problem.pytrees import pytree as pytree
 from decentral.problem.pytrees import static as static
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Protocol, Requirements
+from decentral.protocol.defaults import USUAL_PROTOCOLS
+from decentral.timing import Cluster
+from decentral.topology import named
 
 Own = TypeVar("Own", bound="Algorithm")
 
@@ -248,6 +251,26 @@ class Algorithm:
             defaults and may override them.
         """
         return Requirements()
+
+    def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
+        """Return the protocol under which the algorithm runs if the user names none.
+
+        Simulations, specs, cost estimates, the planner and the leaderboard all use this method. The default is the usual protocol
+        for the first communication pattern in :meth:`requirements`, such as :class:`~decentral.Rounds` for ``"average"``.
+
+        Args:
+            n_workers: The number of workers.
+            cluster: The cluster of the run, if it has one.
+
+        Example:
+            >>> import decentral
+            >>> decentral.DiLoCo().default_protocol(n_workers=8) == decentral.Rounds()
+            True
+        """
+        # The patterns do not depend on the graph, whose constants can take long to compute.
+        requirements = self.requirements(Environment(named("path", n=2)))
+        pattern = check_choice("requirements.patterns", requirements.patterns[0], USUAL_PROTOCOLS)
+        return USUAL_PROTOCOLS[pattern]
 
     def resolve(self, problem: Any, environment: Environment | None) -> Algorithm:
         """Return a copy of the algorithm in which every unset (``None``) hyperparameter has its default value.

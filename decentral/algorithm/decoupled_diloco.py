@@ -16,7 +16,9 @@ from decentral.algorithm.pseudo_gradients import (
     PseudoGradients,
 )
 from decentral.errors import check_choice
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol import Federated
+from decentral.protocol.base import Environment, Protocol, Requirements
+from decentral.timing import Cluster
 
 
 class LearnerState(NamedTuple):
@@ -161,6 +163,10 @@ class DecoupledDiLoCo(PseudoGradients):
         super().__post_init__()
         check_choice("algorithm.merge", self.merge, ("radial", "mean"))
         check_fragments(self.fragments, self.fragment_by, self.local_steps)
+
+    def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
+        """Return a server that waits for a majority of the workers, which is our choice and not the paper's."""
+        return Federated(quorum=n_workers // 2 + 1)
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that Decoupled DiLoCo needs, in which all workers synchronize with a single server.

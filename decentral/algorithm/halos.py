@@ -6,6 +6,7 @@ import dataclasses
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from decentral.algorithm.async_local_sgd import AsyncLocalSGD
 from decentral.algorithm.base import choose, pytree, static
@@ -13,7 +14,9 @@ from decentral.algorithm.pseudo_gradients import (
     ServerState,
 )
 from decentral.errors import check_integer, check_number
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol import Federated
+from decentral.protocol.base import Environment, Protocol, Requirements
+from decentral.timing import Cluster
 
 
 @pytree
@@ -81,6 +84,16 @@ class HALoS(AsyncLocalSGD):
         check_number("algorithm.global_momentum", self.global_momentum, 0.0, 1.0, below=True)
         check_integer("algorithm.global_buffer", self.global_buffer)
         check_number("algorithm.merge", self.merge, 0.0, 1.0)
+
+    def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
+        """Return the authors' hierarchy, with one region per site, or up to four regions if there is only one site."""
+        cluster = cluster or Cluster()
+        sites = cluster.links.for_workers(n_workers).site_of(np.arange(n_workers))
+        n_sites = len(np.unique(sites))
+        regions = n_sites if n_sites > 1 else min(4, n_workers)
+        if regions == 1:
+            return Federated()
+        return Federated(regions=regions, region_steps=32, steps="speed" if cluster.unequal else "equal")
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that HALoS needs, in which workers synchronize with a server after their local steps.

@@ -11,7 +11,9 @@ import optax
 
 from decentral.algorithm.base import WithOptimizer, pytree
 from decentral.errors import InvalidInput, check_number
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol import Rounds
+from decentral.protocol.base import Environment, Protocol, Requirements
+from decentral.timing import Cluster
 
 SMALL_WEIGHT = 0.25
 """The push-sum weight below which a worker's gradient step is scaled down in proportion to that weight."""
@@ -76,6 +78,10 @@ class SGP(WithOptimizer):
             check_number("algorithm.share", self.share, above=True)
             if self.share > 1:
                 raise InvalidInput("algorithm.share", self.share, "a number above 0 and at most 1")
+
+    def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
+        """Return synchronous rounds, as in the paper."""
+        return Rounds()
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that SGP needs, for which directed (one-way) links are sufficient.

@@ -72,6 +72,7 @@ class Wrapper(Algorithm):
     gradients_per_message = _inner("gradients_per_message")
     events_per_update = _inner("events_per_update")
     optimizer_steps = _inner("optimizer_steps")
+    default_protocol = _inner("default_protocol")
     rescale = _inner("rescale")
     step_sizes = _inner("step_sizes")
     exchange_weights = _inner("exchange_weights")

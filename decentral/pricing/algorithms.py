@@ -16,18 +16,12 @@ from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 from decentral.pricing.throughput import measure, with_faults
 from decentral.problem import Problem, quadratic
 from decentral.protocol import (
-    AllReduce,
     Environment,
-    Federated,
-    Mailbox,
-    Overlapped,
-    Poisson,
     Protocol,
     Recorded,
-    Rendezvous,
     Requirements,
-    Rounds,
 )
+from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.simulation.environment import environment_of, optimizer_costs
 from decentral.simulation.shapes import state_vectors
 from decentral.simulation.tables import Table, as_cluster, as_protocol, as_topology
@@ -115,8 +109,8 @@ def price(
         algorithm: An algorithm object, a name such as ``"diloco"``, or a dictionary of settings such as
             ``{"kind": "diloco", "local_steps": 100}``. It needs no learning rate.
         cluster: The compute times, links and faults, as a ``Cluster`` or as the name, path or contents of a cluster file.
-        protocol: The rule for when workers compute and communicate, as an object or a dictionary. The default depends on the
-            algorithm (see ``docs/cost_model.md``).
+        protocol: The rule for when workers compute and communicate, as an object or a dictionary. The default is the
+            algorithm's own, as in :func:`~decentral.simulate`.
         topology: The communication graph. The default is the first of these that applies:
 
             - the exponential graph, for asynchronous gossip with a number of workers that is a power of two;
@@ -161,7 +155,7 @@ def price(
         raise InvalidInput(
             "cluster.compute", cluster.compute, "an explicit compute time, such as kind = 'constant'", advice
         )
-    protocol, graph = communication_of(algorithm, protocol, topology, workers, seed)
+    protocol, graph = communication_of(algorithm, protocol, topology, workers, seed, cluster)
     _check_has_no_problem_costs(algorithm)
     environment = environment_of(protocol, graph, algorithm, _stand_in(graph.n), cluster, size).for_seed(seed)
     requirements, notes = environment.requirements, []
@@ -209,7 +203,12 @@ def price(
 
 
 def communication_of(
-    algorithm: Algorithm, protocol: Any, topology: Any, workers: int | None, seed: int = 0
+    algorithm: Algorithm,
+    protocol: Any,
+    topology: Any,
+    workers: int | None,
+    seed: int = 0,
+    cluster: Cluster | None = None,
 ) -> tuple[Protocol, Topology | DirectedTopology]:
     """Return the communication protocol and the topology with which an algorithm's cost is simulated.
 
@@ -221,10 +220,8 @@ def communication_of(
             recorded events.
     """
     if topology is None:
-        graph = named("ring", n=check_integer("workers", workers))
-    else:
-        table = {"kind": topology} if isinstance(topology, str) else topology
-        graph = as_topology({"n": workers} | table if workers and isinstance(table, dict) else table, seed)
+        check_integer("workers", workers)
+    graph = as_topology("ring" if topology is None else topology, seed, workers)
     if workers not in (None, graph.n):
         message = f"The topology has {graph.n} workers, but the number of workers is set to {workers}. Make the two equal."
         raise Conflict("topology.n", message, got=graph.n)
@@ -235,9 +232,7 @@ def communication_of(
             "To estimate the cost of a pipeline, set the algorithm's kind to 'petra' or 'dfa' in a scenario for decentral cost."
         )
         raise Conflict("algorithm", message, got=type(algorithm).__name__)
-    protocol = (
-        _default_protocol(requirements, topology is None) if protocol is None else as_protocol(protocol)
-    )
+    protocol = as_protocol(protocol, algorithm.default_protocol(graph.n, cluster))
     if isinstance(protocol, Recorded):
         raise InvalidInput(
             "protocol",
@@ -245,7 +240,7 @@ def communication_of(
             "a protocol that simulates its event times on the cluster",
             "The protocol 'recorded' reads its event times from a file, so it cannot predict a cost.",
         )
-    if topology is None and isinstance(protocol, Poisson | Rendezvous | Mailbox):
+    if topology is None and getattr(protocol, "gossips_asynchronously", False):
         n = graph.n
         graph = named(
             "exponential" if n & (n - 1) == 0 else "complete" if n <= MOST_COMPLETE else "ring", n=n
@@ -253,37 +248,12 @@ def communication_of(
     return protocol, graph
 
 
-def _default_protocol(requirements: Requirements, chooses_graph: bool) -> Protocol:
-    """Choose a protocol (the rule for when workers compute and communicate) for an algorithm if the user has not given one.
-
-    Args:
-        requirements: The algorithm's description of the communication patterns that it supports, such as all-reduce or pairwise
-            exchanges. Patterns that are listed earlier are preferred.
-        chooses_graph: Whether the user gave no communication graph either, so that the protocol may bring its own.
-    """
-    # Take the first pattern, but avoid "push" if possible, because its senders never wait and their messages can pile up.
-    pattern = min(requirements.patterns, key=lambda name: name == "push")
-    if pattern == "push_sum" and chooses_graph:
-        return Rounds(mixing="one_peer_exponential", directed=True)
-    if pattern == "exchange" and not requirements.independent_clocks:
-        return Rendezvous(exchanges_per_gradient=None)
-    protocols = {
-        "exchange": Poisson, "dual_exchange": Poisson, "push": Mailbox, "sync": Federated, "quorum": Federated,
-        "gradient": AllReduce, "batches": Overlapped,
-    }  # fmt: skip
-    return protocols.get(pattern, Rounds)()
-
-
 def _missed_exchanges(protocol: Protocol, requirements: Requirements, messages: float, n: int) -> list[str]:
     """Return a note for the cost report if asynchronous gossip completes under 80% of the requested pairwise exchanges.
 
     The result is a list with that one note, or an empty list.
     """
-    asked = 0.0
-    if isinstance(protocol, Rendezvous):
-        asked = protocol.exchange_rate(requirements)
-    elif isinstance(protocol, Poisson):
-        asked = protocol.exchanges_per_time_unit or requirements.exchanges_per_time_unit
+    asked = protocol.exchange_rate(requirements) if isinstance(protocol, ClusterProtocol) else 0.0
     if n == 1 or messages >= 0.8 * asked:
         return []
     return [
@@ -303,14 +273,13 @@ def extra_memory(
     problem, size = _stand_in(graph.n), 2**20
     environment = environment_of(protocol, graph, plain, problem, Cluster(), (size, message_bits))
     requirements = environment.requirements
-    if isinstance(protocol, Poisson | Rendezvous | Mailbox):
+    if getattr(protocol, "gossips_asynchronously", False):
         buffers = 2  # A snapshot is being sent while another one is received.
     else:
-        overlaps = isinstance(protocol, Rounds | Federated) and protocol.overlap
-        buffers = int(overlaps or requirements.delay_steps > 0 or isinstance(protocol, Overlapped))
+        buffers = int(getattr(protocol, "buffers_message", False) or requirements.delay_steps > 0)
     copies = state_vectors(plain.resolve(problem, environment)) - 1
     buffer_bytes = buffers * requirements.message_bytes / size
-    return ExtraMemory(STATE_BYTES * max(copies, 0.0), buffer_bytes, isinstance(protocol, Overlapped))
+    return ExtraMemory(STATE_BYTES * max(copies, 0.0), buffer_bytes, getattr(protocol, "shards_state", False))
 
 
 def with_learning_rate(algorithm: Algorithm) -> Algorithm:

@@ -19,7 +19,7 @@ from decentral.cost.step_time.layout import Layout
 from decentral.cost.step_time.network import hop_s
 from decentral.cost.stragglers import EVEN, Spread, expected_max
 from decentral.pricing.algorithms import communication_of, extra_memory, price
-from decentral.protocol import AllReduce, Environment, Federated, Server
+from decentral.protocol import AllReduce, Environment
 from decentral.timing import Cluster, Faults, LinkModel, Links, NodeLinks
 from decentral.timing.compute import ComputeModel, Constant, Exponential
 
@@ -111,7 +111,7 @@ class SimulatedStrategy(Strategy):
         protocol, _ = communication_of(
             self.algorithm, self.protocol, self.topology, int(np.max(layout.n_workers))
         )
-        return isinstance(protocol, Server | Federated)
+        return getattr(protocol, "has_server", False)
 
     def extra_memory(self, layout: Layout) -> ExtraMemory:
         """Return the memory that the algorithm needs in addition to the parameters, gradients and optimizer state.

@@ -19,7 +19,7 @@ from decentral.analysis.link_load import traffic_routes
 from decentral.engine.ops import SERVER, Op
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
-from decentral.protocol import Environment, Federated, Mailbox, Requirements, Rounds, StopAtTime
+from decentral.protocol import Environment, Federated, Requirements, Rounds, StopAtTime
 from decentral.timing import Faults
 from decentral.timing.compute import LONGEST_NS, ComputeModel
 from decentral.timing.sharing import NO_RESOURCE
@@ -410,7 +410,7 @@ def _overload(trace: Trace, protocol: Any, environment: Environment, seed: int) 
     A result above 1 means that workers send faster than the network can deliver. This is possible only if senders never wait, as
     in the ``Mailbox`` protocol. For all other protocols, the function simply returns 0.
     """
-    if not isinstance(protocol, Mailbox) or trace.n_workers == 1:
+    if not getattr(protocol, "queues_messages", False) or trace.n_workers == 1:
         return 0.0
     table, n = protocol.links(environment, seed), trace.n_workers
     sent = np.bincount(trace.operands[:, 0], trace.messages_of_events, n)

@@ -201,7 +201,7 @@ class Requirements:
             kind = repr(kind_of(kind))
             kinds.append(f"{kind} with {arguments.replace('=', ' = ')}" if arguments else kind)
         needed = ", or ".join(COMMUNICATION_PATTERNS[name] for name in patterns)
-        given = f"the {'default ' if protocol == 'poisson' else ''}protocol {protocol!r} {detail}".rstrip()
+        given = f"the protocol {protocol!r} {detail}".rstrip()
         raise Conflict(
             "protocol",
             f"{self.algorithm_name} cannot run on {given}, because it needs {needed}. "
@@ -231,7 +231,7 @@ class Requirements:
             raise Conflict(
                 "protocol",
                 f"{reason}, but the protocol {one_sided} can update one end of an exchange without the other. "
-                "Use Poisson(), the default protocol.",
+                "Use Poisson().",
                 got=one_sided,
             )
         faults = cluster.faults

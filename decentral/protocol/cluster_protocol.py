@@ -42,11 +42,28 @@ class ClusterProtocol:
             :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
         waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
         serves_optical_units: Whether gradients can queue for the optical processing units of a topology.
+        gossips_asynchronously: Whether workers exchange models with their neighbors while they compute.
+        queues_messages: Whether senders never wait, so that messages pile up on a slow link.
+        shards_state: Whether each worker holds only its share of the optimizer's state.
+        has_server: Whether workers communicate through a parameter server.
     """
 
     pattern: ClassVar[str] = "push"
     waits: ClassVar[bool] = False
     serves_optical_units: ClassVar[bool] = False
+    gossips_asynchronously: ClassVar[bool] = False
+    queues_messages: ClassVar[bool] = False
+    shards_state: ClassVar[bool] = False
+    has_server: ClassVar[bool] = False
+
+    @property
+    def buffers_message(self) -> bool:
+        """Whether a worker keeps a copy of its message, so that it can compute during a synchronization."""
+        return False
+
+    def exchange_rate(self, requirements: Requirements) -> float:
+        """Return the requested number of pairwise exchanges per worker and time unit, or 0 if the protocol requests none."""
+        return 0.0
 
     @property
     def completes_rounds(self) -> bool:

@@ -492,6 +492,7 @@ class Federated(NodeProtocol):
         the same results if compute times are constant and links are instant.
     """
 
+    has_server: ClassVar = True
     needs: ClassVar[Needs] = {
         "cluster.faults.on_return": (
             "under the protocol 'federated', a worker always keeps its parameters after a crash",
@@ -550,6 +551,11 @@ class Federated(NodeProtocol):
                 "worker uploads to the global server and gets no reply. Remove either concurrency or those settings.",
                 got=self.concurrency,
             )
+
+    @property
+    def buffers_message(self) -> bool:
+        """Whether a worker keeps a copy of its message while it computes, which is the case with ``overlap``."""
+        return self.overlap
 
     @property
     def completes_rounds(self) -> bool:

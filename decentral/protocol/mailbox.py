@@ -99,6 +99,8 @@ class Mailbox(NodeProtocol):
         Liu: Asynchronous decentralized parallel stochastic gradient descent (ICML 2018).
     """
 
+    gossips_asynchronously: ClassVar = True
+    queues_messages: ClassVar = True
     Worker: ClassVar = MailboxWorker
     messages_per_gradient: float = 1.0
     peer: str = "random"

@@ -89,6 +89,7 @@ class Poisson(NodeProtocol):
         exchanges take no time.
     """
 
+    gossips_asynchronously: ClassVar = True
     pattern: ClassVar[str] = "exchange"
     needs: ClassVar[Needs] = {
         "max_utilization": (
@@ -130,6 +131,10 @@ class Poisson(NodeProtocol):
                 )
                 raise Conflict(f"protocol.{name}", reason, got=getattr(self, name))
 
+    def exchange_rate(self, requirements: Requirements) -> float:
+        """Return ``exchanges_per_time_unit`` if it is set, and otherwise the rate in the algorithm's ``requirements``."""
+        return self.exchanges_per_time_unit or requirements.exchanges_per_time_unit
+
     def environment(
         self,
         topology: Topology | DirectedTopology,
@@ -157,11 +162,7 @@ class Poisson(NodeProtocol):
                 "Use an undirected graph, or the protocol Mailbox() or Rounds().",
                 got=topology.name,
             )
-        per_worker = (
-            requirements.exchanges_per_time_unit
-            if self.exchanges_per_time_unit is None
-            else self.exchanges_per_time_unit
-        )
+        per_worker = self.exchange_rate(requirements)
         rate, unit_s = float(self.gradients_per_s), 1.0
         if cluster is not None:
             self._check_cluster(requirements, cluster, pattern)

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import Any
+from typing import Any, ClassVar
 
 from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_flag, check_number, suggest
@@ -384,6 +384,7 @@ class Rendezvous(NodeProtocol):
         Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023) and its released code.
     """
 
+    gossips_asynchronously: ClassVar = True
     exchanges_per_gradient: float | None = 1.0
     count: str = "poisson"
     messages: str = "paired"

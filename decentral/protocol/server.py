@@ -326,6 +326,7 @@ class Server(NodeProtocol):
         is not checked against the paper.
     """
 
+    has_server: ClassVar = True
     needs: ClassVar[Needs] = GLOBAL_MODEL_NEEDS
     serves_optical_units: ClassVar = False
     pattern: ClassVar = "gradient"

@@ -211,7 +211,8 @@ class Result:
 
     def __repr__(self) -> str:
         records = next(iter(self.metrics.values())).shape[1] if self.metrics else 0
-        return f"<Result {self.name}: seeds {list(self.seeds)}, {records} records, metrics {', '.join(self.metrics)}>"
+        protocol = f"protocol {self.info['protocol']}, " if "protocol" in self.info else ""
+        return f"<Result {self.name}: seeds {list(self.seeds)}, {records} records, {protocol}metrics {', '.join(self.metrics)}>"
 
     # -- Python objects, events and models -----------------------------------------------------------------------------
 
@@ -657,7 +658,7 @@ def how_it_ran(result: Result) -> dict[str, Any]:
     """Return the settings and the summary values of a result, for display in a notebook or a report."""
     entries: dict[str, Any] = {"problem": result.problem, "topology": result.topology, "seeds": result.seeds}
     if result.session:
-        entries |= {"algorithm": str(result.algorithm), "protocol": str(result.protocol or "")}
+        entries["algorithm"] = str(result.algorithm)
     hidden = ("to_target", "optical_units", "warnings", "problem_hash")
     return (
         entries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentral.algorithm import Algorithm
 from decentral.engine.trace import Trace
@@ -26,12 +26,15 @@ from decentral.simulation.simulation import Simulation
 from decentral.timing import Cluster
 from decentral.topology import Topology
 
+if TYPE_CHECKING:
+    import networkx as nx
+
 
 def simulate(
     problem: Problem | Mapping[str, Any] | Sequence[Problem],
-    topology: Topology | Mapping[str, Any] | Sequence[Topology],
+    topology: nx.Graph | str | Topology | Mapping[str, Any] | Sequence[Topology],
     algorithm: Algorithm | Mapping[str, Any],
-    protocol: Protocol | Mapping[str, Any] | None = None,
+    protocol: Protocol | Mapping[str, Any] | str | None = None,
     *,
     cluster: Cluster | Mapping[str, Any] | None = None,
     stop: AnyStop | Mapping[str, Any] | float,
@@ -58,9 +61,12 @@ def simulate(
 
     Args:
         problem: The objective and the workers' data, or a list with one problem per seed.
-        topology: The communication graph, or a list with one graph per seed.
+        topology: The communication graph, as a networkx graph, an adjacency matrix, a :class:`Topology` or a name such as
+            ``"ring"``. A named graph gets the problem's number of workers. A list gives one graph per seed.
         algorithm: The algorithm. Step sizes that are None are derived from the problem, the topology and the cluster.
-        protocol: The protocol, which decides when workers compute and communicate. The default is independent Poisson clocks.
+        protocol: The protocol, which decides when workers compute and communicate. The default is the algorithm's own
+            (:meth:`Algorithm.default_protocol`), and a dictionary without ``kind`` changes the settings of that default.
+            ``result.info["protocol"]`` states which protocol ran.
         cluster: The simulated machines, with their compute times, links and failures. Without a cluster, communication takes no
             time, and a gradient takes one second (or no time, if the protocol uses Poisson clocks).
         stop: The end of the run. It is a number of simulated seconds, :class:`StopAtTime`, :class:`StopAtGradients`, or a budget
@@ -96,9 +102,9 @@ def simulate(
             keeps the messages.
 
     Example:
-        >>> from decentral import A2CiD2, problem, simulate, topology
+        >>> from decentral import A2CiD2, problem, simulate
         >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
-        >>> result = simulate(quadratic, topology.named("ring", n=16), A2CiD2(), stop=100.0)
+        >>> result = simulate(quadratic, "ring", A2CiD2(), stop=100.0)
         >>> error = result.metrics["suboptimality"]
         >>> error.shape  # One seed and 101 evaluations.
         (1, 101)

@@ -24,6 +24,7 @@ from decentral.engine.stream import Stream, count_events
 from decentral.engine.trace import Trace
 from decentral.problem import ModelProblem
 from decentral.protocol import Environment, Requirements
+from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
 from decentral.results.result import Info, Result, Session
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy
@@ -289,6 +290,8 @@ class RunOutcome:
             "memory_bytes": self._memory_bytes(),
             "time_unit_s": run.unit_s,
         }
+        if self.setup.protocol is not None:
+            constants["protocol"] = describe_protocol(self.setup.protocol)
         if messages := [*self.setup.warnings, *filter(None, [self.divergence_warning])]:
             constants["warnings"] = messages
         if self.divergence_warning:

@@ -6,7 +6,7 @@ import dataclasses
 import itertools
 import math
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -44,6 +44,8 @@ from decentral.simulation.tables import (
     as_record,
     as_topology,
     per_seed,
+    uses_cluster_graph,
+    workers_of,
 )
 from decentral.simulation.unused_settings import warn_of_unused
 from decentral.timing import Cluster
@@ -187,6 +189,12 @@ def make_setup(
     shared: dict[tuple[int, int], Environment] = {}
     environments = []
     for topology, problem, seed in zip(topologies, problems, seeds, strict=True):
+        if problem.n_workers != topology.n:
+            message = (
+                f"The problem is split over {problem.n_workers} workers, but the topology has {topology.n}. Build the problem "
+                f"with n={topology.n}, or pass a graph with {problem.n_workers} nodes."
+            )
+            raise Conflict("problem.n_workers", message, problem.n_workers)
         key = id(topology), id(problem)
         if key not in shared:
             shared[key] = environment_of(protocol, topology, algorithm, problem, cluster)
@@ -205,9 +213,9 @@ def make_setup(
 
 def user_setup(
     problem: Problem | Table | Sequence[Problem],
-    topology: Topology | Table | Sequence[Topology],
+    topology: Any,
     algorithm: Algorithm | Table,
-    protocol: Protocol | Table | None = None,
+    protocol: Protocol | Table | str | None = None,
     *,
     cluster: Cluster | Table | None = None,
     stop: AnyStop | Table | float,
@@ -225,17 +233,16 @@ def user_setup(
     Raises:
         InvalidInput: An argument has the wrong type, the arguments do not fit together, or the run does not fit into memory.
     """
-    algorithm, protocol = as_algorithm(algorithm), as_protocol(protocol)
+    algorithm = as_algorithm(algorithm)
     stop, record, devices, chosen = as_stop(stop), as_record(record), as_devices(devices), check_seeds(seeds)
-    topologies = per_seed(as_topology, each("topology", topology, len(chosen)), chosen, ALL_TOPOLOGIES)
-    cluster = as_cluster(
-        cluster,
-        topologies[0].n,
-        graph_used=isinstance(topology, Mapping) and topology.get("kind") == "network",
-    )
-    problems = per_seed(
-        partial(as_problem, n=topologies[0].n), each("problem", problem, len(chosen)), chosen, ALL_PROBLEMS
-    )
+    given_problems = each("problem", problem, len(chosen))
+    given_topologies = each("topology", topology, len(chosen))
+    build_topology = partial(as_topology, n=workers_of(given_problems[0]))
+    topologies = per_seed(build_topology, given_topologies, chosen, ALL_TOPOLOGIES)
+    n_workers = topologies[0].n
+    problems = per_seed(partial(as_problem, n=n_workers), given_problems, chosen, ALL_PROBLEMS)
+    cluster = as_cluster(cluster, n_workers, graph_used=uses_cluster_graph(topology))
+    protocol = as_protocol(protocol, algorithm.default_protocol(n_workers, cluster))
     setup = make_setup(
         name or type(algorithm).__name__.lower(), problems, topologies, algorithm, protocol, cluster=cluster, stop=stop,
         record=record, devices=devices, seeds=chosen, **fields,

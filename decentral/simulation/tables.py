@@ -6,6 +6,7 @@ neither such an object nor a valid table.
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import os
 from collections import ChainMap
@@ -13,7 +14,18 @@ from collections.abc import Callable, Mapping, Sequence
 from numbers import Real
 from typing import Any
 
-from decentral.errors import Conflict, InvalidInput, check_choice, function_of, made, split_table
+import numpy as np
+
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    as_tuples,
+    check_choice,
+    check_keys,
+    function_of,
+    made,
+    split_table,
+)
 from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
@@ -67,12 +79,25 @@ def _has_only_arguments(table: Any) -> bool:
     return table.keys() <= {"kind", *Cluster.__dataclass_fields__} and not has_sites and "trace" not in faults
 
 
-def as_protocol(value: Any) -> Protocol:
-    """Convert a protocol object or a dictionary of its settings to a protocol. None gives the default, ``Poisson``."""
+def as_protocol(value: Any, default: Protocol) -> Protocol:
+    """Convert a protocol, its class, its name or a table. None selects ``default``, and a table without ``kind`` changes it."""
+    if value is None:
+        return default
+    if isinstance(value, Mapping) and "kind" not in value:
+        return with_settings(default, value)
     # Protocols are defined by their methods and need not have a common base class.
-    if hasattr(value, "environment") and not isinstance(value, type):
-        return value
-    return made("protocol", {} if value is None else value, PROTOCOLS, (), "poisson")
+    if not hasattr(value, "environment"):
+        return made("protocol", value, PROTOCOLS, ())
+    if isinstance(value, type):
+        return made("protocol", value.__name__, {value.__name__: value}, ())
+    return value
+
+
+def with_settings(protocol: Any, settings: Table) -> Protocol:
+    """Return a copy of a protocol with other values for some of its fields."""
+    names = [field.name for field in dataclasses.fields(protocol)]
+    check_keys("protocol", settings, names, names, of=type(protocol).__name__, also=["kind"])
+    return dataclasses.replace(protocol, **{key: as_tuples(value) for key, value in settings.items()})
 
 
 def as_record(value: Any) -> Record:
@@ -80,25 +105,49 @@ def as_record(value: Any) -> Record:
     return made("record", {} if value is None else value, RECORDS, Record, "uniform")
 
 
-def as_topology(value: Any, seed: int) -> Topology | DirectedTopology:
-    """Convert a topology object, or a dictionary such as ``{"kind": "ring", "n": 8}``, to a topology.
-
-    A random graph is drawn with ``seed`` unless the dictionary sets its own seed.
-    """
+def as_topology(value: Any, seed: int, n: int | None = None) -> Topology | DirectedTopology:
+    """Convert a networkx graph, a graph's name or a table. ``seed`` and ``n`` apply unless the value has its own."""
     if isinstance(value, Topology | DirectedTopology):
         return value
-    if not isinstance(value, Mapping):
-        advice = "To convert a networkx graph, call Topology.from_graph(graph)."
-        raise InvalidInput(
-            "topology", value, "a decentral.Topology, or a dictionary with the keys 'kind' and 'n'", advice
-        )
+    if not isinstance(value, Mapping | str):
+        return _from_graph(value)
     kind, arguments = split_table("topology", value, ALL_TOPOLOGIES)
     check_choice("topology.kind", kind, ALL_TOPOLOGIES)
-    if "n" not in arguments:
+    if arguments.setdefault("n", n) is None:
         raise Conflict("topology.n", f"The topology {kind!r} needs the number of workers. Set topology.n.")
     return (named_directed if kind in DIRECTED else named)(
         kind, **_seeded(ALL_TOPOLOGIES[kind], arguments, seed)
     )
+
+
+def _from_graph(graph: Any) -> Topology | DirectedTopology:
+    """Convert a networkx graph or an adjacency matrix."""
+    import networkx as nx
+
+    if isinstance(graph, np.ndarray):
+        if graph.ndim != 2 or graph.shape[0] != graph.shape[1] or not np.isin(graph, (0, 1)).all():
+            advice = "To average with a mixing matrix W, pass protocol=Rounds(mixing=W)."
+            raise InvalidInput("topology", graph, "a square adjacency matrix of zeros and ones", advice)
+        is_symmetric = np.array_equal(graph, graph.T)
+        graph = nx.from_numpy_array(graph, create_using=nx.Graph if is_symmetric else nx.DiGraph)
+    if not isinstance(graph, nx.Graph):
+        allowed = "a networkx graph, a name such as 'ring', a decentral.Topology, or a dictionary with the key 'kind'"
+        raise InvalidInput("topology", graph, allowed)
+    if isinstance(graph, nx.DiGraph):
+        return DirectedTopology.from_graph(graph)
+    return Topology.from_graph(graph)
+
+
+def workers_of(problem: Any) -> int | None:
+    """Return the number of workers of a problem or of its table, or None if it does not state one."""
+    if isinstance(problem, Mapping):
+        return problem.get("n") or workers_of(problem.get("inner"))
+    return getattr(problem, "n_workers", None)
+
+
+def uses_cluster_graph(topology: Any) -> bool:
+    """Return whether the user's description of a topology refers to the graph of a cluster file."""
+    return isinstance(topology, Mapping) and topology.get("kind") == "network"
 
 
 def as_problem(value: Any, seed: int, n: int, name: str = "problem") -> Problem:
@@ -136,7 +185,7 @@ def per_seed(
     """
     built: dict[tuple[int, int | None], Any] = {}
     keys = [
-        (id(value), seed if _takes_seed(value, kinds) else None)
+        (id(value), seed if takes_seed(value, kinds) else None)
         for value, seed in zip(values, seeds, strict=True)
     ]
     for key, value, seed in zip(keys, values, seeds, strict=True):
@@ -145,7 +194,7 @@ def per_seed(
     return tuple(built[key] for key in keys)
 
 
-def _takes_seed(table: Any, kinds: Mapping[str, Callable]) -> bool:
+def takes_seed(table: Any, kinds: Mapping[str, Callable]) -> bool:
     """Return whether a topology or a problem is random, and must be drawn anew for each seed of the run.
 
     ``table`` is a dictionary of its settings, or just the name of its constructor. ``kinds`` has the constructors by name. The

@@ -28,7 +28,6 @@ REGISTRIES: dict[str, MutableMapping[str, Any]] = {
 }
 """For each table of a spec, the class or function of each ``kind``. Its arguments are the other keys of the table."""
 DEFAULT_KINDS = {
-    "protocol": "poisson",
     "record": "uniform",
     "cluster": "uniform",
     "tune": "grid",

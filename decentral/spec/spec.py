@@ -12,7 +12,7 @@ import difflib
 import inspect
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -42,7 +42,7 @@ from decentral.results.folder import check_name
 from decentral.simulation.executors.choice import EXECUTORS
 from decentral.simulation.record import Record
 from decentral.simulation.sharding import Devices
-from decentral.simulation.tables import as_cluster, as_problem, as_topology
+from decentral.simulation.tables import as_cluster, as_problem, as_protocol, as_topology
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.tune import Tune
 from decentral.timing.cluster import Cluster
@@ -63,6 +63,8 @@ TYPES: dict[str, dict[str, Any]] = {
     "record": {"states": None},  # A run folder does not store intermediate states.
 }
 """The types that replace the annotations of some arguments in a spec. None marks an argument that a spec cannot set."""
+OPTIONAL = ("protocol", "cluster", "tune", "devices")
+"""The tables that are None if a spec omits them."""
 CHEAP_N = 1024
 """The largest number of workers for which validation builds the graph, to report its errors together with all others."""
 
@@ -80,7 +82,8 @@ class Spec:
         problem: The table of the optimization problem.
         stop: The table of the stopping criterion.
         algorithm: One table per algorithm. Each may have its own protocol.
-        protocol: The table of the protocol for the algorithms that do not have their own.
+        protocol: The table of the protocol for the algorithms that do not have their own. If it has no ``kind``, it is a
+            dictionary of changes to each algorithm's default protocol.
         record: The table of the logging options.
         cluster: The table of the cluster, or None if the spec does not describe the hardware.
         tune: The table of the tuning settings, or None if nothing is tuned. A tuned hyperparameter needs no value in the
@@ -97,8 +100,8 @@ class Spec:
     problem: Any
     stop: Any
     algorithm: tuple[Any, ...]
-    protocol: Any
     record: Any
+    protocol: Any = None
     cluster: Any = None
     tune: Any = None
     devices: Any = None
@@ -154,14 +157,11 @@ class Spec:
 
     @cached_property
     def _built(self) -> dict[str, Any]:
-        """The algorithms, protocols and other settings objects that the spec describes, built on first use and then cached."""
+        """The algorithms and other settings objects that the spec describes, built on first use and then cached."""
         categories = ("stop", "record", "tune", "devices")
         tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
         return {category: _object(category, getattr(self, category)) for category in categories} | {
             "algorithms": {name: _object("algorithm", table) for name, table in tables.items()},
-            "protocols": {
-                name: _object("protocol", table.protocol or self.protocol) for name, table in tables.items()
-            },
         }
 
     def algorithms(self) -> dict[str, Algorithm]:
@@ -174,9 +174,24 @@ class Spec:
     def protocols(self) -> dict[str, Protocol]:
         """Return a dict from the name of each algorithm in the spec to its communication protocol.
 
-        An algorithm that does not set its own protocol gets the one in the spec's ``[protocol]`` table.
+        An algorithm that does not set its own protocol gets the one in the spec's ``[protocol]`` table, or else its default.
         """
-        return self._built["protocols"]
+        return self._protocols
+
+    @cached_property
+    def _protocols(self) -> dict[str, Protocol]:
+        protocols = {}
+        for (name, algorithm), table in zip(self.algorithms().items(), self.algorithm, strict=True):
+            protocol = algorithm.default_protocol(self.topology.n, self.cluster_object())
+            own = self._given_protocol(table.protocol)
+            if own is None or (isinstance(own, Mapping) and "kind" not in own):
+                protocol = as_protocol(self._given_protocol(self.protocol), protocol)
+            protocols[name] = as_protocol(own, protocol)
+        return protocols
+
+    def _given_protocol(self, table: Any) -> Any:
+        """Return the protocol of a validated table, or the table itself if it only changes settings."""
+        return table if isinstance(table, Mapping) else _object("protocol", table)
 
     def constants_of(self, name: str) -> str:
         """Return whether the default step sizes of the algorithm ``name`` are based on nominal or on measured rates.
@@ -310,7 +325,7 @@ def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
     values = {
         category: _table(category, tables.get(category, {}), category, problems, seed or 0)
         for category in REGISTRIES
-        if category != "algorithm" and (category in tables or category not in ("cluster", "tune", "devices"))
+        if category != "algorithm" and (category in tables or category not in OPTIONAL)
     }
     if (
         values.get("cluster") is not None and values["topology"] is not None
@@ -361,13 +376,22 @@ def _conflicts(spec: Spec) -> list[str]:
         )
         found.append(Conflict("tune.seeds", message, got=tune.seeds))
     problems = list(map(str, found))
+    attempt(spec.protocols, problems)
     for name, grid in (attempt(spec.grids, problems) or {}).items():
         first = {key: values[0] for key, values in grid.items()}
         # A search tries few of the combinations, so each value is checked in only one of them.
         singly = [first | {key: value} for key, values in grid.items() for value in values]
         for point in points(grid) if tune is None or tune.trials is None else singly:
-            attempt(lambda: spec.at({name: point}), problems)  # noqa: B023  It is called immediately.
+            attempt(partial(_check_point, spec, name, point), problems)
     return problems
+
+
+def _check_point(spec: Spec, name: str, point: Mapping[str, Any]) -> None:
+    """Raise an error if the values of one tuning trial are invalid for the algorithm ``name`` or for its protocol."""
+    changed = spec.at({name: point})
+    table = changed.algorithm[spec.algorithm_names().index(name)]
+    if isinstance(table.protocol, Mapping):
+        changed.protocols()
 
 
 # -- tables ------------------------------------------------------------------------------------------------------------
@@ -457,6 +481,8 @@ def _table(key: str, table: Any, category: str, problems: list[str], seed: int =
             )
         )
         return None
+    if category == "protocol" and "kind" not in table:
+        return dict(table)  # These settings are checked once the protocol that they change is known.
     kinds, kind = REGISTRIES[category], table.get("kind", DEFAULT_KINDS.get(category))
     if not isinstance(kind, str) or kind not in kinds:
         got = "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
@@ -501,7 +527,9 @@ def read_component(key: str, table: Any, category: str, problems: list[str]) -> 
     """
     before = len(problems)
     checked = _table(key, table, category, problems)
-    return _object(category, checked) if len(problems) == before else None
+    if len(problems) > before:
+        return None
+    return checked if isinstance(checked, Mapping) else _object(category, checked)
 
 
 def _object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:

@@ -66,6 +66,8 @@ def write_spec_page(app: Sphinx) -> None:
         default = spec.DEFAULT_KINDS.get(package)
         if default and len(kinds) > 1:
             text += f"The default ``kind`` is ``{default}``.\n\n"
+        if package == "protocol":
+            text += "Without ``kind``, the other keys change the settings of each algorithm's default protocol.\n\n"
         keys = {
             kind: [field.name for field in dataclasses.fields(spec.table_type(package, kind, build))]
             for kind, build in kinds.items()

@@ -38,7 +38,8 @@ from decentral.config.plugins import registered
 from decentral.errors import DivergenceWarning, GridEdgeWarning, InvalidInput, check_choice
 from decentral.plotting.style import save_figure
 from decentral.progress import write_line
-from decentral.protocol import Environment, Requirements
+from decentral.protocol import PROTOCOLS, Environment, Requirements
+from decentral.protocol.defaults import changed_settings
 from decentral.results import folder as folders
 from decentral.results.result import RunFolder
 from decentral.results.sweep import SweepRun
@@ -47,15 +48,15 @@ from decentral.runner.sweep import plan_sweep, run_plan
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import Spec, validate
 
-PROTOCOL_OF = {
-    "exchange": "rendezvous", "push": "mailbox", "sync": "federated", "quorum": "federated",
-    "gradient": "all_reduce", "batches": "overlapped",
-}  # fmt: skip
-"""The protocol of a registered algorithm, by its preferred communication pattern. All other patterns get ``"rounds"``."""
 RATE_OF = {
-    "rendezvous": "exchanges_per_gradient", "mailbox": "messages_per_gradient", "federated": "local_steps",
-    "all_reduce": "accumulate", "overlapped": "group", "rounds": "local_steps",
-}  # fmt: skip
+    "poisson": "exchanges_per_time_unit",
+    "rendezvous": "exchanges_per_gradient",
+    "mailbox": "messages_per_gradient",
+    "federated": "local_steps",
+    "all_reduce": "accumulate",
+    "overlapped": "group",
+    "rounds": "local_steps",
+}
 """For each protocol, the name of the setting that determines how often workers communicate."""
 RESULTS_SUFFIX = ".results.json"
 """The suffix of stored results. Those in ``NAME.results.json`` are reused for the spec ``NAME.toml`` in the same folder."""
@@ -226,7 +227,9 @@ def _with_registered(tables: dict[str, Any], where: str) -> dict[str, Any]:
         table: dict[str, Any] = {"kind": kind}
         algorithm = validate(_alone(tables, table), where).algorithms()[kind]
         requirements = algorithm.requirements(environment)
-        table["protocol"] = {"kind": PROTOCOL_OF.get(requirements.patterns[0], "rounds")}
+        table["protocol"] = _protocol_table(
+            algorithm.default_protocol(spec.topology.n, spec.cluster_object())
+        )
         if hasattr(algorithm, "optimizer") and "optimizer" in listed[0]:
             table["optimizer"] = listed[0]["optimizer"]
         if grid := _grid_of(spec, table, algorithm, requirements):
@@ -237,6 +240,15 @@ def _with_registered(tables: dict[str, Any], where: str) -> dict[str, Any]:
             )
         listed.append(table)
     return changed(tables, {"algorithm": listed} | ({"tune.algorithm": grids} if spec.tune else {}))
+
+
+def _protocol_table(protocol: Any) -> dict[str, Any]:
+    """Return the table of a spec that describes a protocol object."""
+    kinds = {cls: kind for kind, cls in PROTOCOLS.items()}
+    if type(protocol) not in kinds:
+        advice = 'Decorate its class with @decentral.register("protocol").'
+        raise InvalidInput("default_protocol", protocol, "a protocol that a spec can name", advice)
+    return {"kind": kinds[type(protocol)], **changed_settings(protocol)}
 
 
 def _grid_of(

@@ -22,6 +22,7 @@ import numpy as np
 
 from decentral import files
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import as_algorithm
 from decentral.apps.live.coordinator import Caller
 from decentral.apps.live.job import Code, Job
 from decentral.apps.live.kernels import export
@@ -36,7 +37,7 @@ from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, ch
 from decentral.host_memory import available_bytes
 from decentral.problem import ModelProblem, Problem
 from decentral.progress import bar
-from decentral.protocol import Environment, Protocol, Rendezvous, Stop, StopAtGradients, StopAtTime
+from decentral.protocol import Environment, Poisson, Protocol, Rendezvous, Stop, StopAtGradients, StopAtTime
 from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.runner.launchers import Launcher, launcher_from, submit
@@ -48,7 +49,6 @@ from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.simulation import Simulation
-from decentral.simulation.tables import as_protocol
 from decentral.timing import Cluster
 from decentral.timing.faults import Partitions
 from decentral.timing.links import NodeLinks
@@ -95,8 +95,9 @@ def live(
         problem: The objective, or one objective per seed.
         topology: The communication graph, or one graph per seed.
         algorithm: The algorithm. Its class does not have to be importable, so it may be defined in a notebook.
-        protocol: The protocol: ``Rendezvous`` (the default), ``Poisson``, ``Mailbox``, ``Server``, ``Federated``, ``Rounds``,
-            ``AllReduce``, or your own :class:`~decentral.NodeProtocol`.
+        protocol: The protocol: ``Rendezvous``, ``Poisson``, ``Mailbox``, ``Server``, ``Federated``, ``Rounds``,
+            ``AllReduce``, or your own :class:`~decentral.NodeProtocol`. The default is the algorithm's own. Without a cluster,
+            ``Rendezvous`` replaces a default of ``Poisson``, which needs the time of a gradient in advance.
         cluster: The cluster to emulate. Its compute times and message delays are emulated with sleeps, and its faults are
             injected. With None, no delays or faults are added.
         stop: The length of the run: wall-clock seconds, a :class:`StopAtTime` or a :class:`StopAtGradients`.
@@ -123,16 +124,16 @@ def live(
         >>> bool(verify(result))
         True
     """
-    processes, protocol, kept = (
-        processes or Processes(),
-        Rendezvous() if protocol is None else as_protocol(protocol),
-        {},
-    )
-    processes.check_protocols(protocol)
+    processes = processes or Processes()
+    kept = {}
+    if protocol is None and cluster is None and as_algorithm(algorithm).default_protocol(2) == Poisson():
+        # Poisson clocks need the time of a gradient in advance, which only a cluster states.
+        protocol = Rendezvous()
     setup = user_setup(
         problem, topology, algorithm, protocol, cluster=cluster, stop=stop, record=record, seeds=seeds, name=name,
         check_unused=cluster is not None,
     )  # fmt: skip
+    processes.check_protocols(setup.protocol)
     processes.check([setup])
     (setup,) = processes.run([setup], lambda name, trace, states: kept.update(states), progress=progress)
     (result,) = with_target([run_to_end(Simulation(setup), progress=progress)], setup.record)

@@ -18,6 +18,7 @@ from decentral.apps.planner.question import Question
 from decentral.cost.cluster_config import TooLarge
 from decentral.errors import InvalidInput, check_choice, check_integer
 from decentral.pricing.algorithms import extra_memory
+from decentral.protocol.base import kind_of
 from decentral.protocol.synchronous.collectives import all_reduce_ns
 from decentral.simulation.shapes import bytes_per_parameter
 from decentral.simulation.tables import as_protocol
@@ -54,7 +55,6 @@ class CandidateMethod(NamedTuple):
         title: The name of the method in the report.
         description: A one-line explanation for readers who do not know the method.
         kind: The name of the algorithm, as in the key ``algorithm.kind`` of a spec.
-        protocol: The name of the communication protocol, as in the key ``protocol.kind`` of a spec.
         steps: The values that the planner tries for the number of local steps between two synchronizations.
         patience: A rough measure of how well the method tolerates rare synchronization. It is the number of local steps that
             doubles the tokens needed to reach the target loss on a small test model. The planner uses it only to choose which
@@ -66,36 +66,83 @@ class CandidateMethod(NamedTuple):
     title: str
     description: str
     kind: str
-    protocol: str
     steps: tuple[int, ...] = (1,)
     patience: float = math.inf
     int8: bool = False
     gossips: bool = False
 
+    @property
+    def protocol(self) -> str:
+        """The name of the algorithm's default protocol, as in the key ``protocol.kind`` of a spec."""
+        return _protocol_kind(self.kind)
+
 
 METHODS = {
-    "all_reduce": CandidateMethod("all-reduce",
-        "all workers average their gradients at every step, as in standard data parallelism (DDP)", "sgd", "all_reduce"),
-    "acco": CandidateMethod("ACCO", "workers average their gradients while they compute the next ones", "acco", "overlapped"),
-    "local_sgd": CandidateMethod("local SGD", "workers take several local steps and then average their models",
-                        "local_sgd", "rounds", steps=(16, 64, 256), patience=8),
-    "diloco": CandidateMethod("DiLoCo", "workers take many local steps and then apply their average update with momentum",
-                     "diloco", "rounds", steps=(30, 100, 300, 1000), patience=50, int8=True),
-    "streaming_diloco": CandidateMethod("streaming DiLoCo",
+    "all_reduce": CandidateMethod(
+        "all-reduce",
+        "all workers average their gradients at every step, as in standard data parallelism (DDP)",
+        "sgd",
+    ),
+    "acco": CandidateMethod(
+        "ACCO", "workers average their gradients while they compute the next ones", "acco"
+    ),
+    "local_sgd": CandidateMethod(
+        "local SGD",
+        "workers take several local steps and then average their models",
+        "local_sgd",
+        steps=(16, 64, 256),
+        patience=8,
+    ),
+    "diloco": CandidateMethod(
+        "DiLoCo",
+        "workers take many local steps and then apply their average update with momentum",
+        "diloco",
+        steps=(30, 100, 300, 1000),
+        patience=50,
+        int8=True,
+    ),
+    "streaming_diloco": CandidateMethod(
+        "streaming DiLoCo",
         "DiLoCo that sends a quarter of the model at a time while training continues",
-                               "streaming_diloco", "rounds", steps=(32, 100, 300, 1000), patience=30, int8=True),
-    "sparse_loco": CandidateMethod("SparseLoCo",
+        "streaming_diloco",
+        steps=(32, 100, 300, 1000),
+        patience=30,
+        int8=True,
+    ),
+    "sparse_loco": CandidateMethod(
+        "SparseLoCo",
         "workers take several local steps and then send the largest 3% of the entries of their updates",
-                          "sparse_loco", "rounds", steps=(16, 64, 256), patience=5),
-    "dpsgd": CandidateMethod("synchronous gossip",
+        "sparse_loco",
+        steps=(16, 64, 256),
+        patience=5,
+    ),
+    "dpsgd": CandidateMethod(
+        "synchronous gossip",
         "in synchronous rounds, each worker averages its model with one neighbor at a time (D-PSGD)",
-                    "dpsgd", "rounds", (1, 16, 64), 8, gossips=True),
-    "gossip": CandidateMethod("asynchronous gossip",
-        "each worker averages its model with any available neighbor, and no worker waits (AD-PSGD)",
-                     "gossip", "rendezvous", (1, 4, 16, 64), 8, int8=True, gossips=True),
-    "a2cid2": CandidateMethod("A2CiD2", "asynchronous gossip with a momentum term that speeds up consensus",
-                     "a2cid2", "rendezvous", (1, 4, 16, 64), 8, int8=True, gossips=True),
-}  # fmt: skip
+        "dpsgd",
+        (1, 16, 64),
+        8,
+        gossips=True,
+    ),
+    "gossip": CandidateMethod(
+        "asynchronous gossip",
+        "each worker averages its model with random neighbors, and no worker waits (AD-PSGD)",
+        "gossip",
+        (1, 4, 16, 64),
+        8,
+        int8=True,
+        gossips=True,
+    ),
+    "a2cid2": CandidateMethod(
+        "A2CiD2",
+        "asynchronous gossip with a momentum term that speeds up consensus",
+        "a2cid2",
+        (1, 4, 16, 64),
+        8,
+        int8=True,
+        gossips=True,
+    ),
+}
 """The methods that the planner compares. Rarely used state, such as DiLoCo's outer state, is assumed to be on the host."""
 
 
@@ -173,8 +220,8 @@ class Candidate:
         protocol: dict[str, Any] = {"kind": self.method.protocol}
         if self.name == "all_reduce":
             protocol["overlap"] = question.cluster(**self.machines(question)).hidden
-        elif self.method.protocol == "rendezvous":
-            protocol["exchanges_per_gradient"] = 1 / steps
+        elif self.method.protocol == "poisson":
+            protocol["exchanges_per_time_unit"] = 1 / steps
         elif self.name == "dpsgd":
             protocol |= {"mixing": "matchings", "local_steps": steps, "overlap": self.steps == 1}
             protocol |= {"mixing": "one_peer_exponential"} if self.graph == "exponential" else {}
@@ -361,10 +408,19 @@ def _device_bytes(name: str) -> float:
     method = METHODS[name]
     if method.protocol == "rounds" and not method.gossips:
         return 0.0  # The outer state is rarely needed and stays in the host's memory.
-    protocol = {"kind": method.protocol} | ({"overlap": True} if name == "dpsgd" else {})
-    extra = extra_memory(as_algorithm(method.kind), as_protocol(protocol), _graph("ring", 4), 16)
+    algorithm = as_algorithm(method.kind)
+    graph = _graph("ring", 4)
+    settings = {"overlap": True} if name == "dpsgd" else None
+    protocol = as_protocol(settings, algorithm.default_protocol(graph.n))
+    extra = extra_memory(algorithm, protocol, graph, 16)
     # A state that is divided among all workers is neglected, and so is the saving on the optimizer, which is larger.
     return extra.buffer_bytes + (0.0 if extra.is_sharded else extra.state_bytes)
+
+
+@cache
+def _protocol_kind(algorithm_kind: str) -> str:
+    protocol = as_algorithm(algorithm_kind).default_protocol(n_workers=2)
+    return kind_of(type(protocol).__name__)
 
 
 @cache

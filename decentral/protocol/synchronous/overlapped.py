@@ -86,6 +86,7 @@ class Overlapped(ClusterProtocol):
         which advises "a few dozen iterations" (section 5.2) and uses 40 (section 6.2.4).
     """
 
+    shards_state: ClassVar = True
     needs: ClassVar[Needs] = {**JITTER_NEEDS, **GLOBAL_MODEL_NEEDS, **FIXED_DURATION_NEEDS}
     pattern: ClassVar = "batches"
     waits: ClassVar = True
@@ -100,6 +101,11 @@ class Overlapped(ClusterProtocol):
         check_integer("protocol.warm_up", self.warm_up, 0)
         check_choice("protocol.collective", self.collective, COLLECTIVES)
         check_times(self.collective_s, self.optimizer_s)
+
+    @property
+    def buffers_message(self) -> bool:
+        """Whether a worker keeps a copy of its message while it computes, which is always the case."""
+        return True
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return an upper bound on the number of trace events per gradient, which is used to estimate memory.

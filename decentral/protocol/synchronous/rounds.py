@@ -226,6 +226,11 @@ class Rounds(ClusterProtocol):
                 "mixing = 'list' needs the graph of each round. Set protocol.graphs to one list of edges per round.",
             )
 
+    @property
+    def buffers_message(self) -> bool:
+        """Whether a worker keeps a copy of its message while it computes, which is the case with ``overlap``."""
+        return self.overlap
+
     @cached_property
     def _own(self) -> Schedule | None:
         """The mixing matrices that the user passed as an object or a file, or None if ``mixing`` is unset or a built-in name."""
