@@ -9,18 +9,31 @@ from typing import Any
 
 from decentral.errors import printable
 
+DELAY_S = 2.0
+"""The wall time after which a bar appears that the user has not asked for."""
 
-def bar(*, shown: bool = True, **arguments: Any) -> Any:
+
+def _is_interactive() -> bool:
+    """Return whether standard error goes to a terminal or to a notebook."""
+    ipython = sys.modules.get("IPython")
+    is_notebook = ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+    return is_notebook or (hasattr(sys.stderr, "isatty") and sys.stderr.isatty())
+
+
+def bar(*, shown: bool | None = True, **arguments: Any) -> Any:
     """Return a tqdm progress bar, which is a widget in a notebook with ipywidgets and a text bar otherwise.
 
     The environment variable ``TQDM_DISABLE`` hides the bar. This also works in notebooks, where tqdm itself ignores it.
 
     Args:
-        shown: Whether to show the bar.
+        shown: Whether to show the bar. With None, it appears in a terminal or a notebook once the work has taken two seconds.
         **arguments: Arguments of ``tqdm``, such as ``total`` and ``desc``.
     """
     from tqdm import TqdmWarning
 
+    if shown is None:
+        shown = _is_interactive()
+        arguments |= {"delay": DELAY_S, "leave": False}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", TqdmWarning)  # Without ipywidgets, a text bar is good enough.
         from tqdm.auto import tqdm

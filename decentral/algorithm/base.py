@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping
+from numbers import Real
+from types import FunctionType
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import jax
@@ -11,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer
-from decentral.errors import Conflict, InvalidInput, Needs, check_choice, function_of, split_table
+from decentral.errors import Conflict, InvalidInput, Needs, check_choice, function_of, made, split_table
 from decentral.optical.feedback import as_feedback
 from decentral.problem.pytrees import pytree as pytree
 from decentral.problem.pytrees import static as static
@@ -35,12 +37,12 @@ def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
     ``arguments`` holds the constructor's keyword arguments. The result is a copy with these conversions:
 
-    - ``optimizer`` and ``outer_optimizer``: A dict such as ``{"kind": "sgd"}`` becomes an ``Optimizer``.
+    - ``optimizer`` and ``outer_optimizer``: A dict, a name or a learning rate becomes an ``Optimizer``.
     - ``feedback``: A dict or a name becomes a ``Feedback``, which describes an alternative to backpropagation.
     """
     arguments = dict(arguments)
     for name in OPTIMIZERS:
-        if isinstance(arguments.get(name), Mapping):
+        if isinstance(arguments.get(name), Mapping | str | Real | FunctionType):
             arguments[name] = as_optimizer(arguments[name], name)
     if "feedback" in arguments:
         arguments["feedback"] = as_feedback(arguments["feedback"])
@@ -63,13 +65,15 @@ def name_in_messages(algorithm: Any) -> str:
 def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
     """Convert a user's description of an algorithm to an :class:`Algorithm`.
 
-    The value may be an ``Algorithm``, a name such as ``"gossip"``, or a dict with the name under ``"kind"`` and the arguments.
+    The value may be an ``Algorithm``, its class, a name such as ``"gossip"``, or a dict with ``"kind"`` and the arguments.
 
     Raises:
         InvalidInput: The value is none of these, or its arguments are invalid. The error's name begins with ``name``.
     """
     if isinstance(value, Algorithm):
         return value
+    if isinstance(value, type) and issubclass(value, Algorithm):
+        return made(name, value.__name__, {value.__name__: value}, ())
     if not isinstance(value, Mapping | str):
         raise InvalidInput(
             name,
@@ -505,9 +509,9 @@ def leafwise(function: Callable[..., tuple], *trees: Any) -> Any:
     This is like ``jax.tree.map(function, *trees)`` for a function that returns a tuple. The result is a tuple of pytrees instead
     of a pytree of tuples.
     """
-    made = [function(*leaves) for leaves in zip(*map(jax.tree.leaves, trees), strict=True)]
+    results = [function(*leaves) for leaves in zip(*map(jax.tree.leaves, trees), strict=True)]
     structure = jax.tree.structure(trees[0])
-    return tuple(jax.tree.unflatten(structure, leaves) for leaves in zip(*made, strict=True))
+    return tuple(jax.tree.unflatten(structure, leaves) for leaves in zip(*results, strict=True))
 
 
 def nearer(one: Any, other: Any, share: Any) -> Any:

@@ -778,11 +778,17 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
         return value
     if isinstance(value, optax.GradientTransformation):
         return Optimizer(value)
+    if isinstance(value, Real) and not isinstance(value, bool):
+        value = {"kind": "sgd", "learning_rate": value}
+    elif isinstance(value, str):
+        value = {"kind": value}
+    elif inspect.isfunction(value) and value.__module__.startswith("optax."):
+        value = {"kind": value.__name__}
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
         raise InvalidInput(
             name,
             value,
-            "Optimizer('sgd', ...), an optax transformation, or a table (dict) with the key 'kind'",
+            "an optax transformation, a name such as 'adamw', a learning rate for SGD, or a table (dict) with the key 'kind'",
         )
     try:
         return Optimizer(**value)

@@ -17,8 +17,10 @@ from decentral.host_memory import available_bytes
 def check_dtype(dtype: Any) -> np.dtype:
     """Return ``dtype`` as a NumPy dtype, after checking that it is float32, or float64 with JAX's x64 mode enabled.
 
-    Without x64 mode, JAX would silently convert float64 arrays to float32, so requesting float64 raises ``InvalidInput``.
+    None selects the wider of the two that JAX currently supports.
     """
+    if dtype is None:
+        return np.dtype(jax.dtypes.canonicalize_dtype(np.float64))
     try:
         dtype = np.dtype(dtype)
     except TypeError:

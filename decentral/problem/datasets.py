@@ -22,7 +22,7 @@ def breast_cancer(
     l2: float = 0.01,
     batch_size: int | None = None,
     seed: int = 0,
-    dtype: str = "float64",
+    dtype: str | None = None,
     initial: str | np.ndarray = "zeros",
 ) -> FiniteSum:
     """Create an L2-regularized logistic regression problem on the Wisconsin breast cancer data set.
@@ -42,7 +42,7 @@ def breast_cancer(
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed of the train/test split and of the partition.
-        dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
         initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
             or an array ``(31,)``.
 
@@ -79,7 +79,7 @@ def digits(
     l2: float = 1e-3,
     batch_size: int | None = None,
     seed: int = 0,
-    dtype: str = "float64",
+    dtype: str | None = None,
     initial: str | np.ndarray = "zeros",
 ) -> FiniteSum:
     """Create a softmax regression problem on 1,797 handwritten digits of 8 x 8 pixels.
@@ -98,7 +98,7 @@ def digits(
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed of the train/test split and of the partition.
-        dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
         initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
             or an array ``(65, 10)``.
 

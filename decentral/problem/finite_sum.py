@@ -397,7 +397,8 @@ def from_sample_loss(
             is a function ``(dual, shard) -> argmin_x f_i(x) - <dual, x>``, where ``shard`` is a dict with the worker's data.
             ``shard["samples"]`` holds the samples, padded to the same length for all workers, and ``shard["count"]`` is their
             number without the padding.
-        dtype: ``"float32"`` or ``"float64"``, for the parameters and the floating-point data. The default is that of ``params``.
+        dtype: ``"float32"`` or ``"float64"``, for the parameters and the floating-point data. The default is that of ``params``,
+            or float32 if JAX's x64 mode is disabled.
         initial_per_worker: Whether each worker draws its own initial parameters. This needs ``params`` to be a function.
         name: The name of the problem in tables and file names.
 
@@ -435,7 +436,7 @@ def from_sample_loss(
         raise InvalidInput(
             "params", [str(leaf.dtype) for leaf in leaves], "a pytree of floating-point arrays"
         )
-    dtype = check_dtype(dtype or np.result_type(*(leaf.dtype for leaf in leaves)))
+    dtype = check_dtype(dtype or jnp.result_type(*(leaf.dtype for leaf in leaves)))
     if not is_function and not all(np.isfinite(leaf).all() for leaf in leaves):
         raise Conflict("params", "The initial parameters contain NaN or infinity. All values must be finite.")
     if roles is not None:

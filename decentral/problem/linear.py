@@ -199,7 +199,7 @@ def _linear(
     batch_size: int | None = None,
     weights: str = "workers",
     held_out: Any = None,
-    dtype: Any = "float64",
+    dtype: Any = None,
     initial: str | np.ndarray = "zeros",
 ) -> FiniteSum:
     """Create the finite-sum problem of a linear model. Least squares, logistic and softmax regression share this code.

@@ -52,7 +52,7 @@ class Quadratic(Problem):
         *,
         noise: float | np.ndarray = 0.0,
         noise_table: np.ndarray | None = None,
-        dtype: Any = "float64",
+        dtype: Any = None,
         initial: str | np.ndarray = "zeros",
         name: str = "quadratic",
     ) -> Quadratic:
@@ -66,7 +66,7 @@ class Quadratic(Problem):
             noise_table: Fixed noise vectors that replace the Gaussian noise, of shape ``(n, K, d)`` for ``K`` gradients per
                 worker. Gradient ``k`` of worker ``i``, counted from 0, adds ``noise_table[i, k]``. After the end of the table the
                 gradient is NaN, so that the run fails visibly.
-            dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
+            dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
             initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per
                 worker), or an array ``(d,)``.
             name: The name of the problem in tables and file names.
@@ -238,7 +238,7 @@ def quadratic(
     noise: float = 0.0,
     structure: str = "dense",
     seed: int = 0,
-    dtype: str = "float64",
+    dtype: str | None = None,
     initial: str | np.ndarray = "zeros",
 ) -> Quadratic:
     """Create a random quadratic problem with a given condition number, heterogeneity and gradient noise.
@@ -264,7 +264,7 @@ def quadratic(
               ``mu`` and ``L`` are then the smallest and the largest of these multiples.
 
         seed: The seed from which the matrices and centers are generated.
-        dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
         initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
             or an array ``(d,)``.
 

@@ -17,7 +17,7 @@ def least_squares(
     d: int = 2,
     batch_size: int | None = None,
     seed: int = 0,
-    dtype: str = "float64",
+    dtype: str | None = None,
     initial: str | np.ndarray = "per_worker",
 ) -> FiniteSum:
     """Create a synthetic least-squares problem in which each worker has an independent regression task.
@@ -34,7 +34,7 @@ def least_squares(
         d: The number of features, which is also the number of parameters.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed from which the data are generated.
-        dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
         initial: The initial parameters: ``"per_worker"`` (one N(0, I) draw per worker, as in DADAO's code), ``"common"`` (one
             draw for all), ``"zeros"``, or an array ``(d,)``.
 
@@ -71,7 +71,7 @@ def logistic(
     l2: float = 1.0,
     batch_size: int | None = None,
     seed: int = 0,
-    dtype: str = "float64",
+    dtype: str | None = None,
     initial: str | np.ndarray = "per_worker",
 ) -> FiniteSum:
     """Create a synthetic L2-regularized logistic regression problem in which each worker has an independent task.
@@ -91,7 +91,7 @@ def logistic(
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``. DADAO's code uses 1.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed from which the data are generated.
-        dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
         initial: The initial parameters: ``"per_worker"`` (one N(0, I) draw per worker, as in DADAO's code), ``"common"`` (one
             draw for all), ``"zeros"``, or an array ``(d,)``.
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import copy
 import os
+import pickle
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -124,6 +126,17 @@ class Session:
     link_load: Callable[[], dict[str, np.ndarray]] | None
     kept: dict[int, Any] | None = None
 
+    def detached(self, models: FinalModels) -> Session:
+        """Return a copy that holds all deferred values, and no longer refers to the problem or to the simulation."""
+        return replace(
+            self,
+            setup=replace(self.setup, problems=()),
+            final=_evaluated(self.final),
+            models=lambda: models,
+            checkpoint=_evaluated(self.checkpoint),
+            link_load=_evaluated(self.link_load),
+        )
+
     @property
     def message_sizes(self) -> tuple[float, ...] | None:
         """The sizes in bytes of the data that the run sends, as a tuple ``(worker's message, server's reply, whole model)``.
@@ -136,6 +149,14 @@ class Session:
             environment.requirements.reply_bytes,
             environment.requirements.model_bytes,
         )
+
+
+def _evaluated(function: Callable[[], Any] | None) -> Callable[[], Any] | None:
+    """Call a function now, and return one that only holds its value."""
+    if function is None:
+        return None
+    value = function()
+    return lambda: value
 
 
 class Place(NamedTuple):
@@ -160,7 +181,8 @@ class Result:
     the summary values, the events and the final model.
 
     A result that was loaded from a folder lacks the run's Python objects, such as the problem instance and the algorithm's
-    states. Accessing one of them then raises the error ``NotHeld``.
+    states. Accessing one of them then raises the error ``NotHeld``. A pickled result keeps everything except the problem and its
+    data.
 
     Attributes:
         name: The name of the algorithm. If :func:`decentral.load` finds the same name in several folders, it prefixes the name of
@@ -174,9 +196,11 @@ class Result:
 
             - ``chi_1`` and ``chi_2``, the connectivity constants of the communication graph.
             - ``hyper_parameters``, the settings of the algorithm.
+            - ``protocol``, the protocol that ran, such as ``"Rounds(local_steps=4)"``.
             - ``timeline``, statistics of utilization and staleness.
             - ``to_target``, the time and cost to reach the target value of a metric.
             - ``trace_hash``, the hash of each seed's events.
+            - ``tuned``, the hyperparameter values that tuning chose.
         wall_s: The wall time in seconds of each phase of the simulation. The keys are ``timeline`` (generating the events),
             ``plan`` (planning their execution), ``compile``, ``run`` (executing the events) and ``record`` (evaluating the
             metrics).
@@ -214,6 +238,25 @@ class Result:
         protocol = f"protocol {self.info['protocol']}, " if "protocol" in self.info else ""
         return f"<Result {self.name}: seeds {list(self.seeds)}, {records} records, {protocol}metrics {', '.join(self.metrics)}>"
 
+    def __getstate__(self) -> bytes:
+        import cloudpickle  # Algorithms hold closures, such as the functions of an optax optimizer.
+
+        state = dict(vars(self))
+        if self.session is not None:
+            assert self.final_models is not None
+            state["session"] = self.session.detached(self.final_models)
+        return cloudpickle.dumps(state)
+
+    def __setstate__(self, state: bytes) -> None:
+        vars(self).update(pickle.loads(state))
+
+    def __copy__(self) -> Result:
+        return replace(self)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Result:
+        # Unlike a pickle, a copy can share the session, and so keeps the problem.
+        return replace(self, metrics=copy.deepcopy(self.metrics, memo), wall_s=dict(self.wall_s))
+
     # -- Python objects, events and models -----------------------------------------------------------------------------
 
     @property
@@ -234,7 +277,10 @@ class Result:
     @property
     def problems(self) -> tuple[Any, ...]:
         """The optimization problem (objective and data) of each seed, in the order of :attr:`seeds`."""
-        return self._session("the problem and its data").setup.problems
+        problems = self._session("the problem and its data").setup.problems
+        if not problems:
+            raise NotHeld("A pickled result does not store the problem and its data.")
+        return problems
 
     @property
     def environments(self) -> tuple[Any, ...]:

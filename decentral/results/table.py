@@ -210,7 +210,7 @@ def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
     runs = [result.place.run if result.place else None for result in results]
     # Spec tables are preferred, because the hash of a problem depends on the version of JAX.
     have_specs = all(run and run.manifest.get("kind") != SAVED for run in runs)
-    in_memory = all(result.session for result in results)
+    in_memory = all(result.session and result.session.setup.problems for result in results)
     one_problem = in_memory and len({tuple(map(id, result.problems)) for result in results}) == 1
     rows = []
     for result, run in zip(results, runs, strict=True):

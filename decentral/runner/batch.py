@@ -60,7 +60,7 @@ def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -
     try:
         with keeping_warnings(captured, aloud=False), precision(spec):
             if not _resumed(folder, spec):
-                run(spec, out=folder, overwrite=True, command_line=command_line, plot=False)
+                run(spec, out=folder, overwrite=True, command_line=command_line, plot=False, progress=False)
     except KeyboardInterrupt:
         raise
     except Exception as error:
@@ -75,7 +75,7 @@ def _resumed(folder: Path, spec: Spec) -> bool:
         unfinished = manifest.get("status") in ("running", "interrupted") and "merged_with" not in manifest
         if not unfinished or manifest.get("source_hash") != source_hash(spec):
             return False
-        resume(folder, plot=False)
+        resume(folder, plot=False, progress=False)
     except InvalidInput:  # The run is missing, never started, is damaged, or comes from another installation.
         return False
     return True

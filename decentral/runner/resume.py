@@ -49,7 +49,7 @@ def resume(
     run: str | os.PathLike | Result | Comparison,
     *,
     stop: AnyStop | float | None = None,
-    progress: bool = False,
+    progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
     log: Sequence[str] = (),
     plot: bool = True,
@@ -71,7 +71,7 @@ def resume(
             updated in place, with all its algorithms.
         stop: The new end of a finished run, counted from the beginning of the run. It is a number of simulated seconds, or a
             stopping criterion of the same kind as the original one.
-        progress: Whether to show progress bars.
+        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
         callback: A function, or a list of functions, that receives every new :class:`~decentral.Evaluation`.
         log: The names of loggers that append to the logs in the run folder, such as ``"csv"``. The loggers of the original run
             are not remembered, so name them again.
@@ -154,7 +154,7 @@ def resume(
 
 
 def _extend_in_memory(
-    result: Result, stop: AnyStop | None, progress: bool, callbacks: Sequence[Callback]
+    result: Result, stop: AnyStop | None, progress: bool | None, callbacks: Sequence[Callback]
 ) -> Result:
     session = result.session
     if session is None or session.setup.protocol is None or session.kept is not None:
@@ -165,6 +165,12 @@ def _extend_in_memory(
             "Results of replayed or live runs cannot be extended.",
         )
     setup = session.setup
+    if not setup.problems:
+        raise Conflict(
+            "run",
+            "A pickled result does not store its problem. Repeat the call of decentral.simulate with a later stop and "
+            "resume_from=result.",
+        )
     _require_later(stop, setup.given_stop)
     assert stop is not None
     counted = resolved_stop(stop, setup.problems, setup.given)

@@ -73,7 +73,7 @@ def run(
     seeds: int | None = None,
     smoke: bool = False,
     live: EventSource | None = None,
-    progress: bool = False,
+    progress: bool | None = None,
     command_line: list[str] | None = None,
     callback: Callback | Sequence[Callback] = (),
     log: Sequence[str] = (),
@@ -96,7 +96,7 @@ def run(
             ``**overrides`` takes precedence over that table.
         live: Pass ``decentral.apps.live.Processes()`` to run the workers as real processes instead of simulating them, as the
             command ``decentral live`` does.
-        progress: Whether to show progress bars.
+        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
         command_line: The command to record in the run folder's ``manifest.json``.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
             recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
@@ -157,7 +157,7 @@ def run(
                     spec = tuned(spec, trials, {}, writer, progress=progress)
                     setups = checked_setups(spec, live)
                 if live is not None:
-                    setups = live.with_events(setups, writer.path, progress=progress)
+                    setups = live.with_events(setups, writer.path, progress=bool(progress))
                 simulations = simulations or simulations_of(setups)
                 write_inputs(writer, spec, setups)
                 with loggers.opened(log, writer.path) as own:
@@ -225,7 +225,7 @@ def execute(
     simulations: Iterator[Simulation],
     checkpoint_every_s: float,
     *,
-    progress: bool,
+    progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> list[Result]:
     """Run the simulations of a run's algorithms one after another, write their results to the run folder, and return them.
@@ -250,7 +250,7 @@ def _run_one(
     writer: RunWriter,
     simulation: Simulation,
     checkpoints: Checkpoints,
-    progress: bool,
+    progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> Result:
     outcome, written, due_s = RunOutcome(simulation), 0, 0.0

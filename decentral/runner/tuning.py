@@ -200,7 +200,7 @@ def tuned(
     done: Mapping[str, Any],
     writer: RunWriter,
     *,
-    progress: bool,
+    progress: bool | None,
 ) -> Spec:
     """Tune the hyperparameters of every algorithm, and return the spec (configuration) with the best values filled in.
 
@@ -268,7 +268,7 @@ def _measure(outcome: RunOutcome, metric: str, target: float | None, side: str) 
     return entry | {"score": None if missing else mean}
 
 
-def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool = False) -> dict[str, Any]:
+def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | None = False) -> dict[str, Any]:
     """Tune one algorithm: run its trials (one per combination of hyperparameters), and choose the best.
 
     Args:

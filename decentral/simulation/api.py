@@ -45,7 +45,7 @@ def simulate(
     name: str | None = None,
     devices: Devices | Mapping[str, Any] | int | None = None,
     executor: str = "auto",
-    progress: bool = False,
+    progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
     resume_from: Result | None = None,
 ) -> Result:
@@ -83,7 +83,7 @@ def simulate(
         executor: How the events (gradient steps, exchanges and so on) are computed. ``"batched"`` computes independent events
             together, which is fastest for small models. ``"sequential"`` computes one event at a time, which needs the least
             memory and is fastest for large models. ``"auto"`` chooses by the size of the model. Results agree up to rounding.
-        progress: Whether to show a progress bar.
+        progress: Whether to show a progress bar. By default, long runs show one in terminals and notebooks.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
             recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
         resume_from: The result of a shorter run to extend, as in :func:`decentral.resume`. The shorter run must have had the same
@@ -121,7 +121,7 @@ def simulate(
 def run_setup(
     setup: Setup,
     *,
-    progress: bool = False,
+    progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
     resume_from: Result | None = None,
 ) -> Result:
@@ -141,7 +141,9 @@ def run_setup(
     return _finished(simulation, progress, callback)
 
 
-def _finished(simulation: Simulation, progress: bool, callback: Callback | Sequence[Callback]) -> Result:
+def _finished(
+    simulation: Simulation, progress: bool | None, callback: Callback | Sequence[Callback]
+) -> Result:
     result = run_to_end(simulation, progress=progress, callback=callback)
     result = result if simulation.record.final == "checkpoint" else without_large_state(result)
     return with_target([result], simulation.record)[0]
@@ -172,7 +174,7 @@ def replay(
     executor: str = "auto",
     name: str | None = None,
     devices: Devices | Mapping[str, Any] | int | None = None,
-    progress: bool = False,
+    progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
 ) -> Result:
     """Run an algorithm on an existing trace of events, such as that of a real cluster or of an earlier simulation.
@@ -195,7 +197,7 @@ def replay(
         executor: ``"auto"``, ``"batched"`` or ``"sequential"``, as in :func:`simulate`.
         name: The name of the result. The default is the name of the algorithm's class in lower case.
         devices: The JAX devices over which the workers are sharded, as a number or a :class:`Devices`. The default is one.
-        progress: Whether to show a progress bar.
+        progress: Whether to show a progress bar. By default, long runs show one in terminals and notebooks.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
             recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
 

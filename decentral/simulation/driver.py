@@ -19,7 +19,7 @@ from decentral.topology.nodes import worker_name
 def run_to_end(
     simulation: Simulation,
     *,
-    progress: bool = False,
+    progress: bool | None = False,
     callback: Callback | Sequence[Callback] = (),
     after_step: Callable[[], None] = lambda: None,
 ) -> Result:

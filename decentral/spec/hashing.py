@@ -20,7 +20,7 @@ from decentral.config.plugins import code_of
 from decentral.optical.newma import DETECTORS
 from decentral.spec.input_files import hashes_under, input_hashes
 from decentral.spec.registry import REGISTRIES
-from decentral.spec.spec import Spec
+from decentral.spec.spec import Spec, default_dtype
 from decentral.timing.compute import COMPUTE
 from decentral.timing.links import LINKS
 from decentral.topology import named
@@ -123,7 +123,10 @@ def _defaults(build: Callable) -> dict[str, Any]:
     # If `build` is the dataclass of a TOML table, such as ring_topology, use the defaults of the function behind it (ring).
     functions = (named, tables[build.__name__]) if build.__name__ in tables else (build,)
     parameters = [one for function in functions for one in inspect.signature(function).parameters.values()]
-    return {parameter.name: _canonical(parameter.default) for parameter in parameters}
+    defaults = {parameter.name: _canonical(parameter.default) for parameter in parameters}
+    if build.__name__ in tables and (dtype := default_dtype(tables[build.__name__])):
+        defaults["dtype"] = dtype
+    return defaults
 
 
 def fingerprints(spec: Spec) -> dict[str, Any]:

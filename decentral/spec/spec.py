@@ -121,7 +121,9 @@ class Spec:
         while getattr(table, "inner", None) is not None:
             table = table.inner
         parameter = inspect.signature(REGISTRIES["problem"][table.kind]).parameters.get("dtype")
-        return "float32" if parameter is None else table.dtype or parameter.default
+        if parameter is None:
+            return "float32"
+        return table.dtype or default_dtype(REGISTRIES["problem"][table.kind]) or parameter.default
 
     def algorithm_names(self) -> list[str]:
         """Return the name of each algorithm in the spec (the run's configuration).
@@ -574,9 +576,18 @@ def _arguments(category: str, table: Any) -> dict[str, Any]:
     given = grammar.arguments(table)
     if category in ("algorithm", "problem") and "inner" in given:
         given["inner"] = _arguments(category, given["inner"])
+    if category == "problem" and (dtype := default_dtype(REGISTRIES["problem"][table.kind])):
+        given.setdefault("dtype", dtype)
     return {
         key: value for key, value in given.items() if category != "algorithm" or key not in MORE[category]
     }
+
+
+def default_dtype(build: Callable) -> str | None:
+    """Return ``"float64"`` for a built-in problem whose dtype follows JAX's x64 mode, on which a spec must not depend."""
+    parameter = inspect.signature(build).parameters.get("dtype")
+    is_built_in = getattr(build, "__module__", "").startswith("decentral.")
+    return "float64" if is_built_in and parameter is not None and parameter.default is None else None
 
 
 def _plain(value: Any) -> Any:

@@ -7,6 +7,7 @@ import math
 import warnings
 from collections.abc import Callable, Mapping
 from functools import lru_cache
+from numbers import Real
 from typing import Any, ClassVar
 
 import numpy as np
@@ -43,7 +44,8 @@ class Cluster:
 
     Args:
         compute: The model of the time that one gradient takes on a worker of speed 1. Like ``links`` and ``faults``, it may be an
-            object or a dict of settings, such as ``{"kind": "exponential", "mean_s": 0.5}``.
+            object or a dict of settings, such as ``{"kind": "exponential", "mean_s": 0.5}``. A number is a constant time in
+            seconds.
         links: The latencies and bandwidths between the workers, such as :class:`~decentral.Links` or
             :class:`~decentral.timing.NodeLinks`.
         faults: The message losses, worker outages and network partitions. See :class:`~decentral.Faults`.
@@ -101,6 +103,14 @@ class Cluster:
     server_nic_bytes_per_s: float | None = None
 
     def __post_init__(self) -> None:
+        if isinstance(self.compute, list | tuple | np.ndarray):
+            advice = "For a time per worker, such as 1 s and 4 s, write compute=1.0 and speeds=(1.0, 0.25)."
+            raise InvalidInput(
+                "cluster.compute", self.compute, "a number of seconds, or a compute model", advice
+            )
+        if isinstance(self.compute, Real):
+            mean_s = check_number("cluster.compute", self.compute, above=True)
+            object.__setattr__(self, "compute", Constant(mean_s))
         for name, (kinds, base, default) in _PARTS.items():
             object.__setattr__(self, name, made(f"cluster.{name}", getattr(self, name), kinds, base, default))
         if not isinstance(self.speeds, tuple | list | np.ndarray) or not len(self.speeds):

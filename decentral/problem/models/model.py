@@ -172,6 +172,8 @@ class JaxModel(Model):
         dtype: Any = None,
         compute_dtype: Any = None,
     ) -> None:
+        if state is None and frozen is None:
+            loss = _with_state_and_key(loss)
         _check_signature("loss", loss, ("params", "state", "batch", "key"), frozen)
         if evaluate is not None:
             _check_signature("evaluate", evaluate, ("params", "state", "batch"), frozen)
@@ -393,6 +395,21 @@ def _program_digest(programs: Sequence[Any], values: PyTree) -> str:
     return hashlib.sha256(
         (text + array_digest(([each.consts for each in programs], values))).encode()
     ).hexdigest()
+
+
+def _with_state_and_key(loss: Callable) -> Callable:
+    """Give a ``loss(params, batch)`` the full signature, and return any other value unchanged."""
+    try:
+        parameters = inspect.signature(loss).parameters.values()
+    except (TypeError, ValueError):
+        return loss
+    if [parameter.kind for parameter in parameters] != [inspect.Parameter.POSITIONAL_OR_KEYWORD] * 2:
+        return loss
+
+    def stateless_loss(params, state, batch, key):
+        return loss(params, batch), state
+
+    return stateless_loss
 
 
 def _check_signature(name: str, function: Any, arguments: tuple[str, ...], frozen: PyTree) -> None:

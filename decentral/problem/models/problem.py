@@ -542,7 +542,8 @@ def from_loss(
 
     Args:
         loss: A pure function ``loss(params, state, batch, key) -> (loss, state)``. It returns the mean loss of the batch and the
-            updated non-trainable state. The key is new for every batch, and serves for dropout and augmentation.
+            updated non-trainable state. The key is new for every batch, and serves for dropout and augmentation. A model that
+            needs neither may pass ``loss(params, batch) -> loss``.
         params: The initial trainable parameters, as a pytree of floating-point arrays or as a function of a JAX key. To tie
             parameters, store them once and use them twice in the loss.
         data: The training data, see :class:`ModelProblem`.
