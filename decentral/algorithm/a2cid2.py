@@ -87,7 +87,7 @@ class A2CiD2(WithOptimizer):
             ``{"kind": "top_k", "fraction": 0.1}``. For example, ``"int8"`` sends a quarter of the bytes of float32. Both workers
             apply the difference of the decoded messages, so exchanges still conserve the sums of :math:`x` and :math:`\tilde x`
             with ``order="sde"``.
-        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's gradients by its relative speed (its gradient rate
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
             over the mean rate of all workers). This removes the bias toward the data of fast workers.
         step_sizes: The rule for step sizes if the links have delays. ``"cluster"`` scales down the averaging step on such links,
             and includes the delays in :math:`\chi_1` and :math:`\chi_2`. It also raises the default ``alpha_tilde`` and lowers

@@ -95,7 +95,7 @@ class Averaging(LocalOptimizers):
     Args:
         optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
             transformation. Its learning rate must be given.
-        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's gradients by its relative speed :math:`r_i` (its
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed :math:`r_i` (its
             gradient rate over the mean rate of all workers). Workers of unequal speeds then minimize :math:`\sum_i f_i` instead
             of :math:`\sum_i r_i f_i`.
     """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from collections.abc import Callable, Mapping
 from numbers import Real
@@ -12,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer
+from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, function_of, made, split_table
 from decentral.optical.feedback import as_feedback
 from decentral.problem.pytrees import pytree as pytree
@@ -190,7 +191,7 @@ class Algorithm:
     def rescale(self) -> str:
         """The correction for unequal worker speeds, either ``"none"`` or ``"realized_rate"``.
 
-        With ``"realized_rate"``, each worker's gradients are divided by its relative speed, which is its gradient rate over the
+        With ``"realized_rate"``, each worker's steps are divided by its relative speed, which is its gradient rate over the
         mean rate of all workers. This removes the bias toward the data of fast workers.
         """
         return "none"
@@ -459,6 +460,11 @@ class WithOptimizer(Algorithm):
 
     def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
         return dataclasses.replace(self, optimizer=given_optimizer(self.optimizer))  # type: ignore[type-var]
+
+    def with_update_weight(self, weight) -> WithOptimizer:
+        weighted = copy.copy(self)  # The constructor would check values that are traced here.
+        object.__setattr__(weighted, "optimizer", with_scaled_steps(self.optimizer, weight))
+        return weighted
 
     def init(self, params, key) -> Any:
         return State(params, self.optimizer.transformation().init(params))

@@ -31,7 +31,7 @@ class LocalSGD(Averaging):
             ``outer_learning_rate=1`` and ``outer_momentum=0``, which is otherwise the same method.
         accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
             it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
-        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's gradients by its relative speed (its gradient rate
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
             over the mean rate of all workers). This removes the bias toward the data of fast workers.
 
     Example:

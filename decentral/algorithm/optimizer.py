@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 import itertools
 import os
@@ -29,8 +30,8 @@ from decentral.problem.neural.parametrization import PARAMETRIZATIONS, check_mup
 DECAYS = ("all", "matrices")
 """The values of an optimizer's ``decay``, which applies weight decay to all arrays or only to weight matrices."""
 
-PROPORTIONAL = ("sgd", "noisy_sgd", "optimistic_gradient_descent")
-"""The optimizers whose updates are proportional to the gradient, so that scaling a gradient scales the update."""
+_STEP_SCALE = "step_scale"
+"""The entry of an optimizer's arguments that :func:`with_scaled_steps` sets."""
 
 DECOUPLED_IN_OPTAX = ("adabelief", "adamaxw", "adamw", "adan", "lion", "muon")
 """The optimizers whose optax function has a decoupled ``weight_decay``, as in AdamW."""
@@ -489,9 +490,12 @@ class Optimizer(_Recipe):
 
         The method can be called inside ``jax.jit`` or ``jax.grad``, where the optimizer's hyperparameters are traced values.
         """
-        if self.arguments.get("parametrization") != "mup":
-            return self._transformation()
-        return optax.chain(self._transformation(), optax.stateless(self._scaled))
+        transformation = self._transformation()
+        if self.arguments.get("parametrization") == "mup":
+            transformation = optax.chain(transformation, optax.stateless(self._scaled))
+        if _STEP_SCALE in self.arguments:
+            transformation = _scale_steps(transformation, self.arguments[_STEP_SCALE])
+        return transformation
 
     def _scaled(self, updates: Any, params: Any = None) -> Any:
         if self.multipliers is None:
@@ -508,6 +512,7 @@ class Optimizer(_Recipe):
             return self.kind
         arguments = dict(self.arguments)
         arguments.pop("parametrization", None)
+        arguments.pop(_STEP_SCALE, None)
         clip = arguments.pop("clip", None)
         optimizer = _with_weight_decay(self.kind, arguments)
         return optimizer if clip is None else optax.chain(optax.clip_by_global_norm(clip), optimizer)
@@ -555,6 +560,25 @@ class Optimizer(_Recipe):
             return old if continues(old) else jnp.asarray(new, jnp.result_type(old))
 
         return jax.tree.map(merged, self.transformation().init(params), state, is_leaf=is_node)
+
+
+def with_scaled_steps(optimizer: Optimizer, factor: jax.Array) -> Optimizer:
+    """Return a copy of an optimizer whose steps are multiplied by a scalar, which may be traced."""
+    scaled = copy.copy(optimizer)
+    scaled.arguments = optimizer.arguments | {_STEP_SCALE: factor}
+    return scaled
+
+
+def _scale_steps(
+    transformation: optax.GradientTransformation, factor: jax.Array
+) -> optax.GradientTransformation:
+    """Scale the steps of a transformation. Unlike ``optax.chain``, this keeps the structure of its state."""
+
+    def update(updates, state, params=None):
+        steps, state = transformation.update(updates, state, params)
+        return jax.tree.map(lambda leaf: jnp.asarray(factor, leaf.dtype) * leaf, steps), state
+
+    return optax.GradientTransformation(transformation.init, update)
 
 
 def _scheduled(kind: str, schedule: Any, /, **arguments: Any) -> optax.GradientTransformation:
@@ -939,49 +963,6 @@ def bound_to(algorithm: Any, problem: Any) -> Any:
     return jax.tree.map(
         lambda node: node.bound_to(problem) if _is_optimizer(node) else node, algorithm, is_leaf=_is_optimizer
     )
-
-
-def check_proportional(algorithm: Any) -> None:
-    """Check that an algorithm's optimizers are compatible with weighting each worker by its number of samples.
-
-    The setting ``problem.weights = "samples"`` implements this weighting by scaling each worker's gradients. An optimizer that
-    clips gradients, or normalizes them as Adam does, would undo the scaling.
-
-    Raises:
-        InvalidInput: An optimizer clips gradients. It is also raised if an optimizer normalizes gradients, unless the workers
-            average their optimizer states (``accumulators="average"``).
-    """
-    check_unclipped(algorithm)
-    for node in jax.tree.leaves(algorithm, is_leaf=_is_optimizer):
-        # A ready-made optax transformation has no name as its kind. It cannot be inspected, so it passes the check.
-        undone = _is_optimizer(node) and isinstance(node.kind, str) and node.kind not in PROPORTIONAL
-        if undone and getattr(algorithm, "accumulators", "local") != "average":
-            raise Conflict(
-                "problem.weights",
-                "With weights = 'samples', each worker's gradients are scaled by its share of the data. But the worker's "
-                f"{node.kind} optimizer normalizes them again, so the weights would have no effect. Set weights = "
-                "'workers', or use the optimizer sgd. Alternatively, use local_sgd, diloco or an algorithm with a single "
-                "global model.",
-                "samples",
-            )
-
-
-def check_unclipped(algorithm: Any) -> None:
-    """Check that no optimizer of the algorithm clips gradients, for runs that weight each worker's gradients.
-
-    With ``problem.weights = "samples"``, each gradient is scaled by its worker's share of the data. Clipping would undo this.
-
-    Raises:
-        InvalidInput: An optimizer of the algorithm clips.
-    """
-    if any(_is_optimizer(node) and node.clips for node in jax.tree.leaves(algorithm, is_leaf=_is_optimizer)):
-        raise Conflict(
-            "problem.weights",
-            "With weights = 'samples', each worker's gradients are scaled by its share of the data, but clipping them"
-            " would undo that. Remove optimizer.clip, or set weights = 'workers'. Alternatively, use local_sgd, "
-            "diloco or an all-reduce, which apply the weights when they average over the workers.",
-            "samples",
-        )
 
 
 def _is_optimizer(node: Any) -> bool:

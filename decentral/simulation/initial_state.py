@@ -13,8 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import innermost, name_in_messages
-from decentral.algorithm.optimizer import bound_to, check_proportional, check_unclipped, own_noise
+from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.optimizer import bound_to, own_noise
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
@@ -22,7 +22,7 @@ from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.engine.edge_weights import EdgeWeights
 from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.engine.instructions import Draw, worker_keys
-from decentral.engine.ops import AVERAGE, COLLECT, PUSH, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
+from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
 from decentral.optical.feedback import as_feedback, check_feedback
@@ -373,37 +373,6 @@ def relative_rates(trace: Trace, models: int) -> np.ndarray:
         applied = np.broadcast_to(whole.mean(2, keepdims=True), whole.shape).reshape(applied.shape)
     mean = applied.mean(1, keepdims=True)
     return np.where(mean > 0, applied / np.maximum(mean, 1e-300), 1.0)
-
-
-def gradient_scale(
-    program: Program,
-    trace: Trace,
-    problems: Sequence[Problem],
-    algorithm: Algorithm,
-    holder: str,
-    served: bool,
-) -> jax.Array | None:
-    """Return the factor by which each worker's gradients are multiplied, or None if gradients are not scaled.
-
-    The array has one entry for each worker of each seed. There are two reasons to scale, and their factors are multiplied:
-
-    * The objective may weight the workers' losses unequally. The factor is then the worker's weight. Algorithms that average all
-      models skip this factor, because they apply the weights in the average.
-    * With ``rescale="realized_rate"``, the algorithm compensates for unequal speeds. The factor is then the mean number of
-      gradients per worker, divided by the number that this worker computes.
-    """
-    scale = None
-    if program.occurs and all(op.pattern != AVERAGE.pattern for op in program.active_groups()):
-        scale = worker_weights(problems, trace.n_workers)
-    if scale is not None and (holder == "worker" or served) and np.ptp(scale):
-        check_proportional(innermost(algorithm))
-    elif scale is not None and PUSH.name in program.occurs and np.ptp(scale):
-        check_unclipped(algorithm)
-    if algorithm.rescale == "realized_rate":
-        applied = trace.gradients_of_workers.reshape(len(trace.replicas), -1).astype(float)
-        even = (applied.mean(1, keepdims=True) / np.maximum(applied, 1)).ravel()
-        scale = even if scale is None else scale * even
-    return None if scale is None else jnp.asarray(scale, problems[0].dtype)
 
 
 def step_weights(

@@ -31,7 +31,6 @@ from decentral.simulation.initial_state import (
     Start,
     checked_shapes,
     feedback_keys,
-    gradient_scale,
     initial_model_states,
     relative_rates,
     stack_algorithms,
@@ -43,6 +42,7 @@ from decentral.simulation.initial_state import (
 from decentral.simulation.setup import Setup, check_workers
 from decentral.simulation.shapes import model_state_rule, size_of, slot_shapes
 from decentral.simulation.sharding import as_devices, mesh_of, on_host, placed
+from decentral.simulation.worker_scales import worker_scales
 
 _SCORES = ("train_", "test_", "validation_", "batch_")
 """The prefixes of metrics that may be NaN or infinite in a run that has not diverged, except for ``validation_loss``."""
@@ -150,16 +150,19 @@ class Simulation:
             shards = stack_shards(problems) if self.per_problem else problems[0].device_shards
         rows = jax.tree.leaves(problems[0].shards)[0].shape[0]  # This is 1 if all workers share their data.
         shard_of = np.minimum(worker % n // per_model, rows - 1) + self.per_problem * (worker // n * rows)
-        scale = gradient_scale(
-            self.program, trace, self.problems, self.algorithms[0], self.holder, self.served
+        has_one_optimizer = self.holder == "server" and not self.served
+        scales = worker_scales(
+            self.program, trace, self.problems, self.algorithms[0], has_one_optimizer=has_one_optimizer
         )
+        if scales.steps is not None:
+            update_weights = scales.steps if update_weights is None else update_weights * scales.steps
         context = ExecutionContext(
             algorithm,
             None,
             jnp.asarray(shard_of, jnp.int32),
             jnp.asarray(worker // n, jnp.int32),
             keys,
-            scale,
+            scales.gradients,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),
             exchange_weights=exchange_weights,
             update_weights=update_weights,

@@ -1,0 +1,151 @@
+"""The factors that weight each worker's contribution, and the check that its optimizer does not undo them.
+
+``problem.weights = "samples"`` is part of the objective, so it scales gradients. ``rescale = "realized_rate"`` corrects the
+number of steps, so it scales the optimizer's steps, where normalization and clipping cannot remove it.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm.averaging import accumulators_of
+from decentral.algorithm.base import WithOptimizer, innermost
+from decentral.engine.execute import Program
+from decentral.engine.ops import AVERAGE, PUSH
+from decentral.engine.trace import Trace
+from decentral.errors import Conflict
+from decentral.problem import Problem
+from decentral.simulation.initial_state import worker_weights
+
+_LARGE_GRADIENT = 1e6
+"""The size of a gradient's entries that exceeds any useful clipping threshold."""
+_PROBE_STEPS = 3
+"""The number of steps that show how an optimizer treats a gradient. The first step of a warm-up is zero."""
+
+
+class WorkerScales(NamedTuple):
+    """The factors of each worker's gradients and of its optimizer's steps, of shape ``(seeds * workers,)`` or None."""
+
+    gradients: jax.Array | None
+    steps: jax.Array | None
+
+
+class _Response(enum.Enum):
+    """The effect that the scale of a gradient has on an optimizer."""
+
+    PROPORTIONAL = enum.auto()  # It scales the step, as in SGD.
+    NORMALIZED = (
+        enum.auto()
+    )  # It reaches the state, so it counts if the workers share that state, as in Adam.
+    CLIPPED = enum.auto()  # It has none.
+
+
+def worker_scales(
+    program: Program,
+    trace: Trace,
+    problems: Sequence[Problem],
+    algorithm: Algorithm,
+    *,
+    has_one_optimizer: bool,
+) -> WorkerScales:
+    """Return the factors of a run, or raise an error if its optimizer would undo them."""
+    inner = innermost(algorithm)
+    problem = problems[0]
+    gradients = None
+    # An average over all workers applies the objective's weights itself.
+    if program.occurs and all(op.pattern != AVERAGE.pattern for op in program.active_groups()):
+        gradients = worker_weights(problems, trace.n_workers)
+    is_reduced_first = has_one_optimizer and PUSH.name not in program.occurs
+    if gradients is not None and np.ptp(gradients) and not is_reduced_first:
+        _check_sample_weights(inner, problem, has_one_optimizer)
+
+    steps = None
+    if algorithm.rescale == "realized_rate":
+        counts = trace.gradients_of_workers.reshape(len(trace.replicas), -1)
+        inverse_rates = (counts.mean(1, keepdims=True) / np.maximum(counts, 1)).ravel()
+        if isinstance(inner, WithOptimizer) and not _averages_accumulators(inner, problem):
+            steps = inverse_rates
+        else:
+            # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
+            _check_rescaled_gradients(inner, problem)
+            gradients = inverse_rates if gradients is None else gradients * inverse_rates
+    return jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), WorkerScales(gradients, steps))
+
+
+def _check_sample_weights(algorithm: Algorithm, problem: Problem, has_one_optimizer: bool) -> None:
+    response = _response(algorithm, problem)
+    effect = "With weights = 'samples', each worker's gradients are scaled by its share of the data"
+    alternatives = (
+        "Alternatively, use local_sgd, diloco or an all-reduce, which apply the weights when they average."
+    )
+    if response is _Response.CLIPPED:
+        message = (
+            f"{effect}, but clipping them or taking their sign would undo that. Remove this part of the optimizer "
+            f"(optimizer.clip), or set weights = 'workers'. {alternatives}"
+        )
+        raise Conflict("problem.weights", message, "samples")
+    if response is _Response.NORMALIZED and not (
+        has_one_optimizer or _averages_accumulators(algorithm, problem)
+    ):
+        message = (
+            f"{effect}. But the worker's optimizer normalizes them again, so the weights would have no effect. Set "
+            f"weights = 'workers', or use the optimizer sgd. {alternatives}"
+        )
+        raise Conflict("problem.weights", message, "samples")
+
+
+def _check_rescaled_gradients(algorithm: Algorithm, problem: Problem) -> None:
+    if _averages_accumulators(algorithm, problem) and _response(algorithm, problem) is _Response.CLIPPED:
+        message = (
+            "With accumulators = 'average', rescale = 'realized_rate' has to scale the gradients, but clipping them would undo "
+            "that. Set accumulators = 'local', or remove the clipping."
+        )
+        raise Conflict("algorithm.rescale", message, "realized_rate")
+
+
+def _averages_accumulators(algorithm: Any, problem: Problem) -> bool:
+    if getattr(algorithm, "accumulators", "local") != "average":
+        return False
+    state = jax.eval_shape(algorithm.optimizer.transformation().init, _small_params(problem))
+    return bool(accumulators_of(state))
+
+
+def _response(algorithm: Algorithm, problem: Problem) -> _Response:
+    """Classify an algorithm's optimizer by trying it, because an optax transformation cannot be inspected."""
+    optimizer = getattr(algorithm, "optimizer", None)
+    if not isinstance(optimizer, Optimizer):
+        return _Response.PROPORTIONAL
+    transformation = optimizer.transformation()
+    params = _small_params(problem)
+
+    @jax.jit
+    def probe(size):
+        gradient = jax.tree.map(lambda leaf: jnp.full_like(leaf, size), params)
+        state = transformation.init(params)
+        step = None
+        for _ in range(_PROBE_STEPS):
+            step, state = transformation.update(gradient, state, params)
+        return jax.tree.map(lambda leaf: leaf / size, step), accumulators_of(state)
+
+    step_per_unit, accumulators = probe(_LARGE_GRADIENT)
+    other_step_per_unit, other_accumulators = probe(2 * _LARGE_GRADIENT)
+    if _are_close(step_per_unit, other_step_per_unit):
+        return _Response.PROPORTIONAL
+    return _Response.CLIPPED if _are_close(accumulators, other_accumulators) else _Response.NORMALIZED
+
+
+def _small_params(problem: Problem) -> Any:
+    """Return zeros with the structure of the parameters, on which masks depend, and at most two entries per axis."""
+    shapes = jax.eval_shape(problem.initial, jax.random.key(0))
+    return jax.tree.map(lambda leaf: np.zeros([min(size, 2) for size in leaf.shape], leaf.dtype), shapes)
+
+
+def _are_close(first: Any, second: Any) -> bool:
+    return jax.tree.all(jax.tree.map(lambda a, b: np.allclose(a, b, rtol=1e-2, atol=0), first, second))
