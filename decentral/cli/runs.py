@@ -54,7 +54,7 @@ def add_commands(commands: Commands) -> None:
         commands,
         "verify",
         verify,
-        "replay a live run, and check that its states are complete and bitwise equal and that its metrics match",
+        "replay a live run, and check that its states are complete and bitwise equal and that its metrics and models match",
     )
     parser.add_argument("dir", metavar="DIR", help="the run folder")
     add_launcher(
@@ -165,7 +165,7 @@ def live(options: argparse.Namespace) -> None:
 def verify(options: argparse.Namespace) -> int:
     """Run ``decentral verify``, which checks a run of ``decentral live`` by replaying its logged events.
 
-    The replayed states and metrics are compared with those that the run stored.
+    The replayed states, metrics and models are compared with those that the run stored.
 
     Return the exit status, which is 0 if everything matches and 1 otherwise.
     """

@@ -96,14 +96,20 @@ class FinalModels:
         """Write the models of all seeds and workers, and each seed's average model, to a safetensors file atomically."""
         from safetensors.numpy import save_file
 
-        tensors, header = {}, {}
+        tensors, header = self.contents(seeds)
+        # Writing by name needs no copy of the tensors in memory.
+        with files.replacing_path(path) as temporary:
+            save_file(tensors, temporary, {"decentral": header})
+
+    def contents(self, seeds: Sequence[int]) -> tuple[dict[str, np.ndarray], str]:
+        """Return the tensors of the safetensors file by name, and the JSON text that describes their nesting."""
+        tensors = {}
+        header = {}
         for prefix, models in (("", self), ("state/", self.state)):
             if models is not None:
                 header |= {f"{prefix}names": models.names, f"{prefix}layout": models.layout}
                 tensors |= {prefix + name: tensor for name, tensor in models._tensors(seeds)}
-        # Writing by name needs no copy of the tensors in memory.
-        with files.replacing_path(path) as temporary:
-            save_file(tensors, temporary, {"decentral": json.dumps(header)})
+        return tensors, json.dumps(header)
 
     def _tensors(self, seeds: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
         for seed, leaves in zip(seeds, self.leaves, strict=True):

@@ -1,4 +1,4 @@
-"""Verification of a live run: its states, metrics and summary are compared with a replay of its trace."""
+"""Verification of a live run: its states and its results are compared with a replay of its trace."""
 
 from __future__ import annotations
 
@@ -25,11 +25,13 @@ from decentral.apps.live.completeness import required_states
 from decentral.apps.live.coordinator import LIVES
 from decentral.apps.live.log import Kept
 from decentral.apps.live.replay import Elements, place_of
+from decentral.apps.live.saved_arrays import saved_difference
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, RunFailed
 from decentral.protocol import AllReduce
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder
+from decentral.results.sweep import is_sweep
 from decentral.results.writer import summary_of
 from decentral.runner.launchers import Launcher, launcher_from, run_tasks
 from decentral.runner.output import manifest_events
@@ -47,6 +49,12 @@ COUNTS = (*AXES, "messages")
 """Metrics that do not depend on rounding, and must therefore be exactly equal."""
 OF_THE_MACHINE = ("rows", "devices", "problem_hash")
 """Entries of an algorithm's summary that describe how the replay was executed. They are not compared."""
+SCOPE_OF_FOLDER = (
+    "The summary and any saved models, checkpoints and link loads agree with the replay up to rounding.\n"
+    "Not checked: that real processes produced the trace, and its durations and labels; wall times, tuning and the provenance in "
+    f"manifest.json; the checkpoints' hashes; {', '.join(OF_THE_MACHINE)} in summary.json; images, reports and logs."
+)
+SCOPE_OF_STATES = "Not checked: that real processes produced the trace, and every result besides the states and the metrics."
 
 
 class Checked(NamedTuple):
@@ -61,7 +69,7 @@ class Checked(NamedTuple):
         seed: The seed.
         events: The number of logged events.
         states: The number of states that the processes logged.
-        difference: A description of the first state or metric that is missing or differs, or None if all agree.
+        difference: A description of the first state, metric or saved array that is missing or differs, or None if all agree.
         rounding: The relative rounding error of the fast replay, ``max|fast - exact| / max|exact|`` over the entries of the final
             states. It is None if the fast replay was skipped, which happens when the exact replay of this or another seed fails.
         finals: The number of final states that the processes stored in full. For the other states, they logged only checksums.
@@ -102,17 +110,23 @@ class Verification:
     Attributes:
         runs: The outcome for every seed of every algorithm that was replayed.
         difference: A description of a difference that concerns the run folder as a whole, such as a missing file, or None.
+        scope: A statement of what a successful verification does and does not cover.
     """
 
     runs: tuple[Checked, ...]
     difference: str | None = None
+    scope: str = SCOPE_OF_STATES
 
     def __bool__(self) -> bool:
         return self.difference is None and all(run.difference is None for run in self.runs)
 
     def __repr__(self) -> str:
-        whole = [] if self.difference is None else [f"The run folder DIFFERS: {self.difference}"]
-        return "\n".join([*map(str, self.runs), *whole])
+        lines = [str(run) for run in self.runs]
+        if self.difference is not None:
+            lines.append(f"The run folder DIFFERS: {self.difference}")
+        if self:
+            lines.append(self.scope)
+        return "\n".join(lines)
 
 
 class _Claim(NamedTuple):
@@ -142,7 +156,10 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
 
     * The processes have logged every state update.
     * Each logged state is bitwise equal to the state in the replay.
-    * The run's metrics and summary statistics agree with those of the replay up to rounding.
+    * The run's metrics agree with those of the replay up to rounding.
+    * In the folder of a finished run, so do the summary, the saved models, the checkpoints and the link loads.
+
+    The printed outcome lists what a replay cannot check, such as wall times and the origin of the events.
 
     Floating-point results depend on the processor, the version of JAX, ``XLA_FLAGS`` and the number of threads. The replay
     therefore runs in a separate process that is started in the same way as the workers.
@@ -197,7 +214,7 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
             _check_folder(where, folder, runs)
         except _Mismatch as mismatch:
             return Verification(tuple(runs), str(mismatch))
-    return Verification(tuple(runs))
+    return Verification(tuple(runs), scope=SCOPE_OF_FOLDER if folder.finished else SCOPE_OF_STATES)
 
 
 @contextlib.contextmanager
@@ -223,6 +240,8 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
     Raises:
         _Mismatch: A file of the folder is missing or damaged, or contradicts another file or the replay.
     """
+    if is_sweep(folder.path):
+        raise _Mismatch("it has a sweep.json, so loading it returns other runs than this one.")
     with _reading(folder.path / "spec.toml"):
         if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
             raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
@@ -255,10 +274,17 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
     with _reading(folder.path / "summary.json"):
         stored = folder.summary
     manifest = {"name": spec.name, **manifest_events([claim.setup for claim in claims])}
+    for key, value in manifest.items():
+        if folder.manifest.get(key) != value:
+            raise _Mismatch(
+                f"manifest.json has {key} = {folder.manifest.get(key)!r}, but the replay gives {value!r}."
+            )
     summary = folders.in_json(summary_of(manifest, with_target(list(results.values()), spec.record_object())))
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
     if difference := next(_json_differences(stored, summary, tolerance, ()), None):
         raise _Mismatch(difference)
+    differences = {name: saved_difference(folder.results[name], result) for name, result in results.items()}
+    runs[:] = [run._replace(difference=differences[run.name]) for run in runs]
 
 
 @contextlib.contextmanager

@@ -17,11 +17,14 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from safetensors import safe_open
+from safetensors.numpy import load_file, save_file
 
 import decentral as d
 from decentral import problem, topology
 from decentral.apps.live import Processes, coordinator, live, verify, wire
 from decentral.apps.live.completeness import required_states
+from decentral.apps.live.saved_arrays import saved_difference
 from decentral.apps.live.watchdog import Watchdog
 from decentral.cli.main import main
 from decentral.config import plugins as imports
@@ -205,13 +208,18 @@ def test_an_argument_that_cannot_be_pickled_is_reported(pool):
 
 
 def edit(name, change):
-    """Return a forgery that applies ``change`` to the contents of an npz or JSON file."""
+    """Return a forgery that applies ``change`` to the contents of an npz, safetensors or JSON file."""
 
     def forge(path):
         file = path / name
         if file.suffix == ".json":
             change(data := json.loads(file.read_text()))
             file.write_text(json.dumps(data))
+        elif file.suffix == ".safetensors":
+            with safe_open(file, "numpy") as stored:
+                header = stored.metadata()
+            change(data := load_file(file))
+            save_file(data, file, header)
         else:
             with np.load(file) as stored:
                 data = dict(stored)
@@ -257,7 +265,11 @@ def drop_a_seed_of_the_trace(path):
     d.Trace.load(path / "trace_local.npz").replica(0).save(path / "trace_local.npz")
 
 
+MODEL = "model_local.safetensors"
 FORGERIES = {
+    "other weights": (edit(MODEL, scale("seed_1/workers/parameters", 1.001)), f"DIFFERS in {MODEL}"),
+    "disguised as a sweep": (lambda path: (path / "sweep.json").write_text("{}"), "sweep.json"),
+    "other name": (edit("manifest.json", lambda data: data.update(name="other")), "name = 'other'"),
     "one state left": (states(leave_one_state), r"seed 1: DIFFERS after event \d+ .* has no state"),
     "no state left": (states(keep_rows(slice(0))), r"(\S+) of \1 states are missing"),
     "last state removed": (states(keep_rows(slice(-1))), "has no state"),
@@ -308,10 +320,38 @@ def test_a_forged_folder_is_rejected(pool, folder, forgery):
     assert re.search(message, repr(found)), found
 
 
+def nest_the_parameters(path):
+    header = json.dumps({"names": ["parameters"], "layout": {"list": [0]}})
+    save_file(load_file(path / MODEL), path / MODEL, {"decentral": header})
+
+
+@slow
+def test_every_saved_array_is_compared(tmp_path):
+    quadratic = problem.quadratic(n=2, d=4)
+    result = d.simulate(quadratic, topology.named("ring", n=2), d.Gossip(SGD), stop=5.0, name="local")
+    forgeries = {
+        "seed_0/average": edit(MODEL, scale("seed_0/average/parameters", np.nan)),
+        "no array state/": edit(MODEL, lambda data: data.update({"state/mean": np.ones(2)})),
+        "header": nest_the_parameters,
+        "file is missing": lambda path: (path / MODEL).unlink(),
+        "cannot be read": lambda path: (path / MODEL).write_text("damaged"),
+        "state_0": edit("final_local.npz", scale("state_0", 1.001)),
+        "metric_loss": edit("final_local.npz", drop("metric_loss")),
+        "bytes_per_s": edit("links.npz", scale("local/bytes_per_s", 0.5)),
+    }
+    for message, forge in forgeries.items():
+        result.save(tmp_path, overwrite=True)
+        assert saved_difference(d.load(tmp_path)[0], result) is None
+        forge(tmp_path)
+        assert message in saved_difference(d.load(tmp_path)[0], result)
+
+
 @slow
 def test_exit_status_of_verify(folder, capsys):
     assert main(["verify", str(folder)]) == 0
-    assert capsys.readouterr().out.count("the metrics agree") == 2
+    printed = capsys.readouterr().out
+    assert printed.count("the metrics agree") == 2
+    assert "Not checked:" in printed
     (folder / "metrics.npz").unlink()
     assert main(["verify", str(folder)]) == 1
 

@@ -1,0 +1,103 @@
+"""The comparison of the models, checkpoint and link loads in a run folder with those of a replay."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import jax.numpy as jnp
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load_file
+
+from decentral.errors import InvalidInput
+from decentral.results.result import Result
+
+Arrays = Mapping[str, np.ndarray]
+
+
+def saved_difference(loaded: Result, replayed: Result) -> str | None:
+    """Describe the first saved array of a loaded result that differs from its replay, or return None if all agree."""
+    assert loaded.place is not None
+    eps = float(np.finfo(replayed.problems[0].dtype).eps)
+    model_file = loaded.place.run.path / f"model_{loaded.name}.safetensors"
+    comparisons = {
+        model_file.name: _model_differences(loaded, replayed, model_file, eps),
+        f"final_{loaded.name}.npz": _checkpoint_differences(loaded, replayed, eps),
+        "links.npz": _link_differences(loaded, replayed),
+    }
+    for name, differences in comparisons.items():
+        try:
+            if difference := next(differences, None):
+                return f"in {name}: {difference}"
+        except (InvalidInput, SafetensorError) as error:
+            return f"in {name}, which cannot be read: {error}"
+    return None
+
+
+def _model_differences(loaded: Result, replayed: Result, file: Path, eps: float) -> Iterator[str]:
+    assert replayed.session is not None
+    if replayed.session.setup.record.final == "none":
+        if file.exists():
+            yield "the spec saves no model"
+        return
+    if loaded.final_models is None:
+        yield "the file is missing"
+        return
+    tensors, header = replayed.session.models().contents(replayed.seeds)
+    # The file is read directly because it also has the averages, which load() recomputes but other programs use.
+    yield from array_differences(load_file(file), tensors, eps)
+    _, loaded_header = loaded.final_models.contents(loaded.seeds)
+    if loaded_header != header:
+        yield "its header arranges the tensors differently"
+
+
+def _checkpoint_differences(loaded: Result, replayed: Result, eps: float) -> Iterator[str]:
+    stored_states, stored_metrics = _split_checkpoint(loaded)
+    states, metrics = _split_checkpoint(replayed)
+    # They are compared separately, so that a large loss does not widen the tolerance of the states.
+    yield from array_differences(stored_states, states, eps)
+    yield from array_differences(stored_metrics, metrics, eps)
+
+
+def _split_checkpoint(result: Result) -> tuple[Arrays, Arrays]:
+    """Return the states and the metrics of a checkpoint, without its hashes, which depend on the versions of Python and JAX."""
+    arrays = result.checkpoint() or {}
+    states = {key: array for key, array in arrays.items() if key.startswith("state_")}
+    metrics = {key: array for key, array in arrays.items() if not key.startswith(("state_", "fingerprint_"))}
+    return states, metrics
+
+
+def _link_differences(loaded: Result, replayed: Result) -> Iterator[str]:
+    yield from array_differences(loaded.link_load() or {}, replayed.link_load() or {}, math.ulp(1.0))
+
+
+def array_differences(stored: Arrays, replayed: Arrays, eps: float) -> Iterator[str]:
+    """Describe every array that is missing, is extra, or differs by more than rounding at the machine precision ``eps``."""
+    for name in sorted(stored.keys() - replayed.keys()):
+        yield f"the replay has no array {name}"
+    # An array that decays to zero, such as a momentum, keeps the rounding errors of the others.
+    floor = 4 * eps * max(map(_magnitude, replayed.values()), default=0.0)
+    for name, array in replayed.items():
+        if name not in stored:
+            yield f"the array {name} is missing"
+        elif not _agree(stored[name], array, floor + math.sqrt(eps) * _magnitude(array)):
+            yield f"the array {name} does not match the replay"
+
+
+def _magnitude(array: np.ndarray) -> float:
+    """Return the largest finite absolute value of a floating-point array, and zero for any other array."""
+    if not jnp.issubdtype(array.dtype, jnp.floating):
+        return 0.0
+    return float(np.abs(array[np.isfinite(array)]).max(initial=0.0))
+
+
+def _agree(stored: np.ndarray, replayed: np.ndarray, tolerance: float) -> bool:
+    if replayed.dtype.kind == "V" and stored.dtype == f"V{replayed.itemsize}":
+        stored = stored.view(replayed.dtype)  # An npz file stores bfloat16 as raw bytes.
+    if stored.shape != replayed.shape or stored.dtype != replayed.dtype:
+        return False
+    if not jnp.issubdtype(replayed.dtype, jnp.floating):
+        return np.array_equal(stored, replayed)
+    return np.allclose(stored.astype(float), replayed.astype(float), rtol=0, atol=tolerance, equal_nan=True)
