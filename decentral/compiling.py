@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import numba
 import numpy as np
-from numba.core import config as numba_config
 
 from decentral.cache import cache_root
+from decentral.untrusted import import_numba
 
 
 def njit(function: Callable) -> Any:
@@ -21,7 +20,8 @@ def njit(function: Callable) -> Any:
 
     With ``NUMBA_DISABLE_JIT=1`` the function runs as plain Python, so that a debugger can step into it.
     """
-    config: Any = numba_config
+    numba = import_numba()
+    config = numba.config
     if config.DISABLE_JIT:
         # Random streams and hashes rely on integer overflow, which is silent in compiled code.
         return np.errstate(over="ignore")(function)

@@ -28,7 +28,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from decentral import files
+from decentral import files, untrusted
 from decentral.errors import InvalidInput, MissingExtra, check_choice
 from decentral.results.folder import LOGS, no_link
 from decentral.results.result import Evaluation
@@ -343,6 +343,8 @@ def from_name(name: str, folder: str | os.PathLike) -> Logger:
 
     Raises:
         InvalidInput: The name is unknown, the output path is a symbolic link, or the output file was written by another program.
+            The error is also raised if ``wandb/settings`` in ``folder`` or in the working directory sets more than the mode and
+            the project.
         MissingExtra: The logger's package is not installed.
     """
     folder = _as_path("folder", folder)
@@ -351,9 +353,14 @@ def from_name(name: str, folder: str | os.PathLike) -> Logger:
         return CSVLogger(path)
     if name == "tensorboard":
         return TensorBoardLogger(path)
+    untrusted.check_wandb_settings(Path())
+    untrusted.check_wandb_settings(folder)
+    untrusted.check_wandb_links(folder)
+    # To save the code, wandb runs git diff, which executes the programs that the folder's .git/config names.
+    settings = {"disable_git": True, "save_code": False}
     earlier = sorted(path.glob("*run-*/run-*.wandb"))
     continued = {"id": earlier[-1].stem.removeprefix("run-"), "resume": "allow"} if earlier else {}
-    return WandbLogger(dir=str(folder), name=folder.resolve().name, **continued)
+    return WandbLogger(dir=str(folder), name=folder.resolve().name, settings=settings, **continued)
 
 
 def check_names(log: str | Sequence[str]) -> list[str]:
@@ -363,6 +370,8 @@ def check_names(log: str | Sequence[str]) -> list[str]:
     """
     names = log if isinstance(log, list | tuple) else [] if log is None else [log]
     names = list(dict.fromkeys(check_choice("log", name, LOGS) for name in names))
+    if "wandb" in names:  # The run is rejected before it writes anything.
+        untrusted.check_wandb_settings(Path())
     for name in _PACKAGES.keys() & names:
         _import(name)
     return names

@@ -22,7 +22,7 @@ from decentral.cache import enable_compilation_cache
 from decentral.cli import clusters, doctor, listing, meta_training, results, runs, sweeps
 from decentral.errors import DecentralError, Interrupted, InvalidInput, RunFailed, printable
 from decentral.runner import interrupt as interruption
-from decentral.runner.safe_path import safe_path
+from decentral.untrusted import ignore_local_configuration, safe_path
 
 # On a machine with few cores, the threads of NumPy's BLAS compete with those of XLA (a 65 x 65 eigvalsh then takes a second).
 # These variables are read when NumPy is first imported, which happens inside the commands.
@@ -109,6 +109,7 @@ def _run_command(arguments: list[str]) -> int:
         if options.single_threaded:
             # The child processes also use one thread, so results are bitwise identical with every launcher.
             os.environ.setdefault("NPROC", "1")
+        ignore_local_configuration()
         if options.compiles:
             with contextlib.suppress(InvalidInput):  # A command can do without the cache.
                 enable_compilation_cache()

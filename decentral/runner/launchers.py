@@ -33,7 +33,7 @@ from decentral.cache import enable_compilation_cache
 from decentral.config.plugins import import_module, modules
 from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
 from decentral.runner.packing import pack, unpack
-from decentral.runner.safe_path import safe_path
+from decentral.untrusted import ignore_local_configuration, safe_path
 
 __all__ = ["Launcher"]
 
@@ -142,9 +142,10 @@ def submit(launcher: Launcher, function: str, *arguments: Any) -> Any:
     Raises:
         RunFailed: The launcher does not accept the task.
     """
+    inline = isinstance(launcher, _Inline)
     # The unique id keeps Dask from returning the cached result of an identical earlier task.
-    caller = {"imports": modules(), "versions": _versions(), "id": uuid.uuid4().hex}
-    if not isinstance(launcher, _Inline):
+    caller = {"imports": modules(), "versions": _versions(), "id": uuid.uuid4().hex, "inline": inline}
+    if not inline:
         arguments = tuple(map(pack, arguments))
     try:
         with safe_path():
@@ -166,6 +167,8 @@ def perform(caller: dict[str, Any], function: str, *arguments: Any) -> TaskResul
         if "jax" not in sys.modules:
             for name, value in ONE_THREAD.items():
                 os.environ.setdefault(name, value)
+        if not caller["inline"]:  # In the user's own session, their matplotlibrc applies.
+            ignore_local_configuration()
         if (mine := _versions()) != caller["versions"]:
             raise RunFailed(
                 f"The worker on {platform.node()} has the versions {mine}, but the process that submitted the task has "

@@ -140,6 +140,7 @@ def test_wandb_continues_its_run_and_leaves_the_users_open(tmp_path, monkeypatch
                 logger(evaluation(2))
                 logger(evaluation(1, "b", accuracy=0.5))
                 first = logger.run.id
+                assert logger.run.settings.disable_git
                 assert [logger.run.summary[key] for key in ("a/loss", "b/accuracy/seed_7", "time_s")] == [
                     1.5,
                     1.5,
