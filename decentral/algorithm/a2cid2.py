@@ -11,9 +11,9 @@ import optax
 
 from decentral.algorithm.averaging import RESCALES, theory_learning_rate
 from decentral.algorithm.base import STEP_SIZES, WithOptimizer, fill, known, leafwise, nearer, pytree, static
-from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.compression import as_compressor, compress, decompress, is_coarse
 from decentral.algorithm.optimizer import as_optimizer
-from decentral.errors import check_choice
+from decentral.errors import Conflict, check_choice
 from decentral.protocol.base import Environment
 from decentral.protocol.delays import DelayedGossip
 
@@ -83,10 +83,10 @@ class A2CiD2(WithOptimizer):
             afterward, as in the authors' code. The receiver then compares a message from before the momentum with its own
             parameters from after the momentum. As a result, exchanges do not conserve the sums of :math:`x` and :math:`\tilde x`,
             and consensus is slower.
-        compressor: The compressor of the transmitted models, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
-            ``{"kind": "top_k", "fraction": 0.1}``. For example, ``"int8"`` sends a quarter of the bytes of float32. Both workers
-            apply the difference of the decoded messages, so exchanges still conserve the sums of :math:`x` and :math:`\tilde x`
-            with ``order="sde"``.
+        compressor: The compressor of the transmitted models: ``"fp16"``, ``"bf16"`` or ``"int8"``, which sends a quarter of the
+            bytes of float32. Both workers apply the difference of the decoded messages, so exchanges still conserve the sums of
+            :math:`x` and :math:`\tilde x` with ``order="sde"``. The default momentum amplifies the error of coarser compressors,
+            so they are rejected unless ``eta`` and ``alpha_tilde`` are given. :class:`CHOCO` is designed for them.
         rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
             over the mean rate of all workers). This removes the bias toward the data of fast workers.
         step_sizes: The rule for step sizes if the links have delays. ``"cluster"`` scales down the averaging step on such links,
@@ -143,6 +143,13 @@ class A2CiD2(WithOptimizer):
         if environment is not None and environment.topology.n == 1 and not optimizer.needs_learning_rate:
             # A single worker never exchanges, so its two copies stay equal and neither constant has an effect.
             return fill(dataclasses.replace(self, optimizer=optimizer), eta=0.0, alpha_tilde=self.alpha)
+        if is_coarse(self.compressor) and (self.eta is None or self.alpha_tilde is None):
+            raise Conflict(
+                "algorithm.compressor",
+                f"A2CiD2 sends whole models, and its default momentum amplifies the error of {self.compressor!r}, so the run "
+                "may diverge. Use 'int8', 'fp16' or 'bf16', use CHOCO for stronger compression, or set eta and alpha_tilde.",
+                self.compressor,
+            )
         advice = "A2CiD2's defaults depend on the graph. Pass a topology, or set eta, alpha_tilde and optimizer.learning_rate."
         graph = environment and (environment.delayed if self.step_sizes == "cluster" else environment)
         chi_1 = known("chi_1", graph and graph.chi_1, advice)

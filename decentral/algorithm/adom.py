@@ -76,7 +76,8 @@ class ADOM(Accelerated):
 
     Our implementation differs in two ways from the reference implementation (see the references):
 
-    - Our :math:`y` and :math:`m` start at zero, whereas the reference implementation draws them from N(0, I).
+    - Our :math:`y` starts at :math:`-\nu x`, which preserves a warm start, and :math:`m` at zero. The reference implementation
+      draws them from N(0, I).
     - We apply the T matrices of a round in chronological order, whereas the reference implementation applies them in reverse.
 
     Args:
@@ -168,7 +169,8 @@ class ADOM(Accelerated):
         zero = jax.tree.map(jnp.zeros_like, params)
         pair = (zero, zero)
         step = jnp.zeros((), jnp.int32)
-        return ADOMState(params, zero, zero, zero, params, zero, zero, pair, pair, step)
+        y = jax.tree.map(lambda x: -self.nu * x, params)
+        return ADOMState(params, y, zero, zero, params, y, zero, pair, pair, step)
 
     def query_point(self, state):
         return jax.tree.map(lambda x, x_f: self.tau_1 * x + (1 - self.tau_1) * x_f, state.x, state.x_f)

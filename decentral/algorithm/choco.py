@@ -10,9 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.algorithm.base import WithOptimizer, known, pytree, static
+from decentral.algorithm.base import WithOptimizer, innermost, known, pytree, static
 from decentral.algorithm.compression import Compressor, as_compressor, compress, contraction, decompress
-from decentral.errors import InvalidInput, check_choice
+from decentral.errors import InvalidInput, check_choice, check_flag
 from decentral.protocol.base import Environment, Requirements
 from decentral.topology import Topology, spectra
 
@@ -41,7 +41,7 @@ class CHOCO(WithOptimizer):
 
     Besides its parameters :math:`x_i`, worker i has a *public copy* :math:`\hat x_i`, which is the approximation of :math:`x_i`
     that its messages have conveyed so far. It also stores :math:`s_i = \sum_j W_{ij} \hat x_j`, where W is the mixing matrix. Its
-    memory is thus independent of its number of neighbors. Both variables start at 0.
+    memory is thus independent of its number of neighbors.
 
     After every gradient step, a worker sends only the difference :math:`q_i`, compressed by the compressor C:
 
@@ -71,6 +71,8 @@ class CHOCO(WithOptimizer):
             compressor's worst-case contraction factor. This default is hundreds of times smaller than the best value, so tune it.
         order: The order of the two lines of the update. With ``"send_first"``, a worker sends and then takes the consensus step.
             With ``"mix_first"``, it takes the consensus step with the previous round's public copies and then sends.
+        warm_start: Whether the public copies start at the initial model, if all workers share it. Otherwise they start at 0, as
+            in the authors' code, and the first messages have to convey the whole model, whose compression error perturbs it.
 
     References:
         Koloskova, Stich, Jaggi: Decentralized stochastic optimization and gossip algorithms with compressed communication, ICML
@@ -84,11 +86,13 @@ class CHOCO(WithOptimizer):
     compressor: Any = static(default="top_k")
     gamma: float | None = None
     order: str = static(default="send_first", kw_only=True)
+    warm_start: bool = static(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         object.__setattr__(self, "compressor", as_compressor(self.compressor))
         check_choice("algorithm.order", self.order, ORDERS)
+        check_flag("algorithm.warm_start", self.warm_start)
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that CHOCO-SGD needs, which is synchronous mixing with the same matrix in every round.
@@ -112,8 +116,8 @@ class CHOCO(WithOptimizer):
         return dataclasses.replace(super().resolve(problem, environment), gamma=gamma)
 
     def init(self, params, key) -> Any:
-        zeros = jax.tree.map(jnp.zeros_like, params)
-        return CHOCOState(params, zeros, zeros, self.optimizer.transformation().init(params))
+        public = params if self.warm_start else jax.tree.map(jnp.zeros_like, params)
+        return CHOCOState(params, public, public, self.optimizer.transformation().init(params))
 
     def message(self, state, local, key):
         state = self._consensus_step(state, "mix_first")
@@ -147,6 +151,15 @@ class CHOCO(WithOptimizer):
 
     def conserved(self, state):
         return state.x
+
+
+def for_unequal_starts(algorithm: Any) -> Any:
+    """Turn off the warm start of CHOCO-SGD, also inside a wrapper, because no worker knows where its neighbors start."""
+    if isinstance(algorithm, CHOCO):
+        return dataclasses.replace(algorithm, warm_start=False)
+    if isinstance(innermost(algorithm), CHOCO):
+        return dataclasses.replace(algorithm, inner=for_unequal_starts(algorithm.inner))
+    return algorithm
 
 
 def undirected(environment: Environment | None) -> Topology | None:

@@ -789,6 +789,12 @@ def scattered(values: jax.Array, indices: jax.Array, shape: tuple[int, ...]) -> 
     return jnp.zeros(math.prod(shape), values.dtype).at[indices].set(values).reshape(shape)
 
 
+def is_coarse(compressor: Compressor | None) -> bool:
+    """Return whether a compressor may change a tensor by more than int8 does, so that it cannot convey a whole model."""
+    size = 1000
+    return compressor is not None and compressor.delta(size) < StochasticInt8().delta(size)
+
+
 def contraction(compressor: Compressor | None, params: Any) -> float:
     """Return the contraction factor that the compressor guarantees for a whole model, which is the smallest over its tensors.
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from decentral.algorithm.accelerated import Accelerated, check_order
 from decentral.algorithm.base import STEP_SIZES, fill, known, leafwise, pytree, static
-from decentral.errors import Conflict, check_choice, check_number
+from decentral.errors import Conflict, check_choice, check_flag, check_number
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -83,7 +83,7 @@ class DADAO(Accelerated):
     exchanges in bursts after gradients. Bursts mix less well, so DADAO diverges at the default exchange rate, and this protocol
     is rejected. To use it anyway, set ``step_sizes="paper"`` and raise the protocol's ``exchanges_per_gradient``. On a ring of 16
     workers, raising it from 5 to 8 prevents the divergence if compute times are constant or log-normal, but not if they are
-    exponential.
+    exponential. :class:`~decentral.Rounds` is rejected in the same way, because it communicates only once per round.
 
     Args:
         chi_1: The inverse :math:`\chi_1` of the algebraic connectivity of the graph, weighted by its exchange rates. By default
@@ -97,6 +97,9 @@ class DADAO(Accelerated):
             is 1 without a cluster. With a cluster, it is chosen to suit the delays and the workers' speeds.
         step_sizes: ``"cluster"`` adapts the method to link delays and unequal worker speeds. ``"paper"`` keeps the paper's
             constants, with which a latency of 5 % of the time of a gradient can cause divergence.
+        warm_start: Whether to start from :math:`\tilde x = x` and :math:`y = \tilde y = -\nu x`, which is a fixed point if all
+            gradients at x vanish. With False, these variables start at 0 as in the authors' code, which pulls the model toward
+            the origin.
         mu: The strong convexity constant of every local objective :math:`f_i`. By default it is taken from the problem.
         L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
 
@@ -131,9 +134,11 @@ class DADAO(Accelerated):
     delta_tilde: float | None = None
     time_unit: float | None = None
     step_sizes: str = static(default="cluster", kw_only=True)
+    warm_start: bool = static(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        check_flag("algorithm.warm_start", self.warm_start)
         check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
         if self.time_unit is not None:
             check_number("algorithm.time_unit", self.time_unit, 0, math.inf, above=True)
@@ -250,8 +255,8 @@ class DADAO(Accelerated):
         if product > 0.5 * (1 + 1e-9) and not self._adapts_to(environment):
             warnings.warn(
                 f"DADAO needs chi_1 chi_2 <= 1/2, but the exchange rates of this run give {product:.3g}, so it may "
-                "diverge. These two graph constants decrease as the workers communicate more often. Raise "
-                "protocol.exchanges_per_time_unit or leave it unset.",
+                "diverge. These two graph constants decrease as the workers communicate more often. Poisson() with its "
+                "default exchanges_per_time_unit meets the condition.",
                 stacklevel=4,
             )
         nu = mu / 2 if self.nu is None else self.nu
@@ -273,7 +278,10 @@ class DADAO(Accelerated):
 
     def init(self, params, key) -> DADAOState:
         zero = jax.tree.map(jnp.zeros_like, params)
-        return DADAOState(params, zero, zero, zero, zero, zero)
+        if not self.warm_start:
+            return DADAOState(params, zero, zero, zero, zero, zero)
+        y = jax.tree.map(lambda x: -self.nu * x, params)
+        return DADAOState(params, params, y, y, zero, zero)
 
     def flow(self, state, dt) -> DADAOState:
         a, b, dt = 2 * self.eta, self.alpha + self.alpha_tilde, dt / self.time_unit

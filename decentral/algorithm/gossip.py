@@ -35,7 +35,7 @@ class Gossip(Averaging):
             size of Proposition 3.6 of the A2CiD2 paper (not checked against the paper).
         alpha: The averaging step :math:`\alpha`. With the default of 1/2, both workers move to their average.
         compressor: The compressor of the transmitted models, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
-            ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. Both workers apply the difference of the decoded
+            ``{"kind": "int8"}``. By default there is none. Both workers apply the difference of the decoded
             messages, so the sum of the models is conserved. However, consensus is limited by the compression error of the whole
             model. Use ``"int8"`` here, and :class:`CHOCO` for stronger compression.
         accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps

@@ -194,7 +194,7 @@ class Requirements:
         patterns = [name for name in self.patterns if name not in one_sided]
         compatible = dict.fromkeys(call for name in patterns for call in _OFFERED_BY[name])
         if self.independent_clocks:
-            compatible.pop("Rendezvous()", None)
+            compatible = {"Poisson()": None}
         kinds = []
         for call in compatible:
             kind, _, arguments = call.rstrip(")").partition("(")
@@ -208,6 +208,24 @@ class Requirements:
             f"Use {_alternatives(compatible)}. In a spec, set protocol.kind to {_alternatives(kinds)}.",
             got=protocol,
         )
+
+    def check_clocks(self, protocol: str) -> None:
+        """Check that the algorithm can run on a protocol whose exchanges follow the gradients.
+
+        Args:
+            protocol: The protocol's name, for the error message.
+
+        Raises:
+            InvalidInput: The algorithm needs independent clocks.
+        """
+        if self.independent_clocks:
+            raise Conflict(
+                "protocol",
+                f"{self.algorithm_name} needs an independent Poisson clock on every edge. The protocol {protocol!r} "
+                "communicates only after gradients, which makes it diverge. Use Poisson(), which accepts the same cluster. "
+                f"To run on {protocol!r} anyway, set algorithm.step_sizes = 'paper'.",
+                got=protocol,
+            )
 
     def check_sum(self, cluster: Cluster, one_sided: str = "") -> None:
         """Check that an algorithm which must conserve a sum over the workers can do so with the given protocol and cluster.

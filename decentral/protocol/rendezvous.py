@@ -450,14 +450,7 @@ class Rendezvous(NodeProtocol):
         requirements.check_sum(
             cluster, "rendezvous with messages = 'stale'" if self.messages == "stale" else ""
         )
-        if requirements.independent_clocks:
-            raise Conflict(
-                "protocol",
-                f"{requirements.algorithm_name} needs an independent Poisson clock on every edge. The protocol 'rendezvous' "
-                "exchanges in bursts after each gradient, which makes DADAO diverge. Use Poisson(), the default protocol, which "
-                "accepts the same cluster. To run on 'rendezvous' anyway, set algorithm.step_sizes = 'paper'.",
-                got="rendezvous",
-            )
+        requirements.check_clocks("rendezvous")
         rate = gradient_rate(topology, requirements.service, cluster)
         topology = topology.with_total_rate(self.exchange_rate(requirements) * topology.n / 2)
         return Environment(topology, rate, 1 / rate, requirements, cluster, exchanges_overlap=False)

@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 
-from decentral.errors import DivergenceWarning, InvalidInput, described, warning_kind
+from decentral.errors import InvalidInput, described, warning_kind
 from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.results.sweep import status_of
@@ -210,9 +210,10 @@ def _run_batch(
         for key, outcome in zip(setups, outcomes(simulation, batch), strict=True):
             own = wall_s | {"timeline": outcome.setup.events_wall_s}
             results[key].append(dataclasses.replace(outcome.result(), wall_s=own))
-            if message := outcome.divergence_warning:
+            if outcome.warning:
+                message = str(outcome.warning)
                 manifests[key]["warnings"].append(message)
-                manifests[key]["warning_kinds"][message] = warning_kind(DivergenceWarning)
+                manifests[key]["warning_kinds"][message] = warning_kind(type(outcome.warning))
             if outcome.bad.any():
                 failed.add(key)
         simulation = outcome = None  # Its state is freed before the next one is allocated.

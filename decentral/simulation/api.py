@@ -97,9 +97,9 @@ def simulate(
         Diverged: A state became NaN or infinite. The error's ``result`` has the metrics that were recorded until then.
 
     Warns:
-        RunWarning: The optimization error grew by orders of magnitude, the workers communicated much less than assumed, links
-            were saturated, some workers were starved, or evaluation would take far longer than training. ``Result.warnings``
-            keeps the messages.
+        RunWarning: The run ended clearly worse than it began or before its first communication, the workers communicated much
+            less than assumed, links were saturated, some workers were starved, or evaluation would take far longer than
+            training. ``Result.warnings`` keeps the messages.
 
     Example:
         >>> from decentral import A2CiD2, problem, simulate

@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral.algorithm import Algorithm
+from decentral.algorithm import A2CiD2, Algorithm, Gossip
 from decentral.algorithm.base import innermost
+from decentral.algorithm.compression import is_coarse
 from decentral.errors import RunFailed
 from decentral.protocol import Environment
 from decentral.results.result import Result
@@ -27,6 +28,9 @@ _NEAR_ZERO = 1e-2
 
 A smaller one may come from a start near the optimum, far below the noise floor.
 """
+_WORSE = {"distance_to_optimum": 1.0, "loss": 0.25, "validation_loss": 0.25}
+"""The relative increase of each metric at which a run counts as clearly worse than at its start."""
+COMPRESSOR_REMEDY = "Use the compressor 'int8', 'fp16' or 'bf16', or use CHOCO, which compresses differences."
 
 
 class Diverged(RunFailed):
@@ -62,32 +66,58 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
         holder: The kind of node that stores the model: ``"worker"``, ``"server"`` or ``"stage"``.
     """
     algorithm = innermost(algorithm)  # A wrapper has no step sizes of its own.
-    optimizer = getattr(algorithm, "optimizer", None)
-    if getattr(optimizer, "kind", None) == "learned":
-        smaller = (
-            "a smaller step (optimizer.step_multiplier; an epsilon of 0 also turns zero gradients into NaN)"
-        )
-    elif optimizer is not None:
-        smaller = "a smaller step size (optimizer.learning_rate)"
-    else:
-        smaller = f"smaller step sizes (the arguments of {type(algorithm).__name__})"
-    more = {"worker": ", or more frequent exchanges", "stage": ", or a larger algorithm.accumulate"}
-    advice = f"Try {smaller}{more.get(holder, '')}."
+    if sends_coarse_models(algorithm):
+        return f"The likely cause is the compression of whole models. {COMPRESSOR_REMEDY}"
+    changes = [_smaller_steps(algorithm, environment)]
+    if getattr(algorithm, "outer_optimizer", None) is not None:
+        changes.append("a smaller outer_optimizer.learning_rate")
+    elif hasattr(algorithm, "outer_learning_rate"):
+        changes.append("a smaller outer_learning_rate")
+    elif holder == "stage":
+        changes.append("a larger algorithm.accumulate")
+    elif environment is not None and _has_exchange_rate(environment):
+        changes.append("more frequent exchanges")
+    advice = ", or ".join(changes)
     if environment is None or environment.cluster is None:
-        return f"The steps are probably too large. {advice}"
-    if getattr(algorithm, "step_sizes", None) == "paper":
+        return f"The steps are probably too large. Try {advice}."
+    # Only edge clocks have the delays for which step_sizes="cluster" corrects.
+    if algorithm.step_sizes == "paper" and environment.exchanges_overlap:
         return (
             'The likely cause is step_sizes="paper", which assumes that gradients and messages take no time. Use '
-            f'step_sizes="cluster", which accounts for delays. {advice.replace("Try", "Otherwise try")}'
+            f'step_sizes="cluster", which accounts for delays. Otherwise try {advice}.'
         )
-    if hasattr(algorithm, "time_unit"):
-        advice = f"Try a larger algorithm.time_unit{more.get(holder, '')}."
     causes = "delays" if environment.cluster.faults == Faults() else "delays and faults"
-    return f"The steps are probably too large for this problem, or for the {causes} of this cluster. {advice}"
+    return f"The steps are probably too large for this problem, or for the {causes} of this cluster. Try {advice}."
+
+
+def _smaller_steps(algorithm: Algorithm, environment: Environment | None) -> str:
+    """Return a phrase that names the setting which makes an algorithm's steps smaller."""
+    optimizer = getattr(algorithm, "optimizer", None)
+    if getattr(optimizer, "kind", None) == "learned":
+        return (
+            "a smaller step (optimizer.step_multiplier; an epsilon of 0 also turns zero gradients into NaN)"
+        )
+    if optimizer is not None:
+        return "a smaller step size (optimizer.learning_rate)"
+    if hasattr(algorithm, "time_unit") and environment is not None and environment.exchanges_overlap:
+        return "a larger algorithm.time_unit"
+    return f"smaller step sizes (the arguments of {type(algorithm).__name__})"
+
+
+def _has_exchange_rate(environment: Environment) -> bool:
+    """Return whether the workers exchange asynchronously, on ideal clocks or on a cluster."""
+    is_asynchronous = environment.cluster is None or environment.exchanges_overlap is not None
+    return is_asynchronous and environment.topology.n > 1
+
+
+def sends_coarse_models(algorithm: Algorithm) -> bool:
+    """Return whether an algorithm applies a coarse compressor to whole models instead of differences."""
+    algorithm = innermost(algorithm)
+    return isinstance(algorithm, Gossip | A2CiD2) and is_coarse(algorithm.compressor)
 
 
 class Growth(NamedTuple):
-    """A quantity that grew by orders of magnitude during the run of one seed.
+    """A quantity that grew during the run of one seed.
 
     Attributes:
         quantity: The name of a metric, or a description of what was measured.
@@ -130,6 +160,19 @@ def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: flo
         # exploded early, and works in a run with few evaluations.
         if kept_growing or final > (GROWTH * max(initial, 1.0) if initial >= _NEAR_ZERO else HUGE):
             return Growth(name, float(values[0]), float(final))
+    return None
+
+
+def worsening(curves: Mapping[str, np.ndarray], rounding: float) -> Growth | None:
+    """Return the main error metric of one seed if it ended clearly above its initial value, and otherwise None."""
+    name = next((name for name in _WORSE if name in curves), None)
+    if name is None:
+        return None
+    initial = float(curves[name][0])
+    final = float(curves[name][-1])
+    # A run that starts exactly at the solution measures its noise floor, and cannot do better than it began.
+    if abs(initial) > rounding and final > initial + _WORSE[name] * abs(initial):
+        return Growth(name, initial, final)
     return None
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from decentral.errors import DivergenceWarning, InvalidInput
+from decentral.errors import InvalidInput
 from decentral.progress import bar
 from decentral.results.result import Callback, Evaluation, Result
 from decentral.simulation.divergence import Diverged, remedy
@@ -55,8 +55,8 @@ def run_to_end(
                 reported += 1
             shown.update(simulation.reached_s - shown.n)
             after_step()
-    if not simulation.tolerant and outcome.divergence_warning:
-        warnings.warn(outcome.divergence_warning, DivergenceWarning, stacklevel=5)
+    if not simulation.tolerant and outcome.warning:
+        warnings.warn(outcome.warning, stacklevel=5)
     return outcome.result()
 
 

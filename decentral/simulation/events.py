@@ -22,6 +22,11 @@ from decentral.protocol.observer import ObserverRequired
 from decentral.simulation.evaluation_cost import evaluation_warning
 from decentral.simulation.initial_state import unequal_samples
 from decentral.simulation.memory import can_stream
+from decentral.simulation.misleading_runs import (
+    compression_warning,
+    ignored_start_warning,
+    no_communication_warning,
+)
 from decentral.simulation.observer import observed_traces
 from decentral.simulation.poor_mixing import mixing_warning
 from decentral.simulation.setup import Setup, hyperparameters, resolve_all
@@ -78,7 +83,8 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
             generated[key] = source
         assert source.events is not None
         expensive = evaluation_warning(dataclasses.replace(setup, events=source.events))
-        messages = tuple(f"{setup.name}: {text}" for text in (*source.warnings, expensive) if text)
+        texts = (*source.warnings, expensive, compression_warning(setup), ignored_start_warning(setup))
+        messages = tuple(f"{setup.name}: {text}" for text in texts if text)
         for message in messages:
             warnings.warn(message, RunWarning, stacklevel=4)
         algorithms = setup.algorithms
@@ -109,10 +115,13 @@ def _generated(setup: Setup) -> Setup:
         if events is None:
             setup = _with_observed_events(setup)
             events = setup.trace
-    if np.isinf(setup.diverged_s).all() and (
-        message := mixing_warning(events, setup.environments, setup.protocol)
-    ):
-        messages.append(message)
+    if np.isinf(setup.diverged_s).all():
+        # A run that is long enough for the first warning needs its causes, and not a later stop.
+        message = mixing_warning(events, setup.environments, setup.protocol) or no_communication_warning(
+            events
+        )
+        if message:
+            messages.append(message)
     wall_s = time.perf_counter() - began
     setup.record.schedule(events)  # This rejects records beyond the end.
     return dataclasses.replace(setup, events=events, events_wall_s=wall_s, warnings=tuple(messages))

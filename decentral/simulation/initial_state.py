@@ -92,9 +92,7 @@ class Start:
     @property
     def differs_by_worker(self) -> bool:
         """Whether the workers start from different parameters instead of a common initial point."""
-        if self.initial is None:
-            return any(problem.initial_per_worker for problem in self.problems)
-        return jax.tree.map(np.shape, self._given) != jax.tree.map(lambda leaf: leaf.shape, self._shapes)
+        return starts_differ(self.problems, self.initial)
 
     def points_of(self, replica: int, root: jax.Array, workers: Sequence[int]) -> Iterator[Any]:
         """Yield the initial parameters of the given workers of one seed.
@@ -153,6 +151,15 @@ class Start:
         """
         servers = self.trace.persistent["server"] if self.served else 0
         return _starter(self.program, self.models, servers)(params, context)
+
+
+def starts_differ(problems: Sequence[Problem], initial: Any) -> bool:
+    """Return whether each worker has its own initial parameters, from ``initial`` or else from the problem."""
+    if initial is None:
+        return any(problem.initial_per_worker for problem in problems)
+    shapes = jax.eval_shape(problems[0].initial, jax.random.key(0))
+    given_ranks = [np.ndim(leaf) for leaf in jax.tree.leaves(initial)]
+    return given_ranks != [leaf.ndim for leaf in jax.tree.leaves(shapes)]
 
 
 def initial_state(algorithm: Any, name: str, params: Any, key: jax.Array) -> Any:

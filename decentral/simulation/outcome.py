@@ -22,12 +22,13 @@ from decentral.engine.metrics import DECIDING, require_direction
 from decentral.engine.ops import EXCHANGE
 from decentral.engine.stream import Stream, count_events
 from decentral.engine.trace import Trace
+from decentral.errors import DivergenceWarning, RunWarning
 from decentral.problem import ModelProblem
 from decentral.protocol import Environment, Requirements
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
 from decentral.results.result import Info, Result, Session
-from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy
+from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
 from decentral.simulation.environment import optimizer_costs
 from decentral.simulation.events import has_graph_constants
 from decentral.simulation.extension import ExtendedRecord
@@ -75,6 +76,18 @@ class RunOutcome:
         return self.bad | np.array([found is not None for found in self._growths])
 
     @cached_property
+    def _error_curves(self) -> dict[str, np.ndarray]:
+        """The error metrics from the start to the end, of shape ``(replicas, points)``. An unfinished run has none."""
+        run = self.run
+        if not run.done or run.has_diverged or not run.recorded:
+            return {}
+        points = list(
+            filter(None, [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")])
+        )
+        names = [*error_metrics(points[0]), "consensus_distance"]
+        return {name: np.stack([point[name][self.mine] for point in points], axis=1) for name in names}
+
+    @cached_property
     def _growths(self) -> list[Growth | None]:
         """A list that shows for each seed whether its error grew by orders of magnitude while staying finite.
 
@@ -82,18 +95,15 @@ class RunOutcome:
         has finished.
         """
         run = self.run
-        if not run.done or run.has_diverged or not run.recorded:
+        curves = self._error_curves
+        if not curves:
             return [None] * len(self.trace.replicas)
-        before, after = (
-            [run.unrecorded[end]] if end in run.unrecorded else [] for end in ("initial", "final")
-        )
-        points = [*before, *run.recorded, *after]
-        names = [*error_metrics(points[0]), "consensus_distance"]
-        curves = {name: np.stack([point[name][self.mine] for point in points], axis=1) for name in names}
+        before = [0.0] if "initial" in run.unrecorded else []
+        after = [1.0] if "final" in run.unrecorded else []
         found = []
         for k, replica in enumerate(self.trace.replicas):
             shares = self.times_s[k] / (replica.horizon_s or 1.0)
-            progress = np.concatenate([np.zeros(len(before)), shares, np.ones(len(after))])
+            progress = np.concatenate([before, shares, after])
             own = {name: values[k] for name, values in curves.items()}
             found.append(growth(own, progress, float(np.finfo(run.dtype).eps)))
         if not error_metrics(curves):
@@ -116,6 +126,45 @@ class RunOutcome:
             f"{found.quantity} grew{initial} to {found.final:.2g} within {replicas[k].horizon_s:.6g} s. "
             + remedy(self.algorithms[k], self.environments[k], self.run.holder)
         )
+
+    @cached_property
+    def warning(self) -> RunWarning | None:
+        """The most serious warning about how the finished run's error developed, or None."""
+        if self.divergence_warning:
+            return DivergenceWarning(self.divergence_warning)
+        if message := self._worsening_message() or self._idle_server_message():
+            return RunWarning(f"{self.run.name}: {message}")
+        return None
+
+    def _worsening_message(self) -> str | None:
+        rounding = float(np.finfo(self.run.dtype).eps)
+        replicas = self.trace.replicas
+        increases = {}
+        for k in range(len(replicas)):
+            curves = {name: values[k] for name, values in self._error_curves.items()}
+            if increase := worsening(curves, rounding):
+                increases[k] = increase
+        if not increases:
+            return None
+        k, increase = next(iter(increases.items()))
+        return (
+            f"the run ended worse than it began in {len(increases)} of {len(replicas)} seeds. In seed {replicas[k].seed or 0}, "
+            f"{increase.quantity} rose from {increase.initial:.3g} to {increase.final:.3g}. "
+            + remedy(self.algorithms[k], self.environments[k], self.run.holder)
+        )
+
+    def _idle_server_message(self) -> str | None:
+        """Return a message if uploads arrived, but buffers or regional servers kept them from the global model."""
+        if not self.run.served or self.setup.warnings:
+            return None
+        names = error_metrics(self._error_curves)
+        if not names:
+            return None
+        errors = self._error_curves[names[0]]
+        is_solved = np.abs(errors).max() <= np.finfo(self.run.dtype).eps
+        if is_solved or np.ptp(errors, axis=1).any():
+            return None
+        return "the run ended before the global server's model had changed. Use a later stop."
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
         """Return the recorded metrics by name, from the evaluation with index ``first`` on, as arrays ``(seeds, records)``."""
@@ -292,7 +341,10 @@ class RunOutcome:
         }
         if self.setup.protocol is not None:
             constants["protocol"] = describe_protocol(self.setup.protocol)
-        if messages := [*self.setup.warnings, *filter(None, [self.divergence_warning])]:
+        messages = list(self.setup.warnings)
+        if self.warning:
+            messages.append(str(self.warning))
+        if messages:
             constants["warnings"] = messages
         if self.divergence_warning:
             constants["diverged_seeds"] = [trace.replicas[k].seed or 0 for k in np.flatnonzero(self.diverged)]

@@ -16,6 +16,7 @@ import numpy as np
 
 from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
 from decentral.algorithm.base import as_algorithm
+from decentral.algorithm.choco import for_unequal_starts
 from decentral.engine.batching import BatchShapes
 from decentral.engine.kernel import shapes_like
 from decentral.engine.stream import Stream
@@ -30,7 +31,7 @@ from decentral.protocol.base import as_stop
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.environment import environment_of, with_gradient_time
 from decentral.simulation.executors.choice import choose_executor
-from decentral.simulation.initial_state import each, resolved
+from decentral.simulation.initial_state import each, resolved, starts_differ
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.record import Record
 from decentral.simulation.sharding import Devices, as_devices
@@ -185,6 +186,8 @@ def make_setup(
     requested, executor = executor, _executor(executor, problems, record, fields.get("devices"))
     given_stop, stop = stop, resolved_stop(stop, problems, algorithm)
     cluster = with_gradient_time(cluster, problems[0])
+    if starts_differ(problems, fields.get("initial")):
+        algorithm = for_unequal_starts(algorithm)
     # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
     shared: dict[tuple[int, int], Environment] = {}
     environments = []
@@ -278,6 +281,8 @@ def replay_setup(
     environments, problems = each("environment", environment, replicas), each("problem", problem, replicas)
     check_workers(problems, trace)
     given = tuple(map(as_algorithm, each("algorithm", algorithm, replicas)))
+    if starts_differ(problems, fields.get("initial")):
+        given = tuple(map(for_unequal_starts, given))
     algorithms = resolve_all(given, problems, environments)
     name = name or type(algorithms[0]).__name__.lower()
     record = as_record(record)

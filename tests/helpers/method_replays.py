@@ -185,7 +185,9 @@ def _noloco(recording: Recording):
 
 def _choco(recording: Recording):
     s = recording.settings
-    algorithm = decentral.CHOCO(inner_optimizer(s), _compressor(s), s["gamma"], order="mix_first")
+    algorithm = decentral.CHOCO(
+        inner_optimizer(s), _compressor(s), s["gamma"], order="mix_first", warm_start=False
+    )
     return algorithm, Rounds(mixing=recording.arrays["W"])
 
 

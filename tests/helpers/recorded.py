@@ -76,8 +76,8 @@ def algorithm_of(run: dict):
     """Return the algorithm of a recorded run, with all constants set explicitly."""
     if run["algo"].startswith("DADAO"):
         if "constants" in run:
-            return decentral.DADAO(**{name: run["constants"][name] for name in CONSTANTS})
-        return decentral.DADAO(mu=run["mu"], L=run["L"], chi_1=run["chi_1_star"])
+            return decentral.DADAO(warm_start=False, **{name: run["constants"][name] for name in CONSTANTS})
+        return decentral.DADAO(warm_start=False, mu=run["mu"], L=run["L"], chi_1=run["chi_1_star"])
     if run["algo"].startswith("ADOM+"):
         return decentral.ADOM(mixings=run["n_matrix"], scale=1.0, **run["constants"])
     if run["algo"] == "MSDA":

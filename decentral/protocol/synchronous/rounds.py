@@ -407,6 +407,7 @@ class Rounds(ClusterProtocol):
             cluster,
             "rounds, if messages of a 'mix' are lost," if pattern == "mix" and faults.mean_loss else "",
         )
+        requirements.check_clocks("rounds")
         requirements = dataclasses.replace(requirements, patterns=(pattern,))
         n = topology.n
         time_unit_s = 1 / cluster.gradient_rate(n)

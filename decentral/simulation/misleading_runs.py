@@ -1,0 +1,71 @@
+"""Warnings about runs that finish normally, but do not measure what the user intended."""
+
+from __future__ import annotations
+
+import jax
+import numpy as np
+
+from decentral.algorithm.base import innermost
+from decentral.engine import ops
+from decentral.engine.stream import Stream
+from decentral.engine.trace import Trace
+from decentral.simulation.divergence import COMPRESSOR_REMEDY, sends_coarse_models
+from decentral.simulation.setup import Setup
+
+_DELIVERIES = (
+    *(ops.EXCHANGE, ops.EXCHANGE_COMMIT, ops.RECEIVE, ops.AVERAGE, ops.GATHER, ops.MIX),
+    *(ops.PUSH, ops.STEP, ops.REDUCE, ops.SYNC, ops.ANSWER, ops.RESPOND, ops.DELIVER),
+)
+"""The events in which a model receives the work of another worker."""
+
+
+def no_communication_warning(events: Trace | Stream) -> str | None:
+    """Return a warning if the workers of some seed computed gradients, but the run ended before any message was applied."""
+    if events.n_workers == 1 or events.has_stages or not events.gradients_of_workers.any():
+        return None
+    seeds = len(events.replicas)
+    if isinstance(events, Stream):
+        silent_seeds = 0 if any(events.counts.get(op.name) for op in _DELIVERIES) else seeds
+    else:
+        is_delivery = np.array([op in _DELIVERIES for op in events.ops])[events.op]
+        deliveries = np.bincount(events.replica_of_event[is_delivery], minlength=seeds)
+        silent_seeds = np.count_nonzero(deliveries == 0)
+    if not silent_seeds:
+        return None
+    where = f" in {silent_seeds} of {seeds} seeds" if seeds > 1 else ""
+    return (
+        f"the run ended at {events.horizon_s:.6g} s before its first communication had completed{where}, so it shows only "
+        "local training. Use a later stop."
+    )
+
+
+def compression_warning(setup: Setup) -> str | None:
+    """Return a warning if a compressor distorts the models that the workers average."""
+    if setup.problems[0].n_workers == 1 or not sends_coarse_models(setup.given):
+        return None
+    compressor = innermost(setup.given).compressor
+    return (
+        f"{compressor!r} is applied to whole models, so its error grows with the parameters and does not vanish at the "
+        f"optimum. {COMPRESSOR_REMEDY}"
+    )
+
+
+def ignored_start_warning(setup: Setup) -> str | None:
+    """Return a warning if the user chose initial parameters for a method that iterates on dual variables."""
+    if setup.given.oracle != "dual" or not _has_warm_start(setup):
+        return None
+    return (
+        "this method iterates on dual variables, which start at zero, so it ignores the initial parameters. For a warm "
+        "start, use a method that computes gradients, such as DADAO or ADOM."
+    )
+
+
+def _has_warm_start(setup: Setup) -> bool:
+    """Return whether the initial parameters are neither zero nor drawn by the problem."""
+    initial = setup.initial
+    if initial is None:
+        initial = setup.problems[0].initial(jax.random.key(0))
+        other_draw = setup.problems[0].initial(jax.random.key(1))
+        if not jax.tree.all(jax.tree.map(np.array_equal, initial, other_draw)):
+            return False
+    return any(np.any(leaf) for leaf in jax.tree.leaves(initial))
