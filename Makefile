@@ -16,14 +16,14 @@ CHECKED := decentral tests benchmarks validation paper_figures notebooks tools d
 export OPENBLAS_NUM_THREADS ?= 1
 export OMP_NUM_THREADS ?= 1
 # The tests spend most of their time on compilation, which takes half as long without LLVM's optimizations.
-test test-all: export XLA_FLAGS += --xla_backend_optimization_level=0
+test test-slow: export XLA_FLAGS += --xla_backend_optimization_level=0
 # The figures compile hundreds of programs, which takes about a quarter less time at the first level of optimization.
 figures: export XLA_FLAGS += --xla_backend_optimization_level=1
 # Without .pyc files every import of JAX takes one second longer.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install frameworks demo plan notebooks docs figures test test-all bench validate-cost lint format hooks clean
+.PHONY: help install frameworks demo plan notebooks docs figures test test-slow bench validate-cost lint format hooks clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -66,7 +66,7 @@ figures: $(VENV)/.installed-test ## run the papers' experiments that are missing
 test: $(VENV)/.installed-test ## run the test suite without the slow tests
 	$(PYTEST) -m "not slow" --numprocesses 2 --dist worksteal $(PYTEST_ARGS)
 
-test-all: $(VENV)/.installed-test ## run only the slow tests
+test-slow: $(VENV)/.installed-test ## run only the slow tests
 	$(PYTEST) -m slow --verbose --durations=10 --numprocesses 2 --dist worksteal $(PYTEST_ARGS)
 
 bench: $(VENV)/.installed-test ## compare the simulator's speed with hand-written loops
