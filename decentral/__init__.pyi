@@ -86,6 +86,7 @@ from .results.comparison import load as load
 from .results.result import Evaluation as Evaluation
 from .results.result import Result as Result
 from .results.sweep import Sweep as Sweep
+from .runner.compare import compare as compare
 from .runner.resume import resume as resume
 from .runner.run import run as run
 from .runner.sweep import sweep as sweep

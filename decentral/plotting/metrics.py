@@ -12,6 +12,7 @@ from numpy.typing import ArrayLike
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
 from decentral.engine.metrics import require_recorded
 from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, paper_style, styles
 
 if TYPE_CHECKING:
@@ -165,7 +166,9 @@ def plot_metric(
                 axes.set_title(heading)
             axes.set_ylabel(label if venue is None else heading.partition(" of the ")[0])
         shown = list(results)[:MOST_NAMES]
-        handles = [Line2D([], [], label=names.get(name, name), **line_styles[name]) for name in shown]
+        handles = [
+            Line2D([], [], label=names.get(name, proper_name(name)), **line_styles[name]) for name in shown
+        ]
         if len(results) > len(shown):
             handles.append(Line2D([], [], linewidth=0, label=f"and {len(results) - len(shown)} more"))
         if any(len(metrics) > 1 for _, metrics in panels):

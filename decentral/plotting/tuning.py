@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import math
+import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, save_figure, styles
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 _TALLEST = 1e6
 """The largest ratio between the top and the bottom of a logarithmic score axis."""
+_MOST_COLUMNS = 3
+_MOST_TICKS = 5
+_PANEL_SIZE_IN = (4.2, 2.9)
+_CAPTION = "Means over the tuning seeds. The chosen value is circled. Trials with a failed seed are omitted."
 
 
-def plot_tuning(record: Mapping[str, Any], path: Path) -> Path:
+def plot_tuning(record: Mapping[str, Any], path: Path, names: Mapping[str, str] | None = None) -> Path:
     """Plot the results of a hyperparameter search, save the figure and return its path.
 
     Each hyperparameter has a panel, which shows the best score among the trials at each of its values.
@@ -20,39 +31,87 @@ def plot_tuning(record: Mapping[str, Any], path: Path) -> Path:
     Args:
         record: The results of the search, as stored in ``tuning.json``.
         path: The output file, whose name ends in ``.png``, ``.pdf`` or ``.svg``.
+        names: The labels of the algorithms, by their names in ``record``.
     """
+    return save_figure(tuning_figure(record, names or {}), path)
+
+
+def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure:
+    """Return the figure that :func:`plot_tuning` saves."""
     import matplotlib
     from matplotlib.figure import Figure
+    from matplotlib.lines import Line2D
 
-    algorithms, target = record["algorithms"], record["target"]
-    metric = next(iter(algorithms.values()))["metric"]
-    keys = list(dict.fromkeys(key for entry in algorithms.values() for key in entry["chosen"]))
-    line_styles = styles(algorithms)
+    entries = {names.get(name, name): entry for name, entry in record["algorithms"].items()}
+    keys = list(dict.fromkeys(key for entry in entries.values() for key in entry["chosen"]))
+    line_styles = styles(entries)
+    columns = min(len(keys), _MOST_COLUMNS)
+    rows = math.ceil(len(keys) / columns)
+    entry_width_in = 0.6 + 0.08 * max(len(proper_name(name)) for name in entries)
+    width_in = max(0.6 + _PANEL_SIZE_IN[0] * columns, entry_width_in)
+    legend_columns = int(width_in / entry_width_in)
+    height_in = 0.5 + _PANEL_SIZE_IN[1] * rows + 0.2 * math.ceil(len(entries) / legend_columns)
     with matplotlib.rc_context(STYLE):
-        figure = Figure(figsize=(0.6 + 3.7 * len(keys), 3.4), layout="constrained")
-        for axes, key in zip(figure.subplots(1, len(keys), squeeze=False)[0], keys, strict=True):
-            xs, ys = list[Any](), list[float]()
-            for name, entry in algorithms.items():
-                curve = _best_scores(entry, key, timed=target is not None)
-                xs, ys = [*xs, *curve], [*ys, *curve.values()]
-                axes.plot(list(curve), list(curve.values()), label=name, marker=".", **line_styles[name])
-                if (x := _place(entry["chosen"].get(key))) in curve:
-                    color = line_styles[name]["color"]
-                    axes.plot(x, curve[x], "o", ms=10, mfc="none", color=color, clip_on=False)
-            if _spans_decades(xs):
-                axes.set_xscale("log")
-            if _spans_decades(ys):
-                axes.set_yscale("log")
-                axes.set_ylim(top=min(2 * max(ys), _TALLEST * min(ys)))  # Higher scores have almost diverged.
-            axes.set_xlabel(key)
-            axes.set_ylabel(f"final {metric}" if target is None else f"time to {metric} {target:g} (s)")
-        handles, names = figure.axes[0].get_legend_handles_labels()
-        figure.legend(handles, names, loc="outside upper left", ncols=4, title="Tuning")
-        note = (
-            "Means over the tuning seeds. The chosen value is circled. Trials with a failed seed are omitted."
+        figure = Figure(figsize=(width_in, height_in), layout="constrained")
+        for number, key in enumerate(keys, start=1):
+            _draw_panel(
+                figure.add_subplot(rows, columns, number), entries, key, record["target"], line_styles
+            )
+        handles = [Line2D([], [], label=proper_name(name), **line_styles[name]) for name in entries]
+        figure.legend(handles=handles, loc="outside upper left", ncols=legend_columns)
+        caption = textwrap.fill(_CAPTION, width=int(16 * width_in))
+        figure.supxlabel(caption, x=0.01, ha="left", fontsize=7.5, color="#6b6b6b")
+    return figure
+
+
+def _draw_panel(
+    axes: Axes, entries: Mapping[str, Any], key: str, target: float | None, line_styles: Mapping[str, Any]
+) -> None:
+    """Draw each algorithm's best score against the values of one hyperparameter."""
+    curves = {name: _best_scores(entry, key, timed=target is not None) for name, entry in entries.items()}
+    positions = _label_values(
+        axes, list(dict.fromkeys(value for curve in curves.values() for value in curve))
+    )
+    for name, curve in curves.items():
+        axes.plot(
+            [positions[value] for value in curve], list(curve.values()), marker=".", **line_styles[name]
         )
-        figure.supxlabel(note, x=0.01, ha="left", fontsize=7.5, color="#6b6b6b")
-    return save_figure(figure, path)
+        chosen = _place(entries[name]["chosen"].get(key))
+        if chosen in curve:
+            color = line_styles[name]["color"]
+            axes.plot(positions[chosen], curve[chosen], "o", ms=10, mfc="none", color=color, clip_on=False)
+    scores = [score for curve in curves.values() for score in curve.values()]
+    axes.margins(x=0.08, y=0.08)
+    if _spans_decades(scores):
+        axes.set_yscale("log")
+        # Higher scores have almost diverged.
+        axes.set_ylim(min(scores) / 2, min(2 * max(scores), _TALLEST * min(scores)))
+    metric = next(iter(entries.values()))["metric"].replace("_", " ")
+    label = f"final {metric}" if target is None else f"time to {metric} {target:g} (s)"
+    axes.set_xlabel(key)
+    axes.set_ylabel(textwrap.fill(label, width=30))
+
+
+def _label_values(axes: Axes, values: Sequence[Any]) -> dict[Any, float]:
+    """Put ticks at those tried values whose labels have room, and return the position of each value on the axis."""
+    if not values:
+        return {}
+    if any(isinstance(value, str) for value in values):
+        labels = [textwrap.fill(str(value), width=max(4, 40 // len(values))) for value in values]
+        axes.set_xticks(range(len(values)), labels)
+        return {value: index for index, value in enumerate(values)}
+    scale = float
+    if _spans_decades(values):
+        axes.set_xscale("log")
+        axes.set_xticks([], minor=True)
+        scale = math.log
+    least_gap = (scale(max(values)) - scale(min(values))) / _MOST_TICKS
+    ticks = []
+    for value in sorted(values):
+        if not ticks or scale(value) - scale(ticks[-1]) >= least_gap:
+            ticks.append(value)
+    axes.set_xticks(ticks, [f"{tick:.4g}" for tick in ticks])
+    return {value: value for value in values}
 
 
 def _best_scores(entry: Mapping[str, Any], key: str, *, timed: bool) -> dict[Any, float]:
@@ -72,7 +131,7 @@ def _best_scores(entry: Mapping[str, Any], key: str, *, timed: bool) -> dict[Any
 
 def _place(value: Any) -> Any:
     """Return the position of a value on an axis. A non-numeric value becomes a string, which matplotlib treats as a category."""
-    return value if isinstance(value, int | float) else str(value)
+    return value if type(value) in (int, float) else str(value)
 
 
 def _spans_decades(values: Sequence[Any]) -> bool:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 class Comparison:
     """A collection of named results that can be tabulated and plotted together.
 
-    :func:`decentral.run` and :func:`decentral.load` return a comparison. Iterating over it yields the results.
+    :func:`decentral.compare`, :func:`decentral.run` and :func:`decentral.load` return one. Iterating over it yields the results.
     ``comparison["gossip"]`` and ``comparison[0]`` select a result, ``"gossip" in comparison`` tests for a name, and
     ``dict(comparison)`` maps names to results. A notebook displays it as a summary table and an overview figure.
 
@@ -209,6 +209,7 @@ class Comparison:
         if unknown := [name for name in names or {} if name not in known]:
             raise InvalidInput("names", unknown[0], "the name of a result", suggest(unknown[0], known))
         labels = {name: renamed(name, result, names or {}) for name, result in self.results.items()}
+        labels = {name: label for name, label in labels.items() if label != name or name in (names or {})}
         return plot_metric(self.metrics, metric, against, title=title, log=log, names=labels, venue=venue)
 
     def to_dataframe(self) -> DataFrame:
@@ -336,12 +337,17 @@ def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None 
         )
     for name, result in run.results.items():
         if settings_of is None:
-            yield result
+            yield titled(result, run.manifest)
             continue
         settings = settings_of(name)
         label = ", ".join(f"{key.rpartition('.')[2]} = {value}" for key, value in settings.items())
         place = result.place and result.place._replace(settings=settings)
         yield replace(result, name=f"{name} ({label})" if label else name, place=place)
+
+
+def titled(result: Result, manifest: Mapping[str, Any]) -> Result:
+    """Return a result under the name that the user chose, which may differ from the name of its files."""
+    return replace(result, name=str(manifest.get("titles", {}).get(result.name, result.name)))
 
 
 def _with_unique_names(results: Sequence[Result]) -> list[Result]:

@@ -17,7 +17,7 @@ import platform
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -339,7 +339,7 @@ def read_json(path: Path, what: str) -> dict[str, Any]:
 
 KINDS = {"flags": dict, "trace": dict, "trace_hash": dict, "steps": dict, "wall_s": dict, "tuning_wall_s": dict, "versions": dict,
          "device": dict, "warnings": list, "resumed": list, "seeds": list, "diverged": bool, "input_hashes": dict,
-         "warning_kinds": dict, "extended": list}  # fmt: skip
+         "warning_kinds": dict, "extended": list, "titles": dict}  # fmt: skip
 """The required type of each optional entry of a manifest."""
 
 
@@ -407,6 +407,19 @@ def check_name(key: str, name: Any) -> None:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         allowed = "up to 100 letters, digits, '.', '_' and '-', starting with a letter or digit"
         raise InvalidInput(key, name, allowed, "The name is used for files and folders.")
+
+
+def file_names(titles: Sequence[str]) -> dict[str, str]:
+    """Return for each title a name that can be part of a file name. The names differ even if case is ignored."""
+    names: dict[str, str] = {}
+    for title in titles:
+        stem = title
+        if not _NAME.fullmatch(stem):
+            stem = "_".join(re.findall("[A-Za-z0-9]+", title))[:90] or "algorithm"
+        taken = {name.lower() for name in names.values()}
+        candidates = [stem, *(f"{stem[:90]}_{number}" for number in range(2, len(titles) + 1))]
+        names[title] = next(name for name in candidates if name.lower() not in taken)
+    return names
 
 
 def now() -> str:

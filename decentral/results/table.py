@@ -25,6 +25,8 @@ PREFERRED = (
 )  # fmt: skip
 """The order in which default columns are chosen, after the metric by which the results are ranked."""
 BOLD = "bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple comparisons)"
+TUNED = "tuned_"
+"""The prefix of the columns with tuned hyperparameters."""
 ALIASES = {"seconds": "time_s"}
 """Further names by which columns can be requested, as in the argument ``against`` of plots."""
 
@@ -125,6 +127,8 @@ def table(
         return text
 
     notes = list(_notes(rows))
+    if columns is None:
+        notes += _protocol_notes(results, names)
     there = dict.fromkeys(name for row in rows for name in row.result.metrics)
     others = [name for name in COLUMNS if name in there and name not in chosen]
     if others and columns is None and format != "html":
@@ -275,6 +279,10 @@ def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
             yield f"{axis}_to_target", Cell(column, value, times, "below", (metric, level))
         yield "target_metric", Cell(column_of("target_metric"), metric)
         yield "target", Cell(column_of("target"), level)
+    for key, value in result.info.get("tuned", {}).items():
+        heading = key.removeprefix("inner.").removeprefix("optimizer.")
+        yield f"{TUNED}{heading}", Cell(Column(f"tuned {heading}"), _tuned_value(value, is_raw))
+    yield "protocol", Cell(Column("protocol"), result.info.get("protocol"))
     others: dict[str, Any] = {"goodput": result.info["goodput"]} if "goodput" in result.info else {}
     others |= {
         "seeds": len(result.seeds),
@@ -288,11 +296,17 @@ def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
     yield "idle_share", Cell(column_of("idle_share"), lambda: result.idle_share, on_request=True)
 
 
+def _tuned_value(value: Any, is_raw: bool) -> Any:
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return value if is_raw else f"{value:.4g}"
+    return value if isinstance(value, str) else json.dumps(value)
+
+
 def _default_columns(rows: Sequence[Row]) -> list[str]:
     """Choose the columns of a table of results when the user has not chosen any, and return their keys in order.
 
     The settings that a sweep varies come first, and are always shown. The main metric follows. Further columns fill the table up
-    to :data:`MAX_COLUMNS`, with priority for those whose values differ between the rows.
+    to :data:`MAX_COLUMNS`, with priority for those whose values differ between the rows. The tuned values come in addition.
 
     If the rows got their step sizes in different ways (tuned, given or derived from theory), the last column says how.
     """
@@ -315,13 +329,14 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
 
     places = [row.result.place for row in rows]
     settings = dict.fromkeys(key for place in places if place for key in place.settings or ())
+    tuned = [name for name in found if name.startswith(TUNED)]
     steps = ["steps"] if differs["steps"] else []
     targets = {cell.value for cell in found.get("target_metric", [])}
     deciding = [*(targets if len(targets) == 1 else ()), *DECIDING]
     first = [name for name in deciding if useful(name)][:1]
     others = [name for name in PREFERRED if useful(name) and name not in first]
     chosen = [*settings, *first, *sorted(others, key=lambda name: not differs[name])]
-    return [*chosen[: max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)], *steps]
+    return [*chosen[: max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)], *tuned, *steps]
 
 
 def _mark_best(
@@ -376,6 +391,19 @@ def _notes(rows: Sequence[Row]) -> Iterator[str]:
     if alone and len(rows) > 1:
         why = dict.fromkeys(row.differences(other) for row in alone for other in rows[:2] if other is not row)
         yield f"not paired by seed, because they differ in {' or '.join(why)}: {', '.join(row.result.name for row in alone)}"
+
+
+def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list[str]:
+    """Return a note that states which protocol each result ran under, or no note if none is known."""
+    labels: dict[str, list[str]] = {}
+    for result in results:
+        if "protocol" in result.info:
+            labels.setdefault(result.info["protocol"], []).append(renamed(result.name, result, names))
+    parts = [
+        protocol if len(own) == len(results) else f"{protocol} for {', '.join(own)}"
+        for protocol, own in labels.items()
+    ]
+    return [f"protocol: {'; '.join(parts)}"] if parts else []
 
 
 def _tuning_hours(result: Result) -> float:

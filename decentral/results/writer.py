@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,8 +12,11 @@ from typing import Any
 
 import numpy as np
 
-from decentral.errors import Conflict, InvalidInput, RunWarning, described, warning_kind
+from decentral.errors import Conflict, RunWarning, described, warning_kind
 from decentral.results import folder as folders
+
+NOT_RUNNABLE = "# These results were saved from Python. This file describes them, but it cannot be run.\n"
+"""The first line of the ``spec.toml`` of a run whose inputs were Python objects."""
 
 
 def new_manifest(
@@ -230,16 +234,8 @@ def summary_of(manifest: Mapping[str, Any], results: Sequence[Any]) -> dict[str,
 
 def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: bool = False) -> Path:
     """Write results to a new run folder and return its path. See :meth:`decentral.Result.save`."""
-    names = [result.name for result in results]
-    for name in names:
-        folders.check_name("name", name)
-    if len({name.lower() for name in names}) < len(names):
-        raise InvalidInput(
-            "name",
-            names,
-            "result names that are distinct even when case is ignored",
-            "The names are used as file names.",
-        )
+    names = folders.file_names([result.name for result in results])
+    results = [dataclasses.replace(result, name=names[result.name]) for result in results]
     if any(result.place and result.place.run.path.resolve() == Path(out).resolve() for result in results):
         message = f"One of the results is already stored in {out}, so saving would overwrite it. Choose another folder."
         raise Conflict("--out", message, str(out))
@@ -257,10 +253,13 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
     labels = next((trace.replicas[0].labels for trace in traces.values() if trace is not None), ())
     hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
     manifest = new_manifest(
-        Path(out).resolve().name, device=False, kind=folders.SAVED,
+        Path(out).resolve().name,
+        device=False,
+        kind=folders.SAVED,
         **event_entries(results[0].seeds, trace_names, hashes, labels or ()),
         warnings=[text for result in results for text in result.warnings],
-    )  # fmt: skip
+        titles={name: title for title, name in names.items()},
+    )
     with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
         writer.write_spec(_description(manifest, results))
         for name, trace in traces.items():
@@ -287,5 +286,4 @@ def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
         "problem": {"description": first.problem},
         "algorithm": [{"name": result.name} for result in results],
     }
-    header = "# These results were saved from Python. This file describes them, but it cannot be run.\n"
-    return (header + tomli_w.dumps(tables)).encode()
+    return (NOT_RUNNABLE + tomli_w.dumps(tables)).encode()

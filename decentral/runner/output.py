@@ -55,4 +55,6 @@ def write_figures(results: Comparison) -> list[Path]:
     assert results.folder is not None
     run = RunFolder(results.folder)
     paths = [save_figure(results.plot(title=run.name), run.path / "overview.png")]
-    return paths + ([plot_tuning(run.tuning, run.path / "tuning.png")] if run.tuning else [])
+    return paths + (
+        [plot_tuning(run.tuning, run.path / "tuning.png", run.manifest.get("titles"))] if run.tuning else []
+    )

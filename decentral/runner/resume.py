@@ -206,7 +206,7 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> Path:
         raise conflict(f"{path} holds a live run, which cannot be resumed. Start it again.")
     if manifest.get("kind") == folders.SAVED:
         raise conflict(
-            f"{path} holds a saved result of decentral.simulate, so it has no spec to resume from. Repeat the call of "
+            f"{path} holds results of Python objects, so it has no spec to resume from. To extend one, call "
             f'decentral.simulate with a later stop and resume_from=decentral.load("{path}")[0].'
         )
     if "kind" in manifest:

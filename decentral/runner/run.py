@@ -17,7 +17,7 @@ from decentral.config.overrides import overridden, read_tables
 from decentral.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, RunFailed
 from decentral.results import folder as folders
-from decentral.results.comparison import Comparison
+from decentral.results.comparison import Comparison, titled
 from decentral.results.result import Callback, Place, Result, RunFolder, without_large_state
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
 from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
@@ -63,6 +63,18 @@ class EventSource(Protocol):
         The logs of the measurement are stored in the run folder ``folder``.
         """
         ...
+
+
+@dataclasses.dataclass(frozen=True)
+class Destination:
+    """The run folder and what is written to it. The fields are arguments of :func:`run`."""
+
+    out: str | Path | None
+    overwrite: bool = False
+    command_line: list[str] | None = None
+    log: Sequence[str] = ()
+    plot: bool = True
+    checkpoint_every_s: float | None = None
 
 
 def run(
@@ -135,40 +147,75 @@ def run(
         where = "spec" if isinstance(spec, Mapping) else str(spec)
         given = overrides if seeds is None else overrides | {"seeds": seeds}
         spec = validate(overridden(read_tables(spec, smoke=smoke), given), where)
-    folders.require_free(out, overwrite)
-    callbacks, log = as_callbacks(callback), loggers.check_names(log)
-    with interruptible() as on_interrupt, precision(spec.dtype == "float64"):
-        manifest = new_manifest(spec.name, command_line, **fingerprints(spec))
-        # A later run with overwrite=True uses this entry to find the files to delete.
-        manifest["trace"] = {name: name for name in spec.algorithm_names()}
-        if log:
-            manifest["log"] = log
-        with keeping_warnings(manifest):
-            if live is not None:
-                live.check_protocols(*spec.protocols().values())
-                manifest["live"] = live.describe()
-            # Nothing is written until the input is known to be valid, as far as that can be known before tuning.
-            trials = None if spec.tune is None else trial_setups(spec)
-            setups = checked_setups(spec, live) if trials is None else []
-            simulations = simulations_of(setups) if setups and live is None else None
-            with RunWriter.create(out, manifest, overwrite=overwrite) as writer, explaining_failures(writer):
-                on_interrupt(how_to_continue(writer) + ("" if live else flags(spec.as_dict())))
-                if trials is not None:
-                    spec = tuned(spec, trials, {}, writer, progress=progress)
-                    setups = checked_setups(spec, live)
-                if live is not None:
-                    setups = live.with_events(setups, writer.path, progress=bool(progress))
-                simulations = simulations or simulations_of(setups)
-                write_inputs(writer, spec, setups)
-                with loggers.opened(log, writer.path) as own:
-                    results = execute(
-                        writer,
-                        simulations,
-                        checkpoint_every_s,
-                        progress=progress,
-                        callbacks=[*own, *callbacks],
-                    )
-    return stored(results, writer.path, plot=plot)
+    destination = Destination(
+        out, overwrite, command_line, loggers.check_names(log), plot, checkpoint_every_s
+    )
+    return run_spec(
+        spec, destination, fingerprints(spec), live=live, progress=progress, callbacks=as_callbacks(callback)
+    )
+
+
+def run_spec(
+    spec: Spec,
+    destination: Destination | None,
+    manifest_entries: Mapping[str, Any],
+    *,
+    live: EventSource | None = None,
+    progress: bool | None,
+    callbacks: Sequence[Callback],
+) -> Comparison:
+    """Tune and run the algorithms of a validated spec. Without a destination, nothing is written."""
+    if destination is not None:
+        folders.require_free(destination.out, destination.overwrite)
+    with contextlib.ExitStack() as stack:
+        on_interrupt = stack.enter_context(interruptible())
+        stack.enter_context(precision(spec.dtype == "float64"))
+        manifest = _manifest(spec, destination, manifest_entries)
+        stack.enter_context(keeping_warnings(manifest))
+        if live is not None:
+            live.check_protocols(*spec.protocols().values())
+            manifest["live"] = live.describe()
+
+        # Nothing is written until the input is known to be valid, as far as that can be known before tuning.
+        trials = None if spec.tune is None else trial_setups(spec)
+        setups = checked_setups(spec, live) if trials is None else []
+        simulations = simulations_of(setups) if setups and live is None else None
+        writer = None
+        if destination is not None:
+            writer = stack.enter_context(
+                RunWriter.create(destination.out, manifest, overwrite=destination.overwrite)
+            )
+            stack.enter_context(explaining_failures(writer))
+            on_interrupt(how_to_continue(writer) + ("" if live else flags(spec.as_dict())))
+
+        if trials is not None:
+            spec = tuned(spec, trials, {}, writer, progress=progress)
+            setups = checked_setups(spec, live)
+        if live is not None:
+            assert writer is not None
+            setups = live.with_events(setups, writer.path, progress=bool(progress))
+        simulations = simulations or simulations_of(setups)
+        if writer is not None:
+            write_inputs(writer, spec, setups)
+            opened = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
+            callbacks = [*opened, *callbacks]
+        checkpoint_every_s = None if destination is None else destination.checkpoint_every_s
+        results = execute(writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks)
+    if writer is None or destination is None:
+        return Comparison([titled(result, manifest) for result in results])
+    return stored(results, writer.path, plot=destination.plot)
+
+
+def _manifest(spec: Spec, destination: Destination | None, entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the manifest of a run that starts now. Only a run folder needs the provenance."""
+    if destination is None:
+        return dict(entries)
+    manifest = new_manifest(spec.name, destination.command_line, **entries)
+    # A later run with overwrite=True uses this entry to find the files to delete.
+    manifest["trace"] = {name: name for name in spec.algorithm_names()}
+    if destination.log:
+        manifest["log"] = list(destination.log)
+    return manifest
 
 
 def checked_setups(spec: Spec, live: EventSource | None = None) -> list[Setup]:
@@ -198,11 +245,11 @@ def simulations_of(setups: Sequence[Setup]) -> Iterator[Simulation]:
 
 def how_to_continue(writer: RunWriter, when: str = "To continue") -> str:
     """Return a sentence that tells the user how to continue an unfinished run."""
-    return (
-        "A live run cannot be resumed. Start it again."
-        if "live" in writer.manifest
-        else f"{when}: decentral resume {writer.path}"
-    )
+    if "live" in writer.manifest:
+        return "A live run cannot be resumed. Start it again."
+    if writer.manifest.get("kind") == folders.SAVED:
+        return "A comparison of Python objects cannot be resumed. Call compare again with overwrite=True."
+    return f"{when}: decentral resume {writer.path}"
 
 
 @contextlib.contextmanager
@@ -221,43 +268,52 @@ def explaining_failures(writer: RunWriter) -> Iterator[None]:
 
 
 def execute(
-    writer: RunWriter,
+    writer: RunWriter | None,
     simulations: Iterator[Simulation],
-    checkpoint_every_s: float,
+    checkpoint_every_s: float | None,
     *,
     progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> list[Result]:
-    """Run the simulations of a run's algorithms one after another, write their results to the run folder, and return them.
-
-    If a simulation fails, the metrics that it has recorded so far are written before the error is raised.
-    """
-    checkpoints, results = Checkpoints(writer.path / "checkpoint", checkpoint_every_s), []
+    """Run the simulations of a run's algorithms one after another, and write their results if there is a run folder."""
+    checkpoints = None
+    if writer is not None and checkpoint_every_s is not None:
+        checkpoints = Checkpoints(writer.path / "checkpoint", checkpoint_every_s)
+    results = []
     for simulation in simulations:
         record = simulation.record
-        result = _run_one(writer, simulation, checkpoints, progress, callbacks)
+        if writer is None:
+            result = run_to_end(simulation, progress=progress, callback=callbacks)
+        else:
+            result = _run_one(writer, simulation, checkpoints, progress, callbacks)
         del simulation  # Its state is freed before the next one is allocated.
-        writer.write_result(result, record.final)
-        assert result.session is not None
-        result = dataclasses.replace(result, session=dataclasses.replace(result.session, checkpoint=None))
-        results.append(result := without_large_state(result))
+        if writer is not None:
+            writer.write_result(result, record.final)
+            assert result.session is not None
+            result = dataclasses.replace(result, session=dataclasses.replace(result.session, checkpoint=None))
+        if writer is not None or record.final != "checkpoint":
+            result = without_large_state(result)
+        results.append(result)
     results = with_target(results, results[0].session.setup.record)
-    writer.write_summary(results)
+    if writer is not None:
+        writer.write_summary(results)
     return results
 
 
 def _run_one(
     writer: RunWriter,
     simulation: Simulation,
-    checkpoints: Checkpoints,
+    checkpoints: Checkpoints | None,
     progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> Result:
+    """Run one simulation, and keep its metrics in the run folder up to date, also if it fails."""
     outcome, written, due_s = RunOutcome(simulation), 0, 0.0
 
     def after_step() -> None:
         nonlocal written, due_s
-        checkpoints.after_step(simulation)
+        if checkpoints is not None:
+            checkpoints.after_step(simulation)
         began = time.perf_counter()
         if (
             len(simulation.recorded) > written and began >= due_s
@@ -284,9 +340,8 @@ def stored(results: Sequence[Result], path: Path, *, plot: bool) -> Comparison:
     """
     folder = RunFolder(path)
     folder.require_current()  # This reads the manifest, so that later changes to the folder are noticed.
-    comparison = Comparison(
-        [dataclasses.replace(result, place=Place(folder, result.name)) for result in results], path
-    )
+    placed = [dataclasses.replace(result, place=Place(folder, result.name)) for result in results]
+    comparison = Comparison([titled(result, folder.manifest) for result in placed], path)
     if plot:
         write_figures(comparison)
     return comparison

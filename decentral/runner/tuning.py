@@ -68,9 +68,7 @@ def _trials_spec(spec: Spec, trials: Mapping[str, Sequence[Point]]) -> Spec:
         for point in own
     ]
     return dataclasses.replace(
-        spec,
-        seed=spec.seed + spec.seeds,
-        seeds=_tune_of(spec).seeds,
+        spec.with_seeds(max(spec.seed_list) + 1, _tune_of(spec).seeds),
         algorithm=tuple(tables),
         # Evaluation points given as event counts would count the events of all replicas together.
         record=dataclasses.replace(spec.record, events=None),
@@ -120,12 +118,9 @@ def _initial_points(spec: Spec, name: str, budget: int) -> list[Point]:
     They are spread over the grid, and do not depend on the result of any trial.
     """
     grid = spec.grids()[name]
-    given = spec.as_dict()["algorithm"][spec.algorithm_names().index(name)]
 
     def start(key: str, values: list) -> int:
-        value: Any = given
-        for part in key.split("."):
-            value = value.get(part) if isinstance(value, Mapping) else None
+        value = spec.value_of(name, key)
         return values.index(value) if value in values else len(values) // 2
 
     count = min(budget, INITIAL_TRIALS if budget > INITIAL_TRIALS else BATCH_SIZE)
@@ -198,7 +193,7 @@ def tuned(
     spec: Spec,
     trials: Mapping[str, Trials],
     done: Mapping[str, Any],
-    writer: RunWriter,
+    writer: RunWriter | None,
     *,
     progress: bool | None,
 ) -> Spec:
@@ -210,7 +205,7 @@ def tuned(
         spec: A spec with a ``[tune]`` table.
         trials: The first trials of each algorithm, from :func:`trial_setups`.
         done: The entries of ``tuning.json`` for the algorithms that are tuned already.
-        writer: The writer of the run folder.
+        writer: The writer of the run folder, or None if there is none.
         progress: Whether to show progress bars.
 
     Raises:
@@ -225,11 +220,16 @@ def tuned(
         "target": tune.target,
         "algorithms": entries,
     }
-    folders.write_json(writer.path / "tuning.json", record)
+
+    def save() -> None:
+        if writer is not None:
+            folders.write_json(writer.path / "tuning.json", record)
+            writer.manifest["tuning_wall_s"] = {name: entry["wall_s"] for name, entry in entries.items()}
+
+    save()
     for name, first in trials.items():
         entries[name] = tune_algorithm(spec, name, first, progress=progress)
-        folders.write_json(writer.path / "tuning.json", record)
-    writer.manifest["tuning_wall_s"] = {name: entries[name]["wall_s"] for name in spec.grids()}
+        save()
     return spec.at({name: entries[name]["chosen"] for name in spec.grids()})
 
 

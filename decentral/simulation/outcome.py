@@ -39,6 +39,9 @@ from decentral.simulation.setup import Setup, hyperparameters
 from decentral.simulation.simulation import Simulation
 from decentral.timing import DeviceTime, MeasuredTime
 
+LEAST_IMPROVEMENT = 0.25
+"""The share of the best method's improvement below which a method does not set the default target."""
+
 
 class RunOutcome:
     """A builder of the metrics and the ``Result`` of a simulation, which may be finished or still in progress.
@@ -341,6 +344,8 @@ class RunOutcome:
         }
         if self.setup.protocol is not None:
             constants["protocol"] = describe_protocol(self.setup.protocol)
+        if self.setup.tuned:
+            constants["tuned"] = self.setup.tuned
         messages = list(self.setup.warnings)
         if self.warning:
             messages.append(str(self.warning))
@@ -417,7 +422,7 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     """Return copies of a run's results that report the time and cost to reach a common target, in ``info["to_target"]``.
 
     The target is a value of a metric, and is set by ``record.target``. The default is the most demanding value that all results
-    reach on all seeds.
+    reach on all seeds, apart from those that failed to learn.
 
     The results are returned unchanged in two cases:
 
@@ -431,8 +436,9 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     side = require_direction(metric, record.target_direction)
     if level is None:
         sign = 1 if side == "below" else -1
-        curves = [sign * curve for result in results for curve in result.metrics[metric]]
-        starts_s = np.concatenate([result.metrics["time_s"][:, 0] for result in results])
+        learners = _learners(results, metric, sign)
+        curves = [sign * curve for result in learners for curve in result.metrics[metric]]
+        starts_s = np.concatenate([result.metrics["time_s"][:, 0] for result in learners])
         best = np.array([np.fmin.reduce(curve) for curve in curves])
         worst = int(np.argmax(best))
         if np.isnan(best[worst]) or (starts_s[worst] == 0 and curves[worst][0] == best[worst]):
@@ -444,6 +450,20 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
             result, info=Info(result.info, {("to_target",): partial(_to_target, result, target)})
         )
         for result in results
+    ]
+
+
+def _learners(results: Sequence[Result], metric: str, sign: int) -> Sequence[Result]:
+    """Return the results that end with a fair share of the best improvement in every seed, or all if none improved."""
+    improvements = []
+    for result in results:
+        curves = sign * result.metrics[metric]
+        improvements.append(np.nan_to_num(curves[:, 0] - curves[:, -1]).min())
+    if max(improvements) <= 0:
+        return results
+    required = LEAST_IMPROVEMENT * max(improvements)
+    return [
+        result for result, improvement in zip(results, improvements, strict=True) if improvement >= required
     ]
 
 

@@ -6,7 +6,7 @@ import dataclasses
 import itertools
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -96,6 +96,7 @@ class Setup:
             of these setups.
         events_wall_s: The wall time in which the events were generated.
         warnings: The messages of the warnings that were issued about the events.
+        tuned: The hyperparameter values that tuning chose, by dotted key, or None if the algorithm was not tuned.
     """
 
     name: str
@@ -124,6 +125,7 @@ class Setup:
     trace_name: str = ""
     events_wall_s: float = 0.0
     warnings: tuple[str, ...] = ()
+    tuned: Mapping[str, Any] | None = None
 
     @property
     def trace(self) -> Trace:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -21,12 +20,14 @@ from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
 from decentral.problem import Problem
 from decentral.problem.workload import computed_samples, measure
 from decentral.protocol import Environment, Stop
+from decentral.results.writer import NOT_RUNNABLE
 from decentral.simulation.memory import check_memory, require_memory
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, hyperparameters, make_setup, replay_setup
 from decentral.simulation.shapes import size_of
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unused_settings import warn_of_unused
+from decentral.spec.objects import ObjectSpec
 from decentral.spec.spec import Spec, precision, validate
 from decentral.spec.tune import deciding
 from decentral.timing import MeasuredTime
@@ -77,6 +78,8 @@ def resolved_toml(spec: Spec, setups: Sequence[Setup]) -> bytes:
     import tomli_w
 
     tables = with_measurement(spec, setups[0]).as_dict()
+    if isinstance(spec, ObjectSpec):
+        return (NOT_RUNNABLE + tomli_w.dumps(tables)).encode()
     for table, setup in zip(tables["algorithm"], setups, strict=True):
         table |= hyperparameters(setup.algorithms)
     return tomli_w.dumps(tables).encode()
@@ -113,9 +116,8 @@ class Shared:
         return self._of("problem", spec, seed, spec.problem_of)
 
     def _of(self, category: str, spec: Spec, seed: int, build: Callable[[int], Any]) -> Any:
-        table = getattr(spec, category)
-        what = dataclasses.asdict(table), spec.topology.n, seed if spec.drawn_per_seed(category) else None
-        key = json.dumps([category, *what], sort_keys=True, default=str)
+        drawn_with = seed if spec.drawn_per_seed(category) else None
+        key = (category, spec.identity_of(category), spec.topology.n, drawn_with)
         return self.built(key, lambda: build(seed))
 
     def built(self, key: Any, build: Callable[[], Any]) -> Any:
@@ -190,12 +192,27 @@ def build_setups(
     else:
         built += _all(spec, {f"seed {seed}: ": builders(seed) for seed in spec.seed_list[1:]})
 
+    grids = spec.grids()
+
     def checked(name: str) -> Setup:
         setup = make_setup(
-            name, built[1::2], built[::2], algorithms[name], protocols[name], cluster=spec.cluster_object(),
-            stop=spec.stop_object(), record=spec.record_object(), seeds=spec.seed_list, constants=spec.constants_of(name),
-            data_sets=data_sets, may_stream=may_stream, devices=spec.devices_object(), executor=spec.executor or "auto",
-        )  # fmt: skip
+            name,
+            built[1::2],
+            built[::2],
+            algorithms[name],
+            protocols[name],
+            cluster=spec.cluster_object(),
+            stop=spec.stop_object(),
+            record=spec.record_object(),
+            seeds=spec.seed_list,
+            constants=spec.constants_of(name),
+            data_sets=data_sets,
+            may_stream=may_stream,
+            devices=spec.devices_object(),
+            executor=spec.executor or "auto",
+            initial=spec.initial_params(),
+            tuned={key: spec.value_of(name, key) for key in grids.get(name, ())},
+        )
         check_update(objective, setup.algorithms[0])
         return setup
 

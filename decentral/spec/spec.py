@@ -10,8 +10,9 @@ import contextlib
 import dataclasses
 import difflib
 import inspect
+import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
@@ -125,6 +126,10 @@ class Spec:
             return "float32"
         return table.dtype or default_dtype(REGISTRIES["problem"][table.kind]) or parameter.default
 
+    def with_seeds(self, first: int, count: int) -> Spec:
+        """Return a copy that runs ``count`` consecutive seeds."""
+        return dataclasses.replace(self, seed=first, seeds=count)
+
     def algorithm_names(self) -> list[str]:
         """Return the name of each algorithm in the spec (the run's configuration).
 
@@ -148,6 +153,14 @@ class Spec:
         that object has a ``seed`` argument and the user has not fixed its value.
         """
         return hasattr(getattr(self, category), "seed") and getattr(self, category).seed is None
+
+    def identity_of(self, category: str) -> Hashable:
+        """Return a value that is equal for two specs if they describe the same ``"topology"`` or ``"problem"``."""
+        return json.dumps(dataclasses.asdict(getattr(self, category)), sort_keys=True, default=str)
+
+    def initial_params(self) -> Any:
+        """Return the parameters that replace the problem's initial ones. A TOML file has none."""
+        return None
 
     def topology_of(self, seed: int) -> Topology | DirectedTopology:
         """Build the communication graph for one seed."""
@@ -237,6 +250,13 @@ class Spec:
         """
         tune = self.tune_object()
         return {} if tune is None else tune.grids(self.algorithm_names())
+
+    def value_of(self, name: str, key: str) -> Any:
+        """Return the setting of the algorithm ``name`` with a dotted key, or None if it is unset."""
+        value = _plain(self.algorithm[self.algorithm_names().index(name)])
+        for part in key.split("."):
+            value = value.get(part) if isinstance(value, Mapping) else None
+        return value
 
     def at(self, values: Mapping[str, Mapping[str, Any]]) -> Spec:
         """Return a copy of the spec in which some hyperparameters of its algorithms have new values, as for one tuning trial.
@@ -379,6 +399,13 @@ def _conflicts(spec: Spec) -> list[str]:
         found.append(Conflict("tune.seeds", message, got=tune.seeds))
     problems = list(map(str, found))
     attempt(spec.protocols, problems)
+    return problems + grid_errors(spec)
+
+
+def grid_errors(spec: Spec) -> list[str]:
+    """Return an error message for each invalid key or value in the tuning grids of a spec."""
+    problems: list[str] = []
+    tune = spec.tune_object()
     for name, grid in (attempt(spec.grids, problems) or {}).items():
         first = {key: values[0] for key, values in grid.items()}
         # A search tries few of the combinations, so each value is checked in only one of them.

@@ -13,6 +13,7 @@ import scipy  # Its subpackages load on first use.
 
 from decentral.analysis.statistics import mean_interval, paired
 from decentral.analysis.tables import comparison_table
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import BLUE, RED, STYLE
 
 if TYPE_CHECKING:
@@ -164,7 +165,7 @@ class Leaderboard:
                 if (first := row[[other[:1] for other in settings].index(setting[:1])]) is not axes:
                     axes.sharex(first)
                     axes.autoscale(axis="x")
-            row[0].set_yticks(range(len(self.ranks)), self.ranks)
+            row[0].set_yticks(range(len(self.ranks)), [proper_name(name) for name in self.ranks])
             row[0].set_ylim(len(self.ranks) - 0.4, -0.6)
             figure.suptitle(
                 "Leaderboard (lower is better)", x=0.01, ha="left", fontsize=11, fontweight="bold"

@@ -9,6 +9,7 @@ import numpy as np
 
 from decentral.apps.report.page import json_floats
 from decentral.plotting.metrics import METRICS, log_axis, overview_panels
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import styles
 
 
@@ -53,7 +54,7 @@ def curves_of(curves: Mapping[str, Curve], axes: Mapping[str, Mapping[str, Any]]
         "panels": [*panels][:3] or [*names][:1],
         "lines": [
             {
-                "name": name,
+                "name": proper_name(name),
                 "color": line_styles[name]["color"],
                 "dash": _dash(line_styles[name]["linestyle"]),
                 "axes": {axis: json_floats(values) for axis, values in curve.axes.items()},

@@ -1,0 +1,54 @@
+"""The names under which methods appear in figures."""
+
+import re
+
+_PROPER_NAMES = {
+    "gossip": "Gossip",
+    "a2cid2": "A2CiD2",
+    "dadao": "DADAO",
+    "adpsgd": "AD-PSGD",
+    "dpsgd": "D-PSGD",
+    "sgd": "SGD",
+    "localsgd": "Local SGD",
+    "diloco": "DiLoCo",
+    "continuized": "Continuized",
+    "eventtriggered": "Event-triggered",
+    "noloco": "NoLoCo",
+    "msda": "MSDA",
+    "adom": "ADOM+",
+    "gradienttracking": "Gradient tracking",
+    "sgp": "SGP",
+    "choco": "CHOCO-SGD",
+    "dpu": "DPU",
+    "petra": "PETRA",
+    "wp": "WP",
+    "acco": "ACCO",
+    "dfa": "DFA",
+    "demo": "DeMo",
+    "asynclocalsgd": "Async local SGD",
+    "streamingdiloco": "Streaming DiLoCo",
+    "halos": "HALoS",
+    "decoupleddiloco": "Decoupled DiLoCo",
+    "sparseloco": "SparseLoCo",
+    "fedbuff": "FedBuff",
+    "momentumlookahead": "Momentum look-ahead",
+    "ringleader": "Ringleader",
+    "extra": "EXTRA",
+    "d2": "D²",
+    "gasloc": "GASLoC",
+    "allreduce": "All-reduce",
+    "fedavg": "FedAvg",
+    "muloco": "MuLoCo",
+    "asyncsgd": "Async SGD",
+    "ringmaster": "Ringmaster",
+    "rennala": "Rennala",
+}
+"""The spelling of each method in its paper, by its name without punctuation."""
+
+_METHOD = re.compile(r"(?:^|(?<=: ))[a-z0-9_-]+(?= \(|$)")
+"""The method's part of a result's name, such as ``"run-001: a2cid2 (n = 16)"``."""
+
+
+def proper_name(name: str) -> str:
+    """Return a result's name with the method spelled as in its paper, such as ``"DiLoCo"`` for ``"diloco"``."""
+    return _METHOD.sub(lambda match: _PROPER_NAMES.get(re.sub("[_-]", "", match[0]), match[0]), name)

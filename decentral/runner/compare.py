@@ -1,0 +1,231 @@
+"""The entry point ``compare``, which tunes and runs several algorithms that are given as Python objects."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from decentral.algorithm import ALGORITHMS, Algorithm
+from decentral.algorithm.base import as_algorithm
+from decentral.config.overrides import addressed, flat
+from decentral.errors import InvalidInput, InvalidInputs
+from decentral.problem import Problem
+from decentral.protocol import AnyStop, Protocol
+from decentral.protocol.base import as_stop
+from decentral.results import folder as folders
+from decentral.results.comparison import Comparison
+from decentral.results.result import Callback
+from decentral.runner.run import Destination, run_spec
+from decentral.simulation.driver import as_callbacks
+from decentral.simulation.record import Record
+from decentral.simulation.setup import check_seeds
+from decentral.simulation.sharding import Devices, as_devices
+from decentral.simulation.tables import (
+    as_cluster,
+    as_problem,
+    as_protocol,
+    as_record,
+    as_topology,
+    uses_cluster_graph,
+    workers_of,
+)
+from decentral.spec.objects import Method, ObjectSpec, PerSeed
+from decentral.spec.spec import grid_errors
+from decentral.spec.tune import Tune
+from decentral.timing import Cluster
+from decentral.topology import Topology
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+_SEARCH_OPTIONS = [field.name for field in dataclasses.fields(Tune) if field.name != "algorithm"]
+
+
+def compare(
+    problem: Problem | Mapping[str, Any],
+    topology: nx.Graph | str | Topology | Mapping[str, Any],
+    algorithms: Sequence[Any] | Mapping[str, Any],
+    protocol: Protocol | Mapping[str, Any] | str | None = None,
+    *,
+    cluster: Cluster | Mapping[str, Any] | str | None = None,
+    stop: AnyStop | Mapping[str, Any] | float,
+    tune: Mapping[str, Any] | None = None,
+    record: Record | Mapping[str, Any] | None = None,
+    initial: Any = None,
+    seeds: int | Sequence[int] = 1,
+    constants: str = "assumed",
+    out: str | Path | None = None,
+    overwrite: bool = False,
+    devices: Devices | Mapping[str, Any] | int | None = None,
+    executor: str = "auto",
+    progress: bool | None = None,
+    callback: Callback | Sequence[Callback] = (),
+) -> Comparison:
+    """Run several algorithms on one problem, graph and cluster, after tuning their hyperparameters if ``tune`` is given.
+
+    This is :func:`decentral.run` for Python objects. All algorithms use the same random streams, so their results can be compared
+    seed by seed. Tuning uses other seeds than the reported runs.
+
+    Args:
+        problem: The objective and the workers' data.
+        topology: The communication graph, as a networkx graph, a name such as ``"ring"``, or a :class:`Topology`.
+        algorithms: A list of algorithms, or a dictionary from labels to algorithms. A pair ``(algorithm, protocol)`` gives an
+            algorithm its own protocol. In a list, algorithms are named as in a spec, such as ``"a2cid2"`` or ``"local_sgd"``.
+        protocol: The protocol of the algorithms that are not paired with one. The default is each algorithm's own.
+        cluster: The simulated machines, with their compute times, links and failures.
+        stop: The end of each run, as a number of simulated seconds or a condition such as :class:`StopAtTokens`.
+        tune: The values to try for each hyperparameter, such as ``{"learning_rate": [1e-3, 3e-3, 1e-2]}``.
+
+            - A key applies to every algorithm that has this setting. ``"optimizer.b1"`` and ``"protocol.local_steps"`` reach
+              nested settings, and ``"diloco.outer_learning_rate"`` applies only to the algorithm with that label.
+            - The keys ``seeds`` (3 by default), ``metric``, ``target``, ``direction`` and ``trials`` configure the search, as in
+              the ``[tune]`` table of a spec (:doc:`/many_runs`). Without ``trials``, all tuned algorithms need equally many
+              combinations.
+            - Give a tuned optimizer as ``"adamw"``, ``optax.adamw`` or a dictionary. The arguments of a finished transformation,
+              such as ``optax.adamw(1e-3)``, cannot be changed.
+        record: A :class:`Record`, which specifies when metrics are evaluated and what is kept.
+        initial: The initial parameters. The default is the problem's.
+        seeds: The list of random seeds, or an integer k for the seeds 0 to k - 1.
+        constants: ``"assumed"`` or ``"realized"``, as in :func:`simulate`.
+        out: A run folder for the results and figures, which :func:`decentral.load` can read. By default nothing is written. The
+            folder does not store the Python objects, so an interrupted comparison cannot be resumed.
+        overwrite: Whether to replace an existing run folder.
+        devices: The JAX devices over which the workers are sharded, as in :func:`simulate`.
+        executor: ``"auto"``, ``"batched"`` or ``"sequential"``, as in :func:`simulate`.
+        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
+        callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
+            recorded.
+
+    Returns:
+        A :class:`~decentral.Comparison` with one result per algorithm. Its table shows the tuned values, which are also in each
+        result's ``info["tuned"]``.
+
+    Raises:
+        InvalidInput: An argument is invalid, two arguments are incompatible, or ``out`` is not empty.
+        RunFailed: A state became NaN or infinite, or every tuning trial of an algorithm diverged.
+
+    Example:
+        >>> import decentral
+        >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0)
+        >>> methods = [decentral.Gossip(), decentral.A2CiD2()]
+        >>> comparison = decentral.compare(problem, "ring", methods, stop=50.0, tune={"learning_rate": [0.001, 0.1, 3.0]})
+        >>> comparison["a2cid2"].info["tuned"]
+        {'optimizer.learning_rate': 0.1}
+        >>> figure = comparison.plot("suboptimality")
+    """
+    chosen_seeds = check_seeds(seeds)
+    graph = as_topology(topology, chosen_seeds[0], workers_of(problem))
+    objective = as_problem(problem, chosen_seeds[0], graph.n)
+    machines = as_cluster(cluster, graph.n, graph_used=uses_cluster_graph(topology))
+
+    entries = _labeled(algorithms)
+    file_names = folders.file_names(list(entries))
+    methods = {}
+    for label, (algorithm, own_protocol) in entries.items():
+        given = protocol if own_protocol is None else own_protocol
+        chosen_protocol = as_protocol(given, algorithm.default_protocol(graph.n, machines))
+        methods[label] = Method(file_names[label], algorithm, chosen_protocol, constants)
+
+    spec = ObjectSpec(
+        name="comparison",
+        topology=PerSeed(topology, graph, graph.n),
+        problem=PerSeed(problem, objective, graph.n),
+        algorithm=tuple(methods.values()),
+        stop=as_stop(stop),
+        record=as_record(record),
+        cluster=machines,
+        tune=None if tune is None else _as_tune(tune, methods),
+        devices=as_devices(devices),
+        seed=chosen_seeds[0],
+        seeds=len(chosen_seeds),
+        chosen_seeds=tuple(chosen_seeds),
+        executor=executor,
+        initial=initial,
+    )
+    if errors := grid_errors(spec):
+        raise InvalidInputs(spec.name, dict.fromkeys(errors))
+    return run_spec(
+        spec,
+        None if out is None else Destination(out, overwrite),
+        {"kind": folders.SAVED, "titles": {name: label for label, name in file_names.items()}},
+        progress=progress,
+        callbacks=as_callbacks(callback),
+    )
+
+
+def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
+    """Return each algorithm with its protocol, if it was given one, by its label."""
+    if isinstance(algorithms, Algorithm | str):
+        algorithms = [algorithms]
+    if not isinstance(algorithms, Sequence | Mapping) or not algorithms:
+        raise InvalidInput(
+            "algorithms", algorithms, "a list of algorithms, or a dictionary from labels to algorithms"
+        )
+    if isinstance(algorithms, Mapping):
+        return {str(label): _with_protocol(entry) for label, entry in algorithms.items()}
+    kinds = {cls: kind for kind, cls in ALGORITHMS.items()}
+    occurrences = Counter[str]()
+    entries = {}
+    for algorithm, protocol in map(_with_protocol, algorithms):
+        kind = kinds.get(type(algorithm), type(algorithm).__name__)
+        occurrences[kind] += 1
+        label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
+        entries[label] = (algorithm, protocol)
+    return entries
+
+
+def _with_protocol(entry: Any) -> tuple[Algorithm, Any]:
+    if isinstance(entry, tuple | list) and len(entry) == 2:
+        return as_algorithm(entry[0], "algorithms"), entry[1]
+    return as_algorithm(entry, "algorithms"), None
+
+
+def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
+    """Convert the argument ``tune`` to a search in which each algorithm has its own lists."""
+    if not isinstance(tune, Mapping) or tune.keys() <= set(_SEARCH_OPTIONS):
+        raise InvalidInput("tune", tune, "the values to try, such as {'learning_rate': [0.001, 0.01, 0.1]}")
+    options = {key: value for key, value in tune.items() if key in _SEARCH_OPTIONS}
+    shared_lists = {}
+    own_lists = {}
+    for key, values in flat({str(key): value for key, value in tune.items() if key not in options}):
+        labels, setting = addressed(key.removeprefix("algorithm."), list(methods), f"tune.{key}", values)
+        full_keys = {label: _full_key(methods[label], setting) for label in labels}
+        # If no algorithm has the setting, the check of the grids reports it with the valid names.
+        owners = [label for label in labels if methods[label].has_setting(full_keys[label])] or labels
+        lists = own_lists if len(labels) == 1 else shared_lists
+        for label in owners:
+            lists[f"{methods[label].name}.{full_keys[label]}"] = _plain_values(f"tune.{key}", values)
+    return Tune(shared_lists | own_lists, **options)
+
+
+def _full_key(method: Method, key: str) -> str:
+    """Return the dotted key of a setting, which may belong to the optimizer or to a wrapped algorithm."""
+    if method.has_setting(key) or key.startswith("protocol."):
+        return key
+    if isinstance(inner := getattr(method.algorithm, "inner", None), Algorithm):
+        wrapped = dataclasses.replace(method, algorithm=inner)
+        inner_key = _full_key(wrapped, key)
+        return f"inner.{inner_key}" if wrapped.has_setting(inner_key) else key
+    if key == "learning_rate" and method.has_setting("optimizer"):
+        return "optimizer.learning_rate"
+    if key == "optimizer.learning_rate" and method.has_setting("learning_rate"):
+        return "learning_rate"
+    return key
+
+
+def _plain_values(key: str, values: Any) -> Any:
+    """Convert arrays and ranges to lists, and reject values that a table and ``tuning.json`` cannot hold."""
+
+    def as_list(value: Any) -> Any:
+        if isinstance(value, range) or hasattr(value, "__array__"):
+            return np.asarray(value).tolist()
+        advice = "Describe an optimizer or a compressor by a dictionary, such as {'kind': 'adamw', 'learning_rate': 0.001}."
+        raise InvalidInput(key, value, "numbers, names or dictionaries", advice)
+
+    return json.loads(json.dumps(values, default=as_list))
