@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -242,13 +242,15 @@ def on_cluster(name: str, n: int):
     negligible transmission time. The Poisson protocol runs without this cluster.
     """
     from decentral import Cluster, Environment, Links, StopAtTime, topology
+    from decentral.protocol import StepCosts
     from decentral.timing.compute import LogNormal
 
     protocol, algorithm = protocols()[name]
     cluster = Cluster(LogNormal(1.0, 0.3), Links(latency_s=0.05, bandwidth_bytes_per_s=1e8))
     workers, size = topology.named("ring", n=n), 4 * DIMENSION
-    requirements = replace(algorithm.requirements(Environment(workers)), message_bytes=size, model_bytes=size)
-    environment = protocol.environment(workers, requirements, None if name == "poisson" else cluster)
+    requirements = algorithm.requirements(Environment(workers))
+    costs = StepCosts(message_bytes=size, model_bytes=size)
+    environment = protocol.environment(workers, requirements, None if name == "poisson" else cluster, costs)
     return (lambda time_s: protocol.timeline(environment, StopAtTime(time_s), 0)), environment, algorithm
 
 
@@ -597,6 +599,7 @@ def contention(table: Table, quick: bool) -> None:
     """Measure how much the max-min sharing of NICs slows down the generation of events."""
     import decentral
     from decentral import Cluster, Environment, Links, StopAtTime, topology
+    from decentral.protocol import StepCosts
     from decentral.timing import NodeLinks
     from decentral.timing.compute import LogNormal
 
@@ -620,12 +623,13 @@ def contention(table: Table, quick: bool) -> None:
         ),
     }  # fmt: skip
     for name, (protocol, algorithm, graph, at_least, cases) in scenarios.items():
-        requirements = replace(
-            algorithm.requirements(Environment(graph)), message_bytes=1000, model_bytes=1000
-        )
+        requirements = algorithm.requirements(Environment(graph))
+        costs = StepCosts(message_bytes=1000, model_bytes=1000)
         sides, events = {}, {}
         for case, (links, time_s) in {"unlimited": (Links(0.01), 40.0), **cases}.items():
-            environment = protocol.environment(graph, requirements, Cluster(LogNormal(1.0, 0.3), links))
+            environment = protocol.environment(
+                graph, requirements, Cluster(LogNormal(1.0, 0.3), links), costs
+            )
             timeline = partial(protocol.timeline, environment, StopAtTime(time_s / 4 if quick else time_s), 0)
             sides[case], events[case] = clock(timeline), len(timeline())
         rates = {

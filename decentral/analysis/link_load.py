@@ -171,7 +171,7 @@ def _table_of(keys: np.ndarray, environment: Environment, seed: int) -> LinkTabl
         keys = np.append(keys, np.repeat(np.arange(graph.n), np.diff(start)) << 32 | target)
     source, target = np.divmod(np.unique(keys), 2**32)
     return LinkTable.between(
-        environment.cluster_or_default.links, source, target, environment.requirements.message_bytes, seed
+        environment.cluster_or_default.links, source, target, environment.costs.message_bytes, seed
     )
 
 

@@ -76,8 +76,8 @@ def unit_accounts(
     Args:
         trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
         topology: The topology that contains the OPUs.
-        service: A ``Service`` object, which describes the random projection that an OPU computes for each gradient. An algorithm
-            declares it in the attribute ``service`` of its ``Requirements``. Pass None if the algorithm uses no OPU.
+        service: A ``Service`` object, which describes the random projection that an OPU computes for each gradient. A run
+            stores it in ``environment.costs.service``. Pass None if the algorithm uses no OPU.
 
     Returns:
         One entry per OPU, or an empty tuple if the algorithm does not use OPUs.
@@ -130,8 +130,6 @@ def accounts_of(
     known = [
         (index, environment) for index, environment in enumerate(environments) if environment is not None
     ]
-    if not any(environment.requirements.service for _, environment in known):
+    if not any(environment.costs.service for _, environment in known):
         return ()
-    return tuple(
-        unit_accounts(trace.replica(index), one.topology, one.requirements.service) for index, one in known
-    )
+    return tuple(unit_accounts(trace.replica(index), one.topology, one.costs.service) for index, one in known)

@@ -191,7 +191,7 @@ def price(
         between_sites_bytes=sent_bytes * rates.between_sites,
         traffic_money=money,
         messages=messages,
-        message_bytes=float(requirements.message_bytes),
+        message_bytes=float(environment.costs.message_bytes),
         gradients_per_update=rates.gradients * algorithm.events_per_update / rates.updates
         if rates.updates
         else 1.0,
@@ -278,7 +278,7 @@ def extra_memory(
     else:
         buffers = int(getattr(protocol, "buffers_message", False) or requirements.delay_steps > 0)
     copies = state_vectors(plain.resolve(problem, environment)) - 1
-    buffer_bytes = buffers * requirements.message_bytes / size
+    buffer_bytes = buffers * environment.costs.message_bytes / size
     return ExtraMemory(STATE_BYTES * max(copies, 0.0), buffer_bytes, getattr(protocol, "shards_state", False))
 
 

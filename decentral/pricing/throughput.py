@@ -19,7 +19,7 @@ from decentral.analysis.link_load import traffic_routes
 from decentral.engine.ops import SERVER, Op
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
-from decentral.protocol import Environment, Federated, Requirements, Rounds, StopAtTime
+from decentral.protocol import Environment, Federated, Rounds, StepCosts, StopAtTime
 from decentral.timing import Faults
 from decentral.timing.compute import LONGEST_NS, ComputeModel
 from decentral.timing.sharing import NO_RESOURCE
@@ -201,7 +201,7 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
             "workers that slow down to this limit. In a simulated run they do not, and their messages queue without bound."
         )
     messages = trace.messages_of_events
-    message_bytes = np.array([_message_bytes(op, environment.requirements) for op in trace.ops])[trace.op]
+    message_bytes = np.array([_message_bytes(op, environment.costs) for op in trace.ops])[trace.op]
     is_update = np.array([op.is_reduction for op in trace.ops])[trace.op]
     cluster = environment.cluster_or_default
     has_sites = cluster.links.n_sites > 1 or getattr(cluster, "prices", None) is not None
@@ -389,19 +389,17 @@ def _rounds_in(trace: Trace, environment: Environment) -> float:
     return float(events.sum()) / trace.n_workers
 
 
-def _message_bytes(op: Op, requirements: Requirements) -> float:
+def _message_bytes(op: Op, costs: StepCosts) -> float:
     """Return the mean size in bytes of a message that is sent in a simulated communication event of the type ``op``.
 
-    One event can send several messages, such as a worker's message and a parameter server's reply. ``requirements`` gives the
+    One event can send several messages, such as a worker's message and a parameter server's reply. ``costs`` gives the
     size of ordinary messages, and may give a different size for replies.
     """
     sizes = [
-        requirements.reply_bytes
-        if sent.sender == SERVER and requirements.reply_bytes
-        else requirements.message_bytes
+        costs.reply_bytes if sent.sender == SERVER and costs.reply_bytes else costs.message_bytes
         for sent in op.sends
     ]
-    return float(np.mean(sizes or [requirements.message_bytes]))
+    return float(np.mean(sizes or [costs.message_bytes]))
 
 
 def _overload(trace: Trace, protocol: Any, environment: Environment, seed: int) -> float:

@@ -1,6 +1,7 @@
 """The interface between algorithms and protocols, and the conditions that stop a run.
 
-An algorithm states its :class:`Requirements`. From them, a :class:`Protocol` derives the :class:`Environment` of the run.
+An algorithm states its :class:`Requirements`, and the setup of a run computes its :class:`StepCosts`. From both, a
+:class:`Protocol` derives the :class:`Environment` of the run.
 """
 
 from __future__ import annotations
@@ -80,9 +81,7 @@ def kind_of(name: str) -> str:
 class Requirements:
     """The communication that an algorithm needs from a protocol.
 
-    An algorithm returns an instance from its ``requirements`` method. The attributes below form two groups. The algorithm sets
-    the first group, which ends with ``reply``. :func:`decentral.simulate` fills in the second group, which begins with
-    ``message_bytes`` and mostly holds sizes and durations.
+    An algorithm returns an instance from its ``requirements`` method.
 
     Attributes:
         exchanges_per_time_unit: The number of pairwise exchanges in which a worker takes part per time unit. On a cluster, a time
@@ -120,17 +119,6 @@ class Requirements:
             override it.
         mixings: The number of consecutive mixing steps in each round of ``mix``.
         reply: Whether the receiver of a ``push`` message replies with its own message.
-        message_bytes: The size of one message in bytes.
-        reply_bytes: The size of a server's reply in bytes.
-        model_bytes: The size of the parameters in bytes, which is also the size of a gradient.
-        stages: The stages of a pipelined model. Each worker holds one of them.
-        activation_bytes: For each pair of consecutive stages, the bytes sent forward and the bytes sent backward per batch.
-        error_bytes: The size in bytes of the error that the last stage sends to each other stage in direct feedback alignment.
-        service: The request that each gradient sends to an optical processing unit (OPU), or None.
-        optimizer_share: The time that a learned optimizer adds to each gradient, as a fraction of the time of a gradient by
-            backpropagation. This time is added to the compute time of each gradient, or of each backward pass in a pipeline.
-        optimizer_s: The duration in seconds of a learned optimizer's step, if the step runs after communication (after an
-            all-reduce, or when a gradient reaches a server).
         algorithm_name: The name of the algorithm, with which error messages begin. It is ignored in comparisons.
 
     Raises:
@@ -154,15 +142,6 @@ class Requirements:
     mixing: str = "metropolis"
     mixings: int = 1
     reply: bool = False
-    message_bytes: int = 0
-    reply_bytes: int = 0
-    model_bytes: int = 0
-    stages: tuple[StageShape, ...] = ()
-    activation_bytes: tuple[tuple[int, int], ...] = ()
-    error_bytes: int = 0
-    service: Service | None = None
-    optimizer_share: float = 0.0
-    optimizer_s: float = 0.0
     may_stay_silent: bool = False
     algorithm_name: str = dataclasses.field(default="The algorithm", compare=False, repr=False)
 
@@ -263,6 +242,38 @@ class Requirements:
 
 
 @dataclass(frozen=True)
+class StepCosts:
+    """The message sizes and the additional durations of an algorithm's steps on a given problem and cluster.
+
+    :func:`decentral.simulate` computes them, and a protocol reads them from ``environment.costs``. With the default values,
+    messages are empty and nothing is added to the cluster's compute times.
+
+    Attributes:
+        message_bytes: The size of one message in bytes.
+        reply_bytes: The size of a server's reply in bytes.
+        model_bytes: The size of the parameters in bytes, which is also the size of a gradient.
+        stages: The stages of a pipelined model. Each worker holds one of them.
+        activation_bytes: For each pair of consecutive stages, the bytes sent forward and the bytes sent backward per batch.
+        error_bytes: The size in bytes of the error that the last stage sends to each other stage in direct feedback alignment.
+        service: The request that each gradient sends to an optical processing unit (OPU), or None.
+        optimizer_share: The time that a learned optimizer adds to each gradient, as a fraction of the time of a gradient by
+            backpropagation. This time is added to the compute time of each gradient, or of each backward pass in a pipeline.
+        optimizer_s: The duration in seconds of a learned optimizer's step, if the step runs after communication (after an
+            all-reduce, or when a gradient reaches a server).
+    """
+
+    message_bytes: int = 0
+    reply_bytes: int = 0
+    model_bytes: int = 0
+    stages: tuple[StageShape, ...] = ()
+    activation_bytes: tuple[tuple[int, int], ...] = ()
+    error_bytes: int = 0
+    service: Service | None = None
+    optimizer_share: float = 0.0
+    optimizer_s: float = 0.0
+
+
+@dataclass(frozen=True)
 class Environment:
     """The setting in which an algorithm runs: the graph, the rates of gradients and exchanges, and the cluster.
 
@@ -276,8 +287,9 @@ class Environment:
         time_unit_s: The length of one time unit in seconds. Edge rates and the algorithm's continuous-time dynamics (its method
             ``flow``) both use this unit. On a cluster, the unit is the mean time between two gradients of a worker, because
             convergence theory assumes one gradient per worker and time unit.
-        requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+        requirements: The communication that the algorithm needs, such as gossip or all-reduce.
         cluster: The compute times, links and faults, or None for ideal Poisson clocks, whose events take no time.
+        costs: The message sizes and the additional durations of the algorithm's steps.
         worst: The largest values of the connectivity constants ``(chi_1, chi_2)`` over the graphs of a time-varying topology, or
             None for a fixed graph. The constants cannot be computed from ``topology``, which holds only the time average of these
             graphs.
@@ -301,6 +313,7 @@ class Environment:
     time_unit_s: float = 1.0
     requirements: Requirements = Requirements()
     cluster: Cluster | None = None
+    costs: StepCosts = StepCosts()
     worst: tuple[float, float] | None = None
     schedule: Schedule | None = None
     rates_are_known: bool = True
@@ -321,11 +334,11 @@ class Environment:
         * the graph constants :attr:`chi_1` and :attr:`chi_2`, corrected for the cluster's link delays, worker speeds and faults.
         """
         if self.nominal_topology is None:
-            return DelayedGossip(self, self.requirements.message_bytes)
+            return DelayedGossip(self, self.costs.message_bytes)
         nominal = dataclasses.replace(
             self, topology=self.nominal_topology
         )  # The weights are those of the nominal rates.
-        return DelayedGossip(nominal, self.requirements.message_bytes, realized=self.undirected)
+        return DelayedGossip(nominal, self.costs.message_bytes, realized=self.undirected)
 
     def for_seed(self, seed: int) -> Environment:
         """Return a copy of this environment that uses the random worker speeds and link latencies of the seed ``seed``.
@@ -389,17 +402,18 @@ class Environment:
         )
         if self.cluster is None or self.cluster.faults == Faults():
             requirements = dataclasses.replace(requirements, common_state=False)
+        costs = self.costs
         if self.cluster is None:  # Messages take no time, so their sizes do not matter.
-            requirements = dataclasses.replace(
-                requirements,
+            costs = dataclasses.replace(
+                costs,
                 message_bytes=0,
                 reply_bytes=0,
                 model_bytes=0,
                 activation_bytes=(),
                 error_bytes=0,
             )
-        units = () if self.requirements.service is None else self.topology.optical_units
-        return self.gradients_per_s, self.time_unit_s, rates, requirements, self.cluster, units
+        units = () if self.costs.service is None else self.topology.optical_units
+        return self.gradients_per_s, self.time_unit_s, rates, requirements, costs, self.cluster, units
 
     @property
     def exchanges_per_s(self) -> float:
@@ -644,6 +658,7 @@ class Protocol(TypingProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the graph, requirements and cluster, plus expected gradient and exchange rates.
 
@@ -651,6 +666,7 @@ class Protocol(TypingProtocol):
             topology: The communication graph.
             requirements: The algorithm's requirements.
             cluster: The compute times, links and faults, or None for the protocol's default.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: The protocol does not support these requirements or this topology.

@@ -14,7 +14,15 @@ import numpy as np
 
 from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import ProtocolError
-from decentral.protocol.base import Environment, Requirements, Stop, StopAtGradients, kind_of, until
+from decentral.protocol.base import (
+    Environment,
+    Requirements,
+    StepCosts,
+    Stop,
+    StopAtGradients,
+    kind_of,
+    until,
+)
 from decentral.protocol.service import gradient_rate
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import check_draws, to_ns
@@ -82,6 +90,7 @@ class ClusterProtocol:
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the given graph, requirements and cluster, plus the expected gradient rate.
 
@@ -93,8 +102,8 @@ class ClusterProtocol:
         name, cluster = kind_of(type(self).__name__), Cluster() if cluster is None else cluster
         requirements.choose(name, (self.pattern,))
         requirements.check_sum(cluster, name if self.pattern == "push" else "")
-        rate = gradient_rate(topology, requirements.service, cluster)
-        return Environment(topology, rate, 1 / rate, requirements, cluster)
+        rate = gradient_rate(topology, costs.service, cluster)
+        return Environment(topology, rate, 1 / rate, requirements, cluster, costs)
 
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int

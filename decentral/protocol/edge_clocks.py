@@ -102,11 +102,11 @@ def fixed_delays_ns(environment: Environment, seed: int) -> np.ndarray | None:
         run must be simulated event by event.
     """
     cluster, topology = environment.cluster_or_default, environment.undirected
-    if cluster.faults != Faults() or environment.requirements.service is not None:
+    if cluster.faults != Faults() or environment.costs.service is not None:
         return None
     if cluster.links == Links():
         return np.broadcast_to(np.int64(0), topology.edges.shape)
-    table = EdgeLinks(cluster.links, topology, environment.requirements.message_bytes, seed).table
+    table = EdgeLinks(cluster.links, topology, environment.costs.message_bytes, seed).table
     return None if table.transmission_ns.any() else table.latency_ns.reshape(2, -1)[::-1].T.copy()
 
 

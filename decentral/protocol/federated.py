@@ -29,7 +29,7 @@ from decentral.engine.ops import (
     Op,
 )
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, check_number
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.server import server_place, star_links
@@ -574,6 +574,7 @@ class Federated(NodeProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Check that the protocol's settings suit the topology and the algorithm, and return the run's ``Environment``.
 
@@ -581,13 +582,14 @@ class Federated(NodeProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
         """
         check_integer("protocol.regions", self.regions, 1, topology.n)
         check_integer("protocol.quorum", self.quorum, 1, topology.n)
-        environment = super().environment(topology, requirements, cluster)
+        environment = super().environment(topology, requirements, cluster, costs)
         if self.regions > 1 and requirements.one_server:
             raise Conflict(
                 "protocol.regions",
@@ -618,7 +620,7 @@ class Federated(NodeProtocol):
         """Return the expected number of trace events per gradient, including uploads and replies, for estimates of memory."""
         return (
             2
-            + 2 * (environment.requirements.service is not None)
+            + 2 * (environment.costs.service is not None)
             + (3 + (self._holds or self.concurrency is not None)) / self._steps(environment.requirements)
         )
 
@@ -675,11 +677,9 @@ class Federated(NodeProtocol):
 
         The clients are the workers and, if there are several regions, the regional servers.
         """
-        n, requirements, places = (
-            environment.topology.n,
-            environment.requirements,
-            self.server_places(environment),
-        )
+        n = environment.topology.n
+        costs = environment.costs
+        places = self.server_places(environment)
         clients = [*range(n), *range(n + 1, n + len(places))]
         servers = [*(n + self._region_of(environment)).tolist(), *[n] * (len(places) - 1)]
         return star_links(
@@ -687,7 +687,7 @@ class Federated(NodeProtocol):
             clients,
             servers,
             places,
-            (requirements.message_bytes, requirements.reply_bytes),
+            (costs.message_bytes, costs.reply_bytes),
             seed,
         )
 

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from decentral.errors import Conflict, InvalidInput, check_number, suggest
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
@@ -131,6 +131,7 @@ class Mailbox(NodeProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the graph, requirements and cluster, plus expected gradient and message rates.
 
@@ -140,9 +141,10 @@ class Mailbox(NodeProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: The algorithm does not support one-sided messages, or messages need replies but a directed edge has no
@@ -151,7 +153,7 @@ class Mailbox(NodeProtocol):
         requirements.choose("mailbox", ("push",))
         cluster = cluster or Cluster()
         requirements.check_sum(cluster, "mailbox")
-        rate = gradient_rate(topology, requirements.service, cluster)
+        rate = gradient_rate(topology, costs.service, cluster)
         with_rates: Any = topology
         if isinstance(topology, Topology):
             sends = 1 / np.maximum(topology.degrees, 1)  # A single worker has no neighbors.
@@ -168,14 +170,14 @@ class Mailbox(NodeProtocol):
                         f"Every message needs a reply in this run, but the directed graph has a link from worker {i} to "
                         f"worker {j} and none back. Use an undirected graph, or set protocol.reply = false.",
                     )
-        return Environment(with_rates, rate, 1 / rate, requirements, cluster)
+        return Environment(with_rates, rate, 1 / rate, requirements, cluster, costs)
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, which is used to estimate memory.
 
         Each gradient, each message and each request to an optical processing unit adds two events to the trace.
         """
-        uses_opu = environment.requirements.service is not None
+        uses_opu = environment.costs.service is not None
         return (
             2 + 2 * uses_opu + 2 * self.messages_per_gradient * (1 + self.replies(environment.requirements))
         )

@@ -23,7 +23,7 @@ from decentral.engine.ops import (
 )
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, ProtocolError, RunFailed
-from decentral.protocol.base import Environment, Requirements, RoundIncomplete
+from decentral.protocol.base import Environment, Requirements, RoundIncomplete, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.context import Context, Message
 from decentral.protocol.simulator import Simulator
@@ -200,6 +200,7 @@ class NodeProtocol(ClusterProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the given graph, requirements and cluster, plus the expected gradient rate.
 
@@ -208,9 +209,10 @@ class NodeProtocol(ClusterProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: The algorithm does not support this protocol's communication pattern.
@@ -225,7 +227,7 @@ class NodeProtocol(ClusterProtocol):
                         f"{kind.__name__} redefines the setting {name}, which has no effect without the decorator "
                         "@dataclasses.dataclass(frozen=True) on that class. Add the decorator."
                     )
-        environment = super().environment(topology, requirements, cluster)
+        environment = super().environment(topology, requirements, cluster, costs)
         has_server = len(self.server_places(environment)) > 0
         return dataclasses.replace(environment, rates_are_known=self.pattern != "push", has_server=has_server)
 
@@ -257,7 +259,8 @@ class NodeProtocol(ClusterProtocol):
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the table of network links on which the nodes can send messages. By default they follow the topology's edges."""
-        cluster, size = environment.cluster_or_default, environment.requirements.message_bytes
+        cluster = environment.cluster_or_default
+        size = environment.costs.message_bytes
         return LinkTable.of_graph(cluster.links, environment.topology, size, seed)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
@@ -288,7 +291,7 @@ class NodeProtocol(ClusterProtocol):
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of events per gradient, which is used to estimate memory."""
-        return 4.0 + 2 * (environment.requirements.service is not None)
+        return 4.0 + 2 * (environment.costs.service is not None)
 
     def diagnose(self, run: Simulator) -> str | None:
         """Check a finished simulation for nodes that have stopped working, and return the text of a warning or None.

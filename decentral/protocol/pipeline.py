@@ -15,7 +15,7 @@ import numpy as np
 from decentral.cost.step_time.pipeline import dfa_times
 from decentral.engine.ops import Op, StageShape, feedback_ops, pipeline_ops
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
@@ -114,7 +114,7 @@ class Pipeline(NodeProtocol):
     * Without ``micro_batches``, updates are stale, and each stage has at most ``window`` batches in progress.
 
     *Network.* Each link transmits its messages in order. Concurrent messages share links and network interfaces (NICs) with
-    max-min fairness. Message sizes come from ``Requirements.activation_bytes``, or from ``Requirements.message_bytes`` if no
+    max-min fairness. Message sizes come from ``StepCosts.activation_bytes``, or from ``StepCosts.message_bytes`` if no
     activation sizes are given. In the message counts, the activations of a forward pass are counted when the pass starts.
 
     *Gossip.* With ``gossip_every``, a stage exchanges messages with the same stage of other pipelines, if the topology links the
@@ -245,7 +245,7 @@ class Pipeline(NodeProtocol):
         turn = self.forward + backward if self.turn is None else self.turn
         return self.forward, backward + (default if self.reconstruct is None else self.reconstruct), turn
 
-    def _costs_with_optimizer(self, requirements: Requirements) -> tuple[float, float, float]:
+    def _costs_with_optimizer(self, optimizer_share: float) -> tuple[float, float, float]:
         """Return the relative durations of a pipeline stage's passes, including the step of a learned optimizer.
 
         The optimizer runs after each backward pass, so its time is added to that pass.
@@ -256,7 +256,7 @@ class Pipeline(NodeProtocol):
         """
         forward, backward, turn = self.costs
         # optimizer_share is relative to a whole gradient, which counts as three forward passes.
-        optimizer = 3 * self.forward * requirements.optimizer_share
+        optimizer = 3 * self.forward * optimizer_share
         return forward, backward + optimizer, turn + optimizer
 
     @property
@@ -273,7 +273,7 @@ class Pipeline(NodeProtocol):
             return 1
         return stages + 1 if self._dfa else 2 * stages - 1
 
-    def throughput(self, stages: int, requirements: Requirements = Requirements()) -> float:  # noqa: B008  frozen
+    def throughput(self, stages: int, optimizer_share: float = 0.0) -> float:
         """Return the long-run number of batches that one pipeline completes per unit of the cluster's compute time.
 
         The estimate assumes equally fast stages, constant compute times and instant messages. It uses two durations:
@@ -292,10 +292,10 @@ class Pipeline(NodeProtocol):
 
         Args:
             stages: The number of stages.
-            requirements: The algorithm's requirements. If the algorithm uses a learned optimizer, they give the time that this
-                optimizer adds to each backward pass.
+            optimizer_share: The time that a learned optimizer adds to each backward pass, as a fraction of the time of a
+                gradient by backpropagation.
         """
-        forward, backward, turn = self._costs_with_optimizer(requirements)
+        forward, backward, turn = self._costs_with_optimizer(optimizer_share)
         if self._dfa:
             streams = 2 if self._two_streams else 1
             longest = max(forward, backward) if streams == 2 else forward + backward
@@ -314,6 +314,7 @@ class Pipeline(NodeProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Check that the model and the graph form pipelines, and return the run's ``Environment`` with the expected rates.
 
@@ -330,17 +331,19 @@ class Pipeline(NodeProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: One of these conditions is not met, or the cluster has faults, which would stall a pipeline permanently.
         """
         pattern = "feedback" if self._dfa else "stages"
         requirements.choose("pipeline", (pattern,), f"with schedule = {self.schedule!r}")
-        check_stages(requirements.stages)
-        stages, n = len(requirements.stages), topology.n
+        check_stages(costs.stages)
+        stages = len(costs.stages)
+        n = topology.n
         if self.micro_batches not in (None, requirements.local_steps):
             raise Conflict(
                 "protocol.micro_batches",
@@ -385,13 +388,13 @@ class Pipeline(NodeProtocol):
                 "Remove cluster.faults.",
                 got=cluster.faults,
             )
-        batches_per_s = self.throughput(stages, requirements) * cluster.gradient_rate(n)
+        batches_per_s = self.throughput(stages, costs.optimizer_share) * cluster.gradient_rate(n)
         if self.feedback_s:
             batches_per_s = min(batches_per_s, 1 / self.feedback_s)
         rate = batches_per_s / stages
         # The number of batches per update does not affect the timing. Resetting it lets more algorithms share a trace.
         return Environment(
-            topology, rate, 1 / rate, dataclasses.replace(requirements, local_steps=1), cluster
+            topology, rate, 1 / rate, dataclasses.replace(requirements, local_steps=1), cluster, costs
         )
 
     def events_per_gradient(self, environment: Environment) -> float:
@@ -399,7 +402,7 @@ class Pipeline(NodeProtocol):
 
         The events are the forward and backward passes of all stages, and the gossip exchanges between pipelines.
         """
-        stages = len(environment.requirements.stages)
+        stages = len(environment.costs.stages)
         gossip = stages / self.gossip_every if self.gossip_every else 0
         return 2 * stages + (1 if self._dfa else -1) + gossip
 
@@ -408,7 +411,7 @@ class Pipeline(NodeProtocol):
 
         There is one set of event types for each kind of stage. Two stages are of the same kind if they compute the same function.
         """
-        return (feedback_ops if self._dfa else pipeline_ops)(environment.requirements.stages)
+        return (feedback_ops if self._dfa else pipeline_ops)(environment.costs.stages)
 
     def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
         """Return the name and size of each array that stores the states of pipeline stages.
@@ -416,35 +419,35 @@ class Pipeline(NodeProtocol):
         Stages that compute the same function (stages of one kind) share an array named ``"stage:KIND"``. Its size is the
         number of such stages in all pipelines together.
         """
-        pipelines = environment.topology.n // len(environment.requirements.stages)
-        kinds = Counter(stage.kind for stage in environment.requirements.stages)
+        pipelines = environment.topology.n // len(environment.costs.stages)
+        kinds = Counter(stage.kind for stage in environment.costs.stages)
         return tuple((f"stage:{kind}", pipelines * count) for kind, count in kinds.items())
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links that carry activations forward, followed by those that carry gradients or errors back."""
-        requirements, n = environment.requirements, environment.topology.n
-        stages = len(requirements.stages)
+        costs = environment.costs
+        n = environment.topology.n
+        stages = len(costs.stages)
         below = np.flatnonzero(np.arange(n) % stages < stages - 1)
-        sizes = np.array(
-            requirements.activation_bytes or [(requirements.message_bytes,) * 2] * (stages - 1), float
-        )[below % stages]
+        sizes = np.array(costs.activation_bytes or [(costs.message_bytes,) * 2] * (stages - 1), float)[
+            below % stages
+        ]
         above = below + 1
         if self._dfa:
-            above, sizes[:, 1] = (
-                below - below % stages + stages - 1,
-                requirements.error_bytes or requirements.message_bytes,
-            )
+            above = below - below % stages + stages - 1
+            sizes[:, 1] = costs.error_bytes or costs.message_bytes
         ends = np.concatenate([below, above]), np.concatenate([below + 1, below])
         return LinkTable.between(environment.cluster_or_default.links, *ends, sizes.T.ravel(), seed)
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return a dictionary from each worker's rank to the function that creates its node, which runs one pipeline stage."""
-        n, stages = environment.topology.n, len(environment.requirements.stages)
+        n = environment.topology.n
+        stages = len(environment.costs.stages)
         limits = [self._window(stages) if self._dfa or stage == 0 else _NEVER for stage in range(stages)]
         plan = StagePlan(
             ops={op.name: op for op in self.ops(environment)},
             compute_times=ComputeTimes(environment.cluster_or_default, n, seed),
-            costs=self._costs_with_optimizer(environment.requirements),
+            costs=self._costs_with_optimizer(environment.costs.optimizer_share),
             two_streams=self._two_streams,
             flush=self.micro_batches or _NEVER,
             fills=self.schedule == "gpipe",

@@ -17,7 +17,7 @@ import numpy as np
 from decentral.engine.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
 from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest
-from decentral.protocol.base import Environment, Requirements, Stop, StopAtGradients, StopAtTime
+from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, fixed_delays_ns, independent_pieces
@@ -140,6 +140,7 @@ class Poisson(NodeProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the graph, requirements and cluster, plus the gradient and exchange rates.
 
@@ -147,8 +148,9 @@ class Poisson(NodeProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for ideal clocks, whose gradients and exchanges take no time.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: The algorithm does not exchange in pairs, the graph is directed, or the cluster conflicts with the
@@ -166,7 +168,7 @@ class Poisson(NodeProtocol):
         rate, unit_s = float(self.gradients_per_s), 1.0
         if cluster is not None:
             self._check_cluster(requirements, cluster, pattern)
-            unit_s = 1 / gradient_rate(topology, requirements.service, cluster)
+            unit_s = 1 / gradient_rate(topology, costs.service, cluster)
             rate /= unit_s
         if pattern == "dual_exchange":
             rate = 0.0
@@ -178,10 +180,12 @@ class Poisson(NodeProtocol):
             worst = max(graph.chi_1 for graph in each), max(graph.chi_2 for graph in each)
         topology = topology.with_total_rate(per_worker * topology.n / 2)
         if cluster is None:
-            return Environment(topology, rate, unit_s, requirements, None, worst)
-        if cluster.links != Links() and requirements.message_bytes:
-            topology = self._within_capacity(topology, requirements.message_bytes, cluster, unit_s)
-        return Environment(topology, rate, unit_s, requirements, cluster, worst, exchanges_overlap=True)
+            return Environment(topology, rate, unit_s, requirements, None, costs, worst)
+        if cluster.links != Links() and costs.message_bytes:
+            topology = self._within_capacity(topology, costs.message_bytes, cluster, unit_s)
+        return Environment(
+            topology, rate, unit_s, requirements, cluster, costs, worst, exchanges_overlap=True
+        )
 
     def _check_cluster(self, requirements: Requirements, cluster: Cluster, pattern: str) -> None:
         requirements.check_sum(cluster)
@@ -246,7 +250,7 @@ class Poisson(NodeProtocol):
         exchanges = environment.undirected.total_rate / rate if rate else 0.0
         if environment.cluster is None:
             return 1 + exchanges
-        return 2 + 2 * (environment.requirements.service is not None) + 3 * exchanges
+        return 2 + 2 * (environment.costs.service is not None) + 3 * exchanges
 
     def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """Simulate one run, and return its gradients and exchanges as a trace in order of time.

@@ -14,7 +14,7 @@ from decentral.engine.import_trace import read_log
 from decentral.engine.ops import COPY, GRADIENT_START, PULL, RESET, SEND
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
-from decentral.protocol.base import Environment, Requirements, Stop, StopAtTime
+from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtTime
 from decentral.timing.cluster import Cluster
 from decentral.topology import Topology
 
@@ -59,7 +59,11 @@ class Recorded:
         return read_log(self.path)
 
     def environment(
-        self, topology: Topology, requirements: Requirements, cluster: Cluster | None = None
+        self,
+        topology: Topology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``, with gradient and exchange rates measured from the replayed event file.
 
@@ -68,8 +72,9 @@ class Recorded:
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: An argument that must be None, because all times come from the file.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: A cluster is given, the number of workers differs, or the file contains a type of event that the
@@ -98,7 +103,9 @@ class Recorded:
         gradients = int(trace.gradients_of_events.sum())
         rate = gradients / (trace.n_workers * trace.horizon_s) if trace.horizon_s else 0.0
         unit_s = trace.replicas[0].unit_s or (1 / rate if rate else 1.0)
-        return Environment(trace.realized_topology(unit_s) or topology, rate, unit_s, requirements)
+        return Environment(
+            trace.realized_topology(unit_s) or topology, rate, unit_s, requirements, costs=costs
+        )
 
     def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """Return the events of the replayed file as a trace, truncated where the stopping condition is met.

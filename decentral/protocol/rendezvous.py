@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_flag, check_number, suggest
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulated
@@ -422,6 +422,7 @@ class Rendezvous(NodeProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the graph, requirements and cluster, plus expected gradient and exchange rates.
 
@@ -430,9 +431,10 @@ class Rendezvous(NodeProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: The algorithm does not exchange in pairs or needs an independent Poisson clock on every edge, or the
@@ -451,16 +453,16 @@ class Rendezvous(NodeProtocol):
             cluster, "rendezvous with messages = 'stale'" if self.messages == "stale" else ""
         )
         requirements.check_clocks("rendezvous")
-        rate = gradient_rate(topology, requirements.service, cluster)
+        rate = gradient_rate(topology, costs.service, cluster)
         topology = topology.with_total_rate(self.exchange_rate(requirements) * topology.n / 2)
-        return Environment(topology, rate, 1 / rate, requirements, cluster, exchanges_overlap=False)
+        return Environment(topology, rate, 1 / rate, requirements, cluster, costs, exchanges_overlap=False)
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, counting the gradient's own events and those of exchanges."""
         events = {"paired": 3, "atomic": 1, "stale": 4}[self.messages]
         return (
             2
-            + 2 * (environment.requirements.service is not None)
+            + 2 * (environment.costs.service is not None)
             + events * self.exchange_rate(environment.requirements) / 2
         )
 

@@ -105,7 +105,7 @@ class ParameterServer(Node):
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
         self.version, self.held_since_ns = 0, [0] * ctx.n_workers
-        self._optimizer_ns = round(ctx.environment.requirements.optimizer_s * 1e9)
+        self._optimizer_ns = round(ctx.environment.costs.optimizer_s * 1e9)
         self._is_busy, self._backlog = False, deque[Message]()
         self._batch: list[Message] = []
         self._batched = [0] * ctx.n_workers
@@ -368,7 +368,8 @@ class Server(NodeProtocol):
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links between the workers and the server."""
-        n, size = environment.topology.n, environment.requirements.model_bytes
+        n = environment.topology.n
+        size = environment.costs.model_bytes
         return star_links(environment, range(n), [n] * n, self.server_places(environment), (size, size), seed)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:

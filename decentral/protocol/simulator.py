@@ -109,7 +109,7 @@ class Simulator(SharedContext):
             self.transport, self.n_workers, self.horizon_ns, protocol.pattern == "push"
         )
 
-        service = environment.requirements.service
+        service = environment.costs.service
         self.ops = (*protocol.ops(environment), *((REQUEST, SERVE) if service else ()))
         self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
         self.codes |= {op.name: code for code, op in enumerate(self.ops)}

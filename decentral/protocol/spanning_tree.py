@@ -15,7 +15,7 @@ import scipy  # loads its parts when they are first used
 
 from decentral.engine.ops import HOP, STEP, WORK, Op
 from decentral.errors import Conflict, Needs, check_flag, check_integer
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.synchronous.collectives import GLOBAL_MODEL_NEEDS
@@ -182,7 +182,7 @@ class TreeWorker(Node):
         ctx = self.ctx
         if self.is_root and not self._is_stepping:
             self._is_stepping = self.is_called = True
-            done_ns = ctx.now_ns + round(ctx.environment.requirements.optimizer_s * 1e9)
+            done_ns = ctx.now_ns + round(ctx.environment.costs.optimizer_s * 1e9)
             ctx.call_at(done_ns, self._step, self.held, order=len(Kind) * ctx.n_workers)
             self.held = []
         elif not self.is_root and not (channel := self.channels[Kind.SUM, self.parent]).is_busy:
@@ -317,6 +317,7 @@ class SpanningTree(NodeProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Check that the graph is undirected and that ``root`` is one of its workers, and return the run's ``Environment``.
 
@@ -324,9 +325,10 @@ class SpanningTree(NodeProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
         """
         if isinstance(topology, DirectedTopology):
             raise Conflict(
@@ -337,7 +339,7 @@ class SpanningTree(NodeProtocol):
             )
         check_integer("protocol.root", self.root or 0, 0, topology.n - 1)
         check_integer("protocol.batch", self.batch or topology.n, 1, MOST_GRADIENTS // topology.n)
-        return super().environment(topology, requirements, cluster)
+        return super().environment(topology, requirements, cluster, costs)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that the run's trace can contain: ``work``, ``hop`` and ``step``.
@@ -350,7 +352,7 @@ class SpanningTree(NodeProtocol):
     def parents(self, environment: Environment, seed: int) -> np.ndarray:
         """Return each worker's parent in the tree, shape ``(n,)``. The root is its own parent."""
         n, cluster = environment.topology.n, environment.cluster_or_default
-        link_s = link_seconds(environment.topology, cluster, environment.requirements.model_bytes, seed)
+        link_s = link_seconds(environment.topology, cluster, environment.costs.model_bytes, seed)
         link_s, root = link_s + link_s.T, self.root
         if root is None:
             root = batch_times([self.batch or n], cluster.gradient_s(n, seed), link_s).root[0]
@@ -379,5 +381,5 @@ class SpanningTree(NodeProtocol):
         n, parent = environment.topology.n, self.parents(environment, seed)
         source, target = np.tile([*parent, *range(n)], 2), np.tile([*range(n), *parent], 2)
         is_control = np.arange(4 * n) >= 2 * n
-        sizes = np.where(is_control, 0, environment.requirements.model_bytes)
+        sizes = np.where(is_control, 0, environment.costs.model_bytes)
         return LinkTable.between(environment.cluster_or_default.links, source, target, sizes, seed)

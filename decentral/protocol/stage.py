@@ -64,7 +64,8 @@ class StageNode(Node):
 
     def __init__(self, ctx: Context, plan: StagePlan) -> None:
         super().__init__(ctx)
-        self.plan, self.kinds = plan, [stage.kind for stage in ctx.environment.requirements.stages]
+        self.plan = plan
+        self.kinds = [stage.kind for stage in ctx.environment.costs.stages]
         self.index = ctx.rank % len(self.kinds)
         self.is_first, self.is_last = self.index == 0, self.index == len(self.kinds) - 1
         self.element = self._element_of(ctx.rank)

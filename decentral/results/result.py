@@ -145,9 +145,9 @@ class Session:
         """
         environment = self.setup.environments[0]
         return environment and (
-            environment.requirements.message_bytes,
-            environment.requirements.reply_bytes,
-            environment.requirements.model_bytes,
+            environment.costs.message_bytes,
+            environment.costs.reply_bytes,
+            environment.costs.model_bytes,
         )
 
 

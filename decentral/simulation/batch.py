@@ -35,8 +35,8 @@ def kind_of(setup: Setup) -> tuple:
     clock = environment.time_unit_s, unequal, trace.duration_s is None
     sizes = (
         isinstance(environment.cluster, CostModelCluster),
-        environment.requirements.message_bytes,
-        environment.requirements.reply_bytes,
+        environment.costs.message_bytes,
+        environment.costs.reply_bytes,
     )
     # One environment that does not specify whether its exchanges overlap would switch off the step weights of all replicas.
     weights = (

@@ -19,7 +19,7 @@ from decentral.hardware import device
 from decentral.optical.feedback import as_feedback
 from decentral.problem import Problem
 from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops
-from decentral.protocol import PROTOCOLS, Environment, Poisson, Protocol, Recorded, Requirements
+from decentral.protocol import PROTOCOLS, Environment, Poisson, Protocol, Recorded, Requirements, StepCosts
 from decentral.protocol.service import Service, require_served
 from decentral.simulation.shapes import (
     activation_bytes,
@@ -86,28 +86,24 @@ def environment_of(
         cluster = linked(cluster, topology)
     requirements = algorithm.requirements(Environment(topology))
     requirements = dataclasses.replace(requirements, algorithm_name=name_in_messages(algorithm))
+    costs = StepCosts()
     if {"stages", "feedback"} & set(requirements.patterns):
         resolved = algorithm.resolve(problem, None)  # This rejects a problem without stages.
         elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
-        requirements = dataclasses.replace(
-            requirements,
+        costs = StepCosts(
             stages=problem.stages.shapes,
             activation_bytes=activation_bytes(problem, elements),
             error_bytes=size_of(elements.get("error")),
         )
-    requirements, cluster = with_compute_costs(protocol, topology, algorithm, problem, requirements, cluster)
-    environment = protocol.environment(topology, requirements, cluster)
+    costs, cluster = with_compute_costs(protocol, topology, algorithm, problem, requirements, costs, cluster)
+    environment = protocol.environment(topology, requirements, cluster, costs)
     # With time-varying graphs or a mixing matrix, the required communication rate follows from those instead of the topology.
     if (environment.worst or environment.schedule) is not None:
         again = dataclasses.replace(
-            algorithm.requirements(environment),
-            service=requirements.service,
-            optimizer_share=requirements.optimizer_share,
-            optimizer_s=requirements.optimizer_s,
-            algorithm_name=requirements.algorithm_name,
+            algorithm.requirements(environment), algorithm_name=requirements.algorithm_name
         )
         if again != requirements:
-            environment = protocol.environment(topology, again, cluster)
+            environment = protocol.environment(topology, again, cluster, costs)
     resolved = algorithm.resolve(problem, environment)
     shapes = shapes_of(problem, resolved)
     if environment.topology.labels != topology.labels:  # The graph of a schedule has no labels.
@@ -115,11 +111,11 @@ def environment_of(
         environment = dataclasses.replace(environment, topology=named)
     sizes = wire_bytes(shapes, size_of)
     if isinstance(cluster, CostModelCluster):
-        if cluster.workers != topology.n or requirements.stages:
+        if cluster.workers != topology.n or costs.stages:
             message = (
                 f"The algorithm splits the model over {topology.n} pipeline stages, but each of the cluster's {cluster.workers} "
                 "workers holds a whole model. Use an algorithm without pipeline stages, or a cluster without cluster.model."
-                if requirements.stages
+                if costs.stages
                 else f"The topology has {topology.n} workers, but the cluster has {cluster.workers}. "
                 "Make topology.n and cluster.workers equal."
             )
@@ -130,11 +126,11 @@ def environment_of(
         sizes = {
             name: round(value * parameters) for name, value in bytes_per_parameter(resolved, bits).items()
         }
-    requirements = dataclasses.replace(environment.requirements, **sizes)
+    costs = dataclasses.replace(environment.costs, **sizes)
     # The links limit the rates of the edge clocks.
     if environment.exchanges_overlap and environment.worst is None:
-        return protocol.environment(topology, requirements, cluster)
-    return dataclasses.replace(environment, requirements=requirements)
+        return protocol.environment(topology, environment.requirements, cluster, costs)
+    return dataclasses.replace(environment, costs=costs)
 
 
 def with_compute_costs(
@@ -143,8 +139,9 @@ def with_compute_costs(
     algorithm: Algorithm,
     problem: Problem,
     requirements: Requirements,
+    costs: StepCosts,
     cluster: Cluster | None,
-) -> tuple[Requirements, Cluster | None]:
+) -> tuple[StepCosts, Cluster | None]:
     """Adjust the simulated compute times for an algorithm whose steps are cheaper or more expensive than usual.
 
     A cluster's compute time assumes backpropagation and an ordinary optimizer. There are two adjustments:
@@ -157,17 +154,17 @@ def with_compute_costs(
     Nothing is adjusted for a recorded trace, or for ideal Poisson clocks without a cluster or OPUs.
 
     Returns:
-        Updated versions of the arguments ``requirements`` and ``cluster``, which together specify the adjusted times.
+        Updated versions of the arguments ``costs`` and ``cluster``, which together specify the adjusted times.
 
     Raises:
         InvalidInput: The algorithm uses OPUs, but the protocol has no queue for them or some worker has no OPU.
     """
     if isinstance(protocol, Recorded):
-        return requirements, cluster
+        return costs, cluster
     service = _service(protocol, topology, algorithm, problem)
     uses_opus = service is not None and service.task is not None and bool(topology.optical_units)
     if cluster is None and isinstance(protocol, Poisson) and not uses_opus:
-        return requirements, cluster
+        return costs, cluster
     machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
     # `own` is added to each gradient, or in a pipeline to each backward pass of a stage. `outer` is added at the end of each
     # synchronization. It covers an outer optimizer and the optimizer of a single global model.
@@ -180,13 +177,13 @@ def with_compute_costs(
             outer /= topology.n  # Each worker updates one shard. Sharing the per-tensor means costs little.
     own /= algorithm.events_per_update
     optimizer_s = outer / machines.gradient_rate(topology.n)
-    requirements = dataclasses.replace(requirements, optimizer_share=own, optimizer_s=optimizer_s)
+    costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
         service = dataclasses.replace(service, after=service.after + own)
-        return dataclasses.replace(requirements, service=service), machines
+        return dataclasses.replace(costs, service=service), machines
     # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
     share = own + (1.0 if service is None else service.share)
-    return requirements, cluster if staged or share == 1.0 else machines.faster(1 / share)
+    return costs, cluster if staged or share == 1.0 else machines.faster(1 / share)
 
 
 def _service(

@@ -37,7 +37,7 @@ class Size(NamedTuple):
 def can_stream(protocol: Protocol, record: Record, environment: Environment) -> bool:
     """Return whether a run can generate and execute its events part by part, without ever holding all of them in memory."""
     # The utilization of optical units is computed from the whole trace.
-    return not record.trace and environment.requirements.service is None and hasattr(protocol, "stream")
+    return not record.trace and environment.costs.service is None and hasattr(protocol, "stream")
 
 
 def expected_events(protocol: Protocol, stop: Stop, environment: Environment, n: int) -> float:

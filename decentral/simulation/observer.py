@@ -95,7 +95,7 @@ def _check_observable(setup: Setup) -> None:
         raise Conflict(
             "algorithm.rescale", f"{reason} Use 'none' instead of 'realized_rate'.", "realized_rate"
         )
-    if setup.environments[0].requirements.service is not None:
+    if setup.environments[0].costs.service is not None:
         count = len(setup.environments[0].topology.optical_units)
         reason = f"{why}, but optical processing units need all events in advance. The topology has {count} of these units."
         raise Conflict(

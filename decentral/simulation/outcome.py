@@ -24,7 +24,7 @@ from decentral.engine.stream import Stream, count_events
 from decentral.engine.trace import Trace
 from decentral.errors import DivergenceWarning, RunWarning
 from decentral.problem import ModelProblem
-from decentral.protocol import Environment, Requirements
+from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
 from decentral.results.result import Info, Result, Session
@@ -379,10 +379,10 @@ class RunOutcome:
                     seconds, float(trace.gradients_of_workers.sum()) / len(trace.replicas)
                 )
         if any(optimizer_costs(self.algorithms[0])):
-            requirements = Requirements() if environment is None else environment.requirements
+            costs = StepCosts() if environment is None else environment.costs
             constants["optimizer"] = {  # The values are zero if the optimizer's time is not simulated.
-                "share_of_gradient": requirements.optimizer_share,
-                "after_meeting_s": requirements.optimizer_s,
+                "share_of_gradient": costs.optimizer_share,
+                "after_meeting_s": costs.optimizer_s,
             }
         return constants | {"executor": run.executor.name} | run.executor.info()
 

@@ -212,7 +212,7 @@ def _slow_parts(environment: Environment, protocol: Any, seed: int) -> list[str]
     cluster, graph, causes = environment.cluster_or_default, environment.undirected, []
     edges = graph.edges_in_use[:: 1 + len(graph.edges_in_use) // _MOST_EDGES]
     links = LinkTable.between(
-        cluster.links, edges.ravel(), edges[:, ::-1].ravel(), environment.requirements.message_bytes, seed
+        cluster.links, edges.ravel(), edges[:, ::-1].ravel(), environment.costs.message_bytes, seed
     )
     delay_s = (links.latency_ns + links.transmission_ns) / 1e9
     if delay_s.max() > environment.time_unit_s / 2:

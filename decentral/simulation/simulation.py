@@ -134,12 +134,12 @@ class Simulation:
         # These buffers hold both the outgoing and the incoming message, so their size is not the size on the wire.
         wire = {"pair": size_of(shapes.message), "reply": size_of(shapes.reply)}
         if self.environments[0] is not None and isinstance(self.environments[0].cluster, CostModelCluster):
-            requirements = self.environments[0].requirements
-            self.message_bytes = requirements.message_bytes
+            costs = self.environments[0].costs
+            self.message_bytes = costs.message_bytes
             wire = {
-                "pair": requirements.message_bytes,
-                "message": requirements.message_bytes,
-                "reply": requirements.reply_bytes,
+                "pair": costs.message_bytes,
+                "message": costs.message_bytes,
+                "reply": costs.reply_bytes,
             }
         self.op_bytes = [_wire_bytes(op, self.element_bytes | wire) for op in trace.ops]
 

@@ -19,7 +19,7 @@ from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
 from decentral.problem import Problem
 from decentral.problem.workload import computed_samples, measure
-from decentral.protocol import Environment, Stop
+from decentral.protocol import Environment, StepCosts, Stop
 from decentral.results.writer import NOT_RUNNABLE
 from decentral.simulation.memory import check_memory, require_memory
 from decentral.simulation.record import Record
@@ -256,7 +256,8 @@ def _check_size(spec: Spec, may_stream: bool) -> None:
     for name, algorithm in spec.algorithms().items():
         protocol = spec.protocols()[name]
         try:
-            environment = protocol.environment(pair, algorithm.requirements(Environment(pair)), cluster)
+            requirements = algorithm.requirements(Environment(pair))
+            environment = protocol.environment(pair, requirements, cluster, StepCosts())
         except InvalidInput:
             continue  # The protocol may need more than two workers. Real errors are reported with the real graph.
         check_memory(

@@ -14,7 +14,7 @@ from decentral.engine.trace import Trace
 from decentral.plotting.canvas import curve
 from decentral.plotting.metrics import AXES
 from decentral.plotting.style import INK, styles
-from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, Stop
+from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, StepCosts, Stop
 from decentral.results.result import RunFolder
 from decentral.timing import Cluster
 from decentral.topology import named
@@ -156,11 +156,11 @@ def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster
     inner = [StageShape("block", "x", "x")] * (stages - 2)
     requirements = Requirements(
         patterns=("feedback" if dfa else "stages",),
-        stages=(StageShape("stem", "", "x"), *inner, StageShape("head", "x", "")),
         local_steps=protocol.micro_batches or 1,
     )
+    costs = StepCosts(stages=(StageShape("stem", "", "x"), *inner, StageShape("head", "x", "")))
     graph = named("pipelines", n=stages, stages=stages, broadcast=dfa)
-    return protocol.timeline(protocol.environment(graph, requirements, cluster), stop, seed=0)
+    return protocol.timeline(protocol.environment(graph, requirements, cluster, costs), stop, seed=0)
 
 
 def all_reduce_trace(
@@ -168,7 +168,8 @@ def all_reduce_trace(
 ) -> Trace:
     """Simulate the events of ``n`` workers that all-reduce their gradients, without training a model."""
     pattern = "batches" if isinstance(protocol, Overlapped) else "gradient"
-    requirements = Requirements(patterns=(pattern,), model_bytes=int(model_bytes))
+    requirements = Requirements(patterns=(pattern,))
+    costs = StepCosts(model_bytes=int(model_bytes))
     return protocol.timeline(
-        protocol.environment(named("complete", n=n), requirements, cluster), stop, seed=1
+        protocol.environment(named("complete", n=n), requirements, cluster, costs), stop, seed=1
     )

@@ -100,7 +100,7 @@ def bounds_of(problem: Problem, environment: Environment, seed: int) -> Bounds:
     assert problem.L is not None
     n, cluster = problem.n_workers, environment.cluster or Cluster()
     optimum = jax.tree.map(lambda leaf: np.asarray(leaf, problem.dtype), problem.optimum)
-    link_s = link_seconds(environment.topology, cluster, environment.requirements.model_bytes, seed)
+    link_s = link_seconds(environment.topology, cluster, environment.costs.model_bytes, seed)
     times = batch_times(BATCHES, cluster.gradient_s(n, seed), link_s)
     levels = max(gradient_noise(problem, optimum, jax.random.key(seed)), 1e-200) / BATCHES
     # Omitting one worker changes the gradient by zeta / n. Below that level, every worker must contribute.

@@ -10,7 +10,7 @@ from decentral.analysis.activity import throughput
 from decentral.cost.optical import RandomProjection
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, ORANGE, PURPLE
-from decentral.protocol import Mailbox, Requirements, StopAtTime
+from decentral.protocol import Mailbox, Requirements, StepCosts, StopAtTime
 from decentral.protocol.service import Service, gradient_rate, request_cost
 from decentral.timing import Cluster
 from decentral.timing.compute import LogNormal
@@ -37,7 +37,9 @@ def topology(n: int, name: str):
 
 def simulated(n: int, name: str, cluster: Cluster, gradients: int = 4000) -> float:
     """Return the simulated total number of gradients per second of ``n`` workers that share one OPU."""
-    environment = Mailbox().environment(topology(n, name), Requirements(service=SERVICE), cluster)
+    environment = Mailbox().environment(
+        topology(n, name), Requirements(), cluster, StepCosts(service=SERVICE)
+    )
     horizon_s = gradients / (n * environment.gradients_per_s)
     return throughput(Mailbox().timeline(environment, StopAtTime(horizon_s), 0)).gradients_per_s
 

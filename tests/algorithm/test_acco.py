@@ -12,7 +12,7 @@ import decentral
 from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, replay, simulate
 from decentral.errors import DivergenceWarning, RunFailed
 from decentral.problem import Quadratic
-from decentral.protocol import Requirements, StopAtGradients, StopAtTime, rounds_of_counts
+from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime, rounds_of_counts
 from decentral.timing import Cluster, Faults, Links
 from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import named
@@ -21,13 +21,14 @@ from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
-BATCHES = Requirements(patterns=("batches",), model_bytes=1000)
-GRADIENT = Requirements(patterns=("gradient",), model_bytes=1000)
+BATCHES = Requirements(patterns=("batches",))
+GRADIENT = Requirements(patterns=("gradient",))
+COSTS = StepCosts(model_bytes=1000)
 
 
 def run(protocol, cluster=None, n=8, stop=100.0, seed=1):
     requirements = BATCHES if isinstance(protocol, Overlapped) else GRADIENT
-    environment = protocol.environment(named("complete", n=n), requirements, cluster)
+    environment = protocol.environment(named("complete", n=n), requirements, cluster, COSTS)
     trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return unfolded(trace)
@@ -352,7 +353,9 @@ def test_links_and_the_optimizer_make_the_collective():
 )
 def test_every_timeline(cluster, protocol, seed):
     """Timelines pass ``check_timeline``, each group's weights sum to 1, and no worker computes for longer than the run."""
-    trace = check_timeline(protocol, protocol.environment(named("ring", n=4), BATCHES, cluster), seed, 9.0)
+    trace = check_timeline(
+        protocol, protocol.environment(named("ring", n=4), BATCHES, cluster, COSTS), seed, 9.0
+    )
     groups = trace.groups
     np.testing.assert_allclose([groups.weight[a:b].sum() for a, b in itertools.pairwise(groups.start)], 1)
     assert np.bincount(groups.sender, groups.duration_s, 4).max(initial=0) <= 9.0 + 1e-6
@@ -424,9 +427,9 @@ def test_incompatible_settings_are_rejected():
         run(Overlapped(), stop=StopAtGradients(7))
     assert run(Overlapped(), stop=StopAtGradients(8)).gradients_of_events.sum() == 8
     with raises_invalid("protocol", got="overlapped"):
-        Overlapped().environment(named("complete", n=4), GRADIENT)
+        Overlapped().environment(named("complete", n=4), GRADIENT, costs=COSTS)
     with raises_invalid("protocol", "Overlapped", got="all_reduce"):
-        AllReduce().environment(named("complete", n=4), BATCHES)
+        AllReduce().environment(named("complete", n=4), BATCHES, costs=COSTS)
     with raises_invalid("optimizer.learning_rate", got=None):
         ACCO().resolve(None, None)
 

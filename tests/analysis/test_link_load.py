@@ -100,7 +100,7 @@ def test_the_links_of_a_pipeline_carry_activations_of_their_own_size():
     run = prepare(task, topology.named("path", n=3), decentral.PETRA(optimizer=SGD), protocol, stop=200.0)
     found, sizes = (
         rates(link_load(run.trace, protocol, run.environments[0])),
-        run.environments[0].requirements.activation_bytes,
+        run.environments[0].costs.activation_bytes,
     )
     batches_per_s = run.trace.gradients_of_workers.sum() / 200
     for stage, (forward_bytes, backward_bytes) in enumerate(sizes):

@@ -28,6 +28,7 @@ from decentral.protocol import (
     Poisson,
     Rendezvous,
     Requirements,
+    StepCosts,
     StopAtGradients,
     StopAtTime,
     cluster_protocol,
@@ -83,11 +84,9 @@ def stream_of(sources, record=Record(count=3)):  # noqa: B008
     return Stream(sources, replicas, record.marks)
 
 
-def clocks(protocol, cluster, graph=RING, message_bytes=100, **requirements):
-    environment = protocol.environment(graph, Requirements(**requirements), cluster)
-    return dataclasses.replace(
-        environment, requirements=dataclasses.replace(environment.requirements, message_bytes=message_bytes)
-    )
+def clocks(protocol, cluster, graph=RING, message_bytes=100, service=None):
+    environment = protocol.environment(graph, Requirements(), cluster, StepCosts(service=service))
+    return dataclasses.replace(environment, costs=StepCosts(message_bytes=message_bytes, service=service))
 
 
 def draw_few(monkeypatch):

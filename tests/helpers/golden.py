@@ -87,6 +87,7 @@ from decentral.protocol import (
     Rounds,
     Server,
     SpanningTree,
+    StepCosts,
     StopAtTime,
 )
 from decentral.protocol.service import Service
@@ -214,51 +215,55 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
 SIZES = {"message_bytes": 700, "reply_bytes": 1900, "model_bytes": 1300}
 OPTICAL = {"service": Service(RandomProjection(inputs=100, outputs=400, batch=60), before=0.3, after=0.45)}
 ALL_REQUIREMENTS: dict[str, dict[str, Any]] = {
-    "rendezvous, rate of the algorithm": SIZES | {"exchanges_per_time_unit": 1.7},
+    "rendezvous, rate of the algorithm": {"exchanges_per_time_unit": 1.7},
+    "mailbox, push-sum": {"returns_lost": True, "reply": True},
+    "rounds, several mixings": {"mixings": 3, "local_steps": 2},
+    "rounds, common state": {"common_state": True, "local_steps": 3},
+    "rounds, gathered and delayed": {"gathered": True, "delay_steps": 3, "local_steps": 2},
+    "federated, restarts": {"restarts": True, "local_steps": 2},
+    "federated, three regions": {"restarts": True},
+}
+"""Protocol name -> the algorithm's requirements, where they differ from those that :func:`asked` sets."""
+ALL_COSTS: dict[str, dict[str, Any]] = {
+    "rendezvous, rate of the algorithm": SIZES,
     "rendezvous, optical": OPTICAL,
     "poisson, optical": OPTICAL,
-    "mailbox, push-sum": SIZES | {"returns_lost": True, "reply": True},
+    "mailbox, push-sum": SIZES,
     "mailbox, optical": OPTICAL,
-    "rounds, several mixings": SIZES | {"mixings": 3, "local_steps": 2},
-    "rounds, common state": SIZES | {"common_state": True, "local_steps": 3, "optimizer_s": 0.17},
-    "rounds, gathered and delayed": SIZES | {"gathered": True, "delay_steps": 3, "local_steps": 2},
+    "rounds, several mixings": SIZES,
+    "rounds, common state": SIZES | {"optimizer_s": 0.17},
+    "rounds, gathered and delayed": SIZES,
     "overlapped, tree": SIZES,
     "server, slow optimizer": SIZES | {"optimizer_s": 0.25},
     "server, batch and slow optimizer": SIZES | {"optimizer_s": 0.4},
-    "federated, restarts": SIZES | {"restarts": True, "local_steps": 2},
-    "federated, three regions": SIZES | {"restarts": True},
+    "federated, restarts": SIZES,
+    "federated, three regions": SIZES,
     "federated, optical": SIZES | OPTICAL,
     "spanning tree, given root": SIZES | {"optimizer_s": 0.3},
     "pipeline, given costs": {"activation_bytes": ((300, 900), (1700, 500)), "optimizer_share": 0.1},
 }
-"""Protocol name -> the algorithm's requirements, where they differ from those that :func:`asked` sets."""
+"""Protocol name -> the step costs, where they differ from those that :func:`asked` sets."""
 
 
 def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
     """Return a named protocol and its environment on a cluster. This is the only function here that builds environments."""
     kind, pattern = PROTOCOLS[protocol]
     graph = named("grid", n=N)
-    requirements = Requirements(
-        patterns=tuple(pattern.split()),
-        message_bytes=1000,
-        reply_bytes=1000,
-        model_bytes=1000,
-        optimizer_s=0.01,
-    )
+    requirements = Requirements(patterns=tuple(pattern.split()))
+    costs = StepCosts(message_bytes=1000, reply_bytes=1000, model_bytes=1000, optimizer_s=0.01)
     if pattern == "push_sum":
         graph = named_directed("random_digraph", n=N)
     if isinstance(kind, Pipeline):
         graph = named("pipelines", n=N, stages=3, broadcast=True)
         stages = StageShape("stem", "", "x"), StageShape("block", "x", "x"), StageShape("head", "x", "")
-        requirements = Requirements(
-            patterns=(pattern,), local_steps=kind.micro_batches or 1, stages=stages,
-            activation_bytes=((1000, 1000),) * 2, error_bytes=100,
-        )  # fmt: skip
+        requirements = Requirements(patterns=(pattern,), local_steps=kind.micro_batches or 1)
+        costs = StepCosts(stages=stages, activation_bytes=((1000, 1000),) * 2, error_bytes=100)
     requirements = dataclasses.replace(requirements, **ALL_REQUIREMENTS.get(protocol, {}))
-    if requirements.service is not None:
+    costs = dataclasses.replace(costs, **ALL_COSTS.get(protocol, {}))
+    if costs.service is not None:
         units = {"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.02, "bandwidth_bytes_per_s": 4e5}
         graph = named("grid", n=N, optical_units=units)
-    return kind, kind.environment(graph, requirements, cluster)
+    return kind, kind.environment(graph, requirements, cluster, costs)
 
 
 def timeline(protocol: str, cluster: str, seed: int) -> Trace:

@@ -4,7 +4,7 @@ import dataclasses
 
 import decentral as d
 from decentral import topology
-from decentral.protocol import Requirements
+from decentral.protocol import Requirements, StepCosts
 
 RING = topology.named("ring", n=4)
 SGD = {"kind": "sgd", "learning_rate": 0.05}
@@ -17,7 +17,7 @@ def protocol_of(**handlers):
 
 def trace_of(protocol, cluster=None, graph=RING, stop_s=10.0, seed=0, **requirements):
     environment = protocol.environment(
-        graph, Requirements(patterns=("push",), message_bytes=500, **requirements), cluster
+        graph, Requirements(patterns=("push",), **requirements), cluster, StepCosts(message_bytes=500)
     )
     return protocol.timeline(environment, d.StopAtTime(stop_s), seed)
 

@@ -1,5 +1,6 @@
 """Timelines of message-passing protocols: how to generate and check them, and Hypothesis strategies for their inputs."""
 
+import dataclasses
 import itertools
 
 import networkx as nx
@@ -8,17 +9,20 @@ import pytest
 from hypothesis import strategies as st
 
 from decentral.engine.batching import make_plan
-from decentral.protocol.base import Requirements, StopAtTime
+from decentral.protocol.base import Requirements, StepCosts, StopAtTime
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal
 from decentral.topology import Topology, named
 
 
-def timeline(protocol, topology, cluster, stop, seed=0, **requirements):
+def timeline(protocol, topology, cluster, stop, seed=0, **settings):
+    """Return the trace of a protocol. Each of the ``settings`` is a field of ``Requirements`` or of ``StepCosts``."""
     stop = StopAtTime(float(stop)) if isinstance(stop, int | float) else stop
-    return protocol.timeline(
-        protocol.environment(topology, Requirements(**requirements), cluster), stop, seed
-    )
+    cost_names = {field.name for field in dataclasses.fields(StepCosts)}
+    costs = {name: value for name, value in settings.items() if name in cost_names}
+    requirements = {name: value for name, value in settings.items() if name not in cost_names}
+    environment = protocol.environment(topology, Requirements(**requirements), cluster, StepCosts(**costs))
+    return protocol.timeline(environment, stop, seed)
 
 
 def rows(trace, *names):

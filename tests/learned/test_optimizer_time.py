@@ -80,12 +80,12 @@ def test_gradients_take_as_much_longer_as_a_learned_step_has_flops(digits, share
     cluster = Cluster(compute=Constant(0.5))
     before, plain = rounds_of(decentral.Gossip(SGD), digits, "rendezvous", cluster)
     after, slowed = rounds_of(decentral.Gossip(LEARNED), digits, "rendezvous", cluster)
-    assert after.requirements.optimizer_share == pytest.approx(share)
+    assert after.costs.optimizer_share == pytest.approx(share)
     assert before.gradients_per_s / after.gradients_per_s == pytest.approx(1 + share)
     assert slowed.horizon_s / plain.horizon_s == pytest.approx(1 + share, rel=1e-6)
     ideal, _ = rounds_of(decentral.Gossip(LEARNED), digits, "poisson")
     assert ideal.gradients_per_s == 1.0
-    assert ideal.requirements.optimizer_share == 0.0
+    assert ideal.costs.optimizer_share == 0.0
 
 
 def test_on_a_known_device_a_step_takes_its_roofline(digits):
@@ -94,7 +94,7 @@ def test_on_a_known_device_a_step_takes_its_roofline(digits):
     moved_s = parameters_of(digits) * cost.learned(4).bytes / (0.8 * 3.35e12)
     computed_s = parameters_of(digits) * cost.learned(4).flops / (0.5 * 989e12)
     assert moved_s > computed_s
-    assert environment.requirements.optimizer_share == pytest.approx(moved_s / device.mean_s, rel=0.01)
+    assert environment.costs.optimizer_share == pytest.approx(moved_s / device.mean_s, rel=0.01)
 
 
 def ends_of(trace, op):
@@ -116,9 +116,9 @@ def test_the_global_model_is_stepped_at_the_end_of_an_all_reduce(digits, share):
     for algorithm, steps in ((decentral.ACCO, 1), (decentral.WP, 2)):
         environment, trace = rounds_of(algorithm(LEARNED), digits, "overlapped")
         # Each worker updates one shard.
-        assert environment.requirements.optimizer_s == pytest.approx(steps * share / N)
+        assert environment.costs.optimizer_s == pytest.approx(steps * share / N)
         assert ends_of(trace, "reduce")[0] == pytest.approx(1 + steps * share / N)
-        assert environment.requirements.optimizer_share == 0.0
+        assert environment.costs.optimizer_share == 0.0
 
 
 def test_a_server_steps_for_one_gradient_at_a_time(digits, share):
@@ -142,7 +142,7 @@ def test_stages_of_a_pipeline_take_longer_backward_passes():
 
     plain, each, half = (environment(*given) for given in ((SGD, 1), (LEARNED, 1), (LEARNED, 2)))
     own = parameters_of(chain) * cost.learned(4).flops / product_flops(chain)
-    assert each.requirements.optimizer_share == pytest.approx(own)
+    assert each.costs.optimizer_share == pytest.approx(own)
     batch_s = [1 / (one.gradients_per_s * 3) for one in (plain, each, half)]
     # There are three stages, and a gradient costs three forward passes.
     assert batch_s[1] - batch_s[0] == pytest.approx(3 * 3 * own)

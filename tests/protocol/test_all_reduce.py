@@ -12,7 +12,7 @@ from scipy.special import ndtri
 from decentral.analysis.activity import utilization
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
-from decentral.protocol import Requirements, StopAtGradients, StopAtTime
+from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.protocol.synchronous.all_reduce import AllReduce, shares
 from decentral.timing import Cluster, Faults, Links, TableLinks
 from decentral.timing.compute import Constant, Exponential, LogNormal, Normal
@@ -21,11 +21,12 @@ from tests.helpers.cases import durations_ns, unfolded
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
-REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=1000)
+REQUIREMENTS = Requirements(patterns=("gradient",))
+COSTS = StepCosts(model_bytes=1000)
 
 
 def run(protocol, cluster=None, n=8, stop=10.0, seed=1):
-    environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster)
+    environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster, COSTS)
     trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return unfolded(trace)
@@ -279,7 +280,7 @@ def test_partitions():
 def test_every_timeline(cluster, protocol, seed):
     """Timelines pass ``check_timeline``, and each group's weights sum to 1."""
     trace = check_timeline(
-        protocol, protocol.environment(named("ring", n=4), REQUIREMENTS, cluster), seed, 9.0
+        protocol, protocol.environment(named("ring", n=4), REQUIREMENTS, cluster, COSTS), seed, 9.0
     )
     sums = [trace.groups.weight[a:b].sum() for a, b in itertools.pairwise(trace.groups.start)]
     np.testing.assert_allclose(sums, 1)
@@ -290,7 +291,7 @@ def test_every_timeline(cluster, protocol, seed):
 
 def test_stops_and_rates():
     protocol = AllReduce()
-    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)))
+    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)), COSTS)
     assert (
         environment.gradients_per_s,
         environment.time_unit_s,

@@ -8,7 +8,7 @@ import pytest
 
 import decentral
 from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, StopAtTime
-from decentral.protocol import Requirements
+from decentral.protocol import Requirements, StepCosts
 from decentral.protocol.synchronous.collectives import all_reduce_ns, step_ns
 from decentral.timing import NodeLinks, Purpose, TableLinks
 from decentral.timing.random_streams import four_uniforms
@@ -95,9 +95,8 @@ PROTOCOLS = {
 def test_no_link_or_nic_carries_more_than_its_rate(name):
     """Every synchronization lasts at least as long as its busiest resource needs, and no two of them overlap."""
     protocol, pattern, collective = PROTOCOLS[name]
-    requirements = Requirements(
-        patterns=(pattern,), message_bytes=SIZE, model_bytes=SIZE, gathered=collective == "gather"
-    )
+    requirements = Requirements(patterns=(pattern,), gathered=collective == "gather")
+    costs = StepCosts(message_bytes=SIZE, model_bytes=SIZE)
     for seed in range(30):
         rng = np.random.default_rng(seed)
         n = int(rng.integers(5, 11))
@@ -108,7 +107,9 @@ def test_no_link_or_nic_carries_more_than_its_rate(name):
         )
         graph = named(("star", "ring", "complete", "path", "lollipop")[seed % 5], n=n)
         graph = named_directed("random_digraph", n=n, seed=seed) if pattern == "push_sum" else graph
-        trace = protocol.timeline(protocol.environment(graph, requirements, cluster), StopAtTime(80.0), seed)
+        trace = protocol.timeline(
+            protocol.environment(graph, requirements, cluster, costs), StopAtTime(80.0), seed
+        )
 
         steps, op = {}, trace.ops[-1]
         for event in np.flatnonzero(trace.op == len(trace.ops) - 1):
@@ -147,7 +148,10 @@ def test_messages_with_jitter_share_a_nic():
     """The hub's NIC is busy until it has sent, and received, all 8 messages, so a step takes the larger of two sums."""
     links = Links(nic_bytes_per_s=(1e3, *[math.inf] * 8), jitter="log_normal", jitter_sigma=0.3)
     environment = Rounds().environment(
-        named("star", n=9), Requirements(patterns=("mix",), message_bytes=SIZE), Cluster(links=links)
+        named("star", n=9),
+        Requirements(patterns=("mix",)),
+        Cluster(links=links),
+        StepCosts(message_bytes=SIZE),
     )
     trace = Rounds().timeline(environment, StopAtTime(100.0), 0)
 
@@ -164,7 +168,7 @@ def test_messages_with_jitter_share_a_nic():
 def test_jitter_on_a_dense_graph_warns_that_it_is_slow():
     cluster = Cluster(links=Links(nic_bytes_per_s=1e3, jitter="exponential"))
     environment = Rounds().environment(
-        named("complete", n=40), Requirements(patterns=("mix",), message_bytes=SIZE), cluster
+        named("complete", n=40), Requirements(patterns=("mix",)), cluster, StepCosts(message_bytes=SIZE)
     )
     with raises_with(
         UserWarning, "1,560", "cluster.links.jitter"

@@ -14,7 +14,7 @@ import decentral as d
 from decentral import problem, topology
 from decentral.algorithm import Monitored
 from decentral.engine.trace import joined
-from decentral.protocol import Requirements
+from decentral.protocol import Requirements, StepCosts
 from decentral.timing import NodeLinks, TableLinks
 from decentral.timing.cluster import linked
 from decentral.timing.compute import Constant, Exponential, LogNormal, Markov
@@ -40,9 +40,9 @@ def alternating_ring(n, slow_s):
     return d.Topology.from_graph(graph)
 
 
-def environment_of(graph, cluster=None, protocol=None, **requirements):
+def environment_of(graph, cluster=None, protocol=None, **sizes):
     return (protocol or d.Poisson()).environment(
-        graph, Requirements(**requirements), linked(cluster or d.Cluster(), graph)
+        graph, Requirements(), linked(cluster or d.Cluster(), graph), StepCosts(**sizes)
     )
 
 

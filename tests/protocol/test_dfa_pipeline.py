@@ -14,7 +14,7 @@ from decentral.engine.batching import make_plan
 from decentral.engine.ops import feedback_ops, pipeline_ops
 from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure
-from decentral.protocol import Pipeline, Requirements, StopAtGradients, StopAtTime
+from decentral.protocol import Pipeline, Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
@@ -25,10 +25,9 @@ from tests.helpers.pipelines import rows, shapes
 def run(protocol, stages, stop, pipelines=1, cluster=None, seed=0, **sizes):
     topology = named("pipelines", n=stages * pipelines, stages=stages, broadcast=True)
     pattern = "feedback" if protocol.schedule == "dfa" else "stages"
-    requirements = Requirements(
-        patterns=(pattern,), stages=shapes(stages), local_steps=protocol.micro_batches or 1, **sizes
-    )
-    environment = protocol.environment(topology, requirements, cluster)
+    requirements = Requirements(patterns=(pattern,), local_steps=protocol.micro_batches or 1)
+    costs = StepCosts(stages=shapes(stages), **sizes)
+    environment = protocol.environment(topology, requirements, cluster, costs)
     trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return trace
@@ -111,7 +110,9 @@ def test_rates_without_a_flush(arguments, per_s, stages):
     if "feedback_s" not in arguments:
         assert protocol.throughput(stages) == pytest.approx(per_s(stages), rel=1e-12)
     environment = protocol.environment(
-        named("complete", n=stages), Requirements(patterns=("feedback",), stages=shapes(stages))
+        named("complete", n=stages),
+        Requirements(patterns=("feedback",)),
+        costs=StepCosts(stages=shapes(stages)),
     )
     assert environment.gradients_per_s * stages == pytest.approx(per_s(stages), rel=1e-12)
 
@@ -333,9 +334,10 @@ def test_bad_arguments(arguments, rejected):
 
 def test_unsuitable_environments_are_rejected():
     def check_rejected(rejected, protocol, topology, pattern="feedback", cluster=None, local_steps=1):
-        requirements = Requirements(patterns=(pattern,), stages=shapes(4), local_steps=local_steps)
+        requirements = Requirements(patterns=(pattern,), local_steps=local_steps)
+        costs = StepCosts(stages=shapes(4))
         with rejected:
-            protocol.environment(topology, requirements, cluster)
+            protocol.environment(topology, requirements, cluster, costs)
 
     line = named("path", n=4)
     check_rejected(raises_invalid("topology", 0, 3), dfa(), line)

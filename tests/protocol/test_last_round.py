@@ -6,7 +6,7 @@ import pytest
 import decentral
 from decentral import Cluster, Faults, Federated, Links, Rounds, StopAtGradients, StopAtTime
 from decentral.engine.trace import joined
-from decentral.protocol import Recorded, Requirements, cluster_protocol
+from decentral.protocol import Recorded, Requirements, StepCosts, cluster_protocol
 from decentral.timing.compute import LogNormal
 from decentral.topology import named
 
@@ -14,8 +14,8 @@ SLOW = Cluster(compute=LogNormal(1.0, 0.5), links=Links(latency_s=0.3))
 
 
 def environment_of(protocol, pattern, cluster=SLOW, **requirements):
-    needs = Requirements(patterns=(pattern, "quorum"), local_steps=3, message_bytes=1000, **requirements)
-    return protocol.environment(named("complete", n=4), needs, cluster)
+    needs = Requirements(patterns=(pattern, "quorum"), local_steps=3, **requirements)
+    return protocol.environment(named("complete", n=4), needs, cluster, StepCosts(message_bytes=1000))
 
 
 def events(protocol, pattern, gradients, cluster=SLOW, **requirements):

@@ -18,6 +18,7 @@ from decentral.protocol import (
     Requirements,
     Rounds,
     Server,
+    StepCosts,
     StopAtGradients,
     StopAtTime,
 )
@@ -304,8 +305,9 @@ def test_step_sizes_from_the_rates_that_happened():
 
 
 def timeline(protocol, pattern, cluster, stop, graph=COMPLETE, **more):
-    requirements = Requirements(patterns=(pattern,), message_bytes=200, model_bytes=200, **more)
-    return protocol.timeline(protocol.environment(graph, requirements, cluster), stop, 0)
+    requirements = Requirements(patterns=(pattern,), **more)
+    costs = StepCosts(message_bytes=200, model_bytes=200)
+    return protocol.timeline(protocol.environment(graph, requirements, cluster, costs), stop, 0)
 
 
 def took(trace, op):

@@ -18,7 +18,16 @@ from decentral.engine.trace import Trace
 from decentral.hardware import optical_unit
 from decentral.optical.feedback import Feedback
 from decentral.plotting import gantt_figure
-from decentral.protocol import Mailbox, Poisson, Rendezvous, Requirements, Rounds, StopAtGradients, StopAtTime
+from decentral.protocol import (
+    Mailbox,
+    Poisson,
+    Rendezvous,
+    Requirements,
+    Rounds,
+    StepCosts,
+    StopAtGradients,
+    StopAtTime,
+)
 from decentral.protocol.service import Service, gradient_rate, request_cost
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
@@ -125,7 +134,9 @@ def served(n=2, *, device=GEN_2, latency_s=1e-3, bandwidth=1e6, batch=100, befor
 
 
 def traced(protocol, topology, service, horizon_s, cluster=None, seed=0):
-    environment = protocol.environment(topology, Requirements(service=service), cluster or Cluster())
+    environment = protocol.environment(
+        topology, Requirements(), cluster or Cluster(), StepCosts(service=service)
+    )
     return protocol.timeline(environment, StopAtTime(horizon_s), seed)
 
 
@@ -256,7 +267,7 @@ def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
             topology, optical_units=(dataclasses.replace(topology.optical_units[0], latency_s=2e-3),)
         )
         clocks = [
-            protocol.environment(t, Requirements(service=service), cluster).timing_key
+            protocol.environment(t, Requirements(), cluster, StepCosts(service=service)).timing_key
             for t in (topology, other)
         ]
         assert clocks[0] != clocks[1]
@@ -264,7 +275,7 @@ def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
 
 def test_a_stop_by_gradients_counts_what_the_units_let_through():
     topology, service = served(32, latency_s=0.0, bandwidth=math.inf)
-    environment = Mailbox().environment(topology, Requirements(service=service), Cluster())
+    environment = Mailbox().environment(topology, Requirements(), Cluster(), StepCosts(service=service))
     trace = Mailbox().timeline(environment, StopAtGradients(500), 0)
     assert trace.gradients_of_events.sum() == 500
     assert abs(trace.horizon_s - 500 / 20) < 1.0
@@ -319,17 +330,17 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
         == environment(units, "dfa").timing_key
     )
     asked = environment(units, Optical())
-    turn = request_cost(asked.requirements.service.task, units.optical_units[0])
+    turn = request_cost(asked.costs.service.task, units.optical_units[0])
     assert turn.frames == 16 * 2 * 2
     assert math.isclose(asked.gradients_per_s, 1 / (2.0 + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
-    assert environment(units, Optical(), Poisson(), None).requirements.service == asked.requirements.service
+    assert environment(units, Optical(), Poisson(), None).costs.service == asked.costs.service
     with raises_invalid("protocol", "poisson", "rendezvous", "mailbox", got="rounds"):
         environment(units, Optical(), Rounds(), None)
     some = named("ring", n=4, optical_units={"device": GEN_2, "serves": [0, 2]})
     with raises_invalid("topology.optical_units", 1):
         environment(some, Optical())
-    assert environment(some, "dfa").requirements.service is None
+    assert environment(some, "dfa").costs.service is None
 
 
 def test_a_gradient_asks_for_a_projection_of_every_error(layered):

@@ -14,7 +14,15 @@ from decentral.cost.step_time.pipeline import bubble_s
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure
-from decentral.protocol import PROTOCOLS, Pipeline, Poisson, Requirements, StopAtGradients, StopAtTime
+from decentral.protocol import (
+    PROTOCOLS,
+    Pipeline,
+    Poisson,
+    Requirements,
+    StepCosts,
+    StopAtGradients,
+    StopAtTime,
+)
 from decentral.timing import Cluster, Faults, Links, NodeLinks
 from decentral.timing.compute import LogNormal
 from decentral.topology import DirectedTopology, Topology, named
@@ -26,14 +34,18 @@ LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
 DEPTHS = (2, 4, 8, 16, 32)
 
 
-def requirements(stages, **sizes):
-    return Requirements(patterns=("stages",), stages=shapes(stages), **sizes)
+def requirements(local_steps=1):
+    return Requirements(patterns=("stages",), local_steps=local_steps)
+
+
+def step_costs(stages, **sizes):
+    return StepCosts(stages=shapes(stages), **sizes)
 
 
 def run(protocol, stages, stop, pipelines=1, cluster=None, seed=0, **sizes):
     topology = named("pipelines", n=stages * pipelines, stages=stages)
-    wanted = requirements(stages, local_steps=protocol.micro_batches or 1, **sizes)
-    environment = protocol.environment(topology, wanted, cluster)
+    wanted = requirements(local_steps=protocol.micro_batches or 1)
+    environment = protocol.environment(topology, wanted, cluster, step_costs(stages, **sizes))
     trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     return trace
@@ -182,8 +194,8 @@ def test_expected_rate_is_what_comes_about():
             assert trace.time_s[mine[60 + cycle]] - trace.time_s[mine[60]] == pytest.approx(
                 cycle / protocol.throughput(5)
             )
-        wanted = requirements(5, local_steps=protocol.micro_batches or 1)
-        environment = protocol.environment(named("pipelines", n=10, stages=5), wanted)
+        wanted = requirements(local_steps=protocol.micro_batches or 1)
+        environment = protocol.environment(named("pipelines", n=10, stages=5), wanted, costs=step_costs(5))
         assert environment.gradients_per_s * 5 == pytest.approx(protocol.throughput(5))
 
 
@@ -315,7 +327,7 @@ def test_two_pipelines_are_two_of_one_and_gossip_joins_equal_stages():
     assert first_stages[:4].tolist() == [1, 3, 1, 3]
     assert len(events) == sum((gossip.operands[back, 0] == w).sum() // 5 for w in range(16))
     assert Pipeline(gossip_every=5).events_per_gradient(
-        Pipeline().environment(named("pipelines", n=16, stages=4), requirements(4))
+        Pipeline().environment(named("pipelines", n=16, stages=4), requirements(), costs=step_costs(4))
     ) == pytest.approx(len(gossip) / len(rows(gossip, "turn")), rel=0.05)
 
 
@@ -379,9 +391,9 @@ def test_bad_arguments(arguments, rejected):
 
 
 def test_unsuitable_environments_are_rejected():
-    def check_rejected(rejected, topology, wanted=None, cluster=None):
+    def check_rejected(rejected, topology, wanted=None, cluster=None, costs=None):
         with rejected:
-            Pipeline().environment(topology, wanted or requirements(4), cluster)
+            Pipeline().environment(topology, wanted or requirements(), cluster, costs or step_costs(4))
 
     check_rejected(raises_invalid("topology.n", 4, got=6), named("path", n=6))
     check_rejected(raises_invalid("topology", 1, 2), named("star", n=4))
@@ -395,7 +407,7 @@ def test_unsuitable_environments_are_rejected():
     check_rejected(raises_invalid("protocol", got="pipeline"), named("path", n=4), Requirements())
     with raises_invalid("protocol.micro_batches", 2, got=4):
         Pipeline(schedule="1f1b", micro_batches=4).environment(
-            named("path", n=4), requirements(4, local_steps=2)
+            named("path", n=4), requirements(local_steps=2), costs=step_costs(4)
         )
     for stages, rejected in (
         ((("a", "", ""),), raises_invalid("stages", 1, 2)),
@@ -407,7 +419,7 @@ def test_unsuitable_environments_are_rejected():
         check_rejected(
             rejected,
             named("path", n=4),
-            Requirements(patterns=("stages",), stages=tuple(StageShape(*s) for s in stages)),
+            costs=StepCosts(stages=tuple(StageShape(*s) for s in stages)),
         )
 
 
@@ -502,11 +514,10 @@ def test_errors_go_to_forty_stages_at_once():
     """The last stage sends more messages at one instant than a node of most protocols does."""
     pipeline = named("pipelines", n=40, stages=40, broadcast=True)
     kinds = StageShape("stem", "", "x"), *[StageShape("block", "x", "x")] * 38, StageShape("head", "x", "")
-    requirements = Requirements(
-        patterns=("feedback",), stages=kinds, activation_bytes=((8, 8),) * 39, error_bytes=8
-    )
+    requirements = Requirements(patterns=("feedback",))
+    costs = StepCosts(stages=kinds, activation_bytes=((8, 8),) * 39, error_bytes=8)
     protocol = Pipeline("dfa")
-    trace = protocol.timeline(protocol.environment(pipeline, requirements), StopAtTime(200.0), 0)
+    trace = protocol.timeline(protocol.environment(pipeline, requirements, costs=costs), StopAtTime(200.0), 0)
     trace.validate()
     updates = [code for code, op in enumerate(trace.ops) if op.name.startswith("update")]
     done = np.bincount(trace.operands[np.isin(trace.op, updates), 0], minlength=40)

@@ -39,6 +39,7 @@ from decentral.protocol import (
     Overlapped,
     Pipeline,
     Requirements,
+    StepCosts,
     StopAtGradients,
     StopAtTime,
 )
@@ -53,13 +54,15 @@ from tests.helpers.timelines import ticks
 
 COMMUNICATION_PATTERNS = ("mix", "average", "exchange", "pairs")
 
+COSTS = StepCosts(message_bytes=1000, model_bytes=1000)
+
 
 def requirements(pattern="mix", **more):
-    return Requirements(patterns=(pattern,), message_bytes=1000, model_bytes=1000, **more)
+    return Requirements(patterns=(pattern,), **more)
 
 
 def run(protocol, wish=None, cluster=None, n=8, stop=10.0, seed=1, topology=None):
-    environment = protocol.environment(topology or named("ring", n=n), wish or requirements(), cluster)
+    environment = protocol.environment(topology or named("ring", n=n), wish or requirements(), cluster, COSTS)
     trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     make_plan(trace)
@@ -223,7 +226,7 @@ def test_a_schedule_of_your_own_and_a_directed_topology():
 def test_stops_and_rates():
     cluster = Cluster(LogNormal(2.0, 0.3))
     protocol = Rounds("matchings", local_steps=2)
-    environment = protocol.environment(named("ring", n=8), requirements("exchange"), cluster)
+    environment = protocol.environment(named("ring", n=8), requirements("exchange"), cluster, COSTS)
     assert (environment.gradients_per_s, environment.time_unit_s) == (0.5, 2.0)
     assert environment.topology.rate == pytest.approx(0.5)  # every worker exchanges once per two gradients
     trace = protocol.timeline(environment, StopAtGradients(100), 0)
@@ -362,7 +365,7 @@ def test_every_timeline_of_rounds(cluster, pattern, mixing, way, seed):
         "round_s": Rounds(mixing, round_s=1.5),
         "overlap": Rounds(mixing, overlap=True),
     }[way]
-    environment = protocol.environment(named("ring", n=4), requirements(pattern), cluster)
+    environment = protocol.environment(named("ring", n=4), requirements(pattern), cluster, COSTS)
     trace = check_timeline(protocol, environment, seed, 9.0)
     if pattern == "mix":
         for g in range(len(trace.groups)):

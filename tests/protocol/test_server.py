@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from decentral.analysis.activity import bytes_per_link, utilization
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
-from decentral.protocol import Requirements, StopAtGradients, StopAtTime
+from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.rendezvous import Rendezvous
 from decentral.protocol.server import Server
@@ -20,11 +20,12 @@ from tests.helpers.cases import durations_ns
 from tests.helpers.errors import raises_invalid
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
-REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=1000)
+REQUIREMENTS = Requirements(patterns=("gradient",))
+COSTS = StepCosts(model_bytes=1000)
 
 
 def run(protocol, cluster=None, n=8, stop=10.0, seed=1):
-    environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster)
+    environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster, COSTS)
     trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
     trace.validate()
     make_plan(trace)
@@ -259,7 +260,7 @@ def test_losses_and_partitions():
 def test_every_timeline(cluster, protocol, seed):
     """Timelines pass ``check_timeline``, and each worker has at most one pull in progress."""
     trace = check_timeline(
-        protocol, protocol.environment(named("ring", n=4), REQUIREMENTS, cluster), seed, 9.0
+        protocol, protocol.environment(named("ring", n=4), REQUIREMENTS, cluster, COSTS), seed, 9.0
     )
     if protocol.batch is None:
         names, worker, _ = columns(trace)
@@ -270,7 +271,7 @@ def test_every_timeline(cluster, protocol, seed):
 
 def test_stops_and_rates():
     protocol = Server()
-    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)))
+    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)), COSTS)
     assert (
         environment.gradients_per_s,
         environment.time_unit_s,

@@ -21,7 +21,7 @@ from decentral import (
 )
 from decentral.analysis.activity import bytes_per_link, utilization
 from decentral.engine.trace import joined
-from decentral.protocol import Requirements
+from decentral.protocol import Requirements, StepCosts
 from decentral.timing.bounds import batch_times, link_seconds
 from decentral.timing.compute import LogNormal
 from decentral.topology import named, named_directed
@@ -31,12 +31,13 @@ from tests.helpers.errors import raises_invalid
 N = 6
 FAULTS = Faults(loss=0.2, crash_every_s=30.0, down_s=2.0, partitions=((20.0, 25.0, 2),))
 ROUGH = Cluster(LogNormal(1.0, 0.5), Links(0.2, 1e3, latency_sigma=0.5), FAULTS, speeds=(1.0, 0.3, 3.0))
-REQUIREMENTS = Requirements(patterns=("gradient",), model_bytes=100)
+REQUIREMENTS = Requirements(patterns=("gradient",))
+COSTS = StepCosts(model_bytes=100)
 PLAIN = SGD({"kind": "sgd", "learning_rate": 0.1})
 
 
 def timeline(protocol, graph, cluster, stop):
-    trace = protocol.timeline(protocol.environment(graph, REQUIREMENTS, cluster), StopAtTime(stop), 0)
+    trace = protocol.timeline(protocol.environment(graph, REQUIREMENTS, cluster, COSTS), StopAtTime(stop), 0)
     trace.validate()
     return trace
 
@@ -101,7 +102,7 @@ def test_the_papers_steps_whatever_goes_wrong(everyone):
 @pytest.mark.parametrize("everyone", [False, True])
 def test_a_batch_larger_than_a_piece(everyone):
     protocol = SpanningTree(batch=200, everyone=everyone)
-    environment = protocol.environment(named("ring", n=N), REQUIREMENTS, ROUGH)
+    environment = protocol.environment(named("ring", n=N), REQUIREMENTS, ROUGH, COSTS)
     whole = protocol.timeline(environment, StopAtTime(300.0), 0)
     assert len(steps(whole)) > 2
     assert steps(joined(list(protocol.stream(environment, StopAtTime(300.0), 0).pieces(7)))) == steps(whole)
@@ -125,7 +126,7 @@ def test_one_worker_is_its_own_root():
 )
 def test_invalid_settings_are_rejected(protocol, graph, rejected):
     with rejected:
-        protocol.environment(graph, REQUIREMENTS)
+        protocol.environment(graph, REQUIREMENTS, costs=COSTS)
 
 
 def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
@@ -160,7 +161,7 @@ def test_bounds_of_a_run(heterogeneity, per_s):
     )  # fmt: skip
     metrics = {name: values[0] for name, values in result.metrics.items()}
     np.testing.assert_allclose(metrics["squared_gradient_norm"], 2 * metrics["suboptimality"], rtol=1e-9)
-    bounds = bounds_of(objective, AllReduce().environment(ring, REQUIREMENTS, cluster), seed=0)
+    bounds = bounds_of(objective, AllReduce().environment(ring, REQUIREMENTS, cluster, COSTS), seed=0)
     metrics |= bounds.at(metrics["time_s"], metrics["suboptimality"][0])
     any_method = 50 / (1000 * per_s)
     assert metrics["bound_any"][-1] == pytest.approx(any_method, rel=0.05)
@@ -179,5 +180,5 @@ def test_no_bounds_where_the_theorems_do_not_apply():
     )
     for objective, cluster in cases:
         with pytest.raises(InvalidInput) as caught:
-            bounds_of(objective, SpanningTree().environment(ring, REQUIREMENTS, cluster), seed=0)
+            bounds_of(objective, SpanningTree().environment(ring, REQUIREMENTS, cluster, COSTS), seed=0)
         assert caught.value.name == "lower bounds"

@@ -7,7 +7,7 @@ import pytest
 
 import decentral
 from decentral import AllReduce, Cluster, Faults, Federated, Links, Server, StopAtTime
-from decentral.protocol import Requirements
+from decentral.protocol import Requirements, StepCosts
 from decentral.simulation.tables import as_cluster
 from decentral.timing import NodeLinks, TableLinks
 from decentral.topology import named
@@ -17,10 +17,9 @@ TABLE = ((0.0, 0.1, 0.4), (0.1, 0.0, 0.2), (0.4, 0.2, 0.0))
 
 
 def environment_of(protocol, cluster, n):
-    requirements = Requirements(
-        patterns=(protocol.pattern,), message_bytes=100, reply_bytes=100, model_bytes=100
-    )
-    return protocol.environment(named("complete", n=n), requirements, cluster)
+    requirements = Requirements(patterns=(protocol.pattern,))
+    costs = StepCosts(message_bytes=100, reply_bytes=100, model_bytes=100)
+    return protocol.environment(named("complete", n=n), requirements, cluster, costs)
 
 
 def events(protocol, cluster, n, op, stop_s=5.0):

@@ -416,7 +416,7 @@ def _check(run: Setup) -> None:
             "so this time must be known in advance. Set it in cluster.compute. Alternatively, use "
             "protocol.kind = 'rendezvous', which does not need this time in advance.",
         )  # fmt: skip
-    if environment.requirements.service is not None:
+    if environment.costs.service is not None:
         raise Conflict(
             "topology.optical_units",
             "Live runs do not support optical processing units. Remove them from the topology, or use simulate.",

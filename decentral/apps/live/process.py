@@ -112,7 +112,7 @@ class Process:
         if not self.job.paced:
             # No cluster is emulated, so the protocol must add no artificial delay to an optimizer step.
             environment = dataclasses.replace(
-                environment, requirements=dataclasses.replace(self.requirements, optimizer_s=0.0)
+                environment, costs=dataclasses.replace(environment.costs, optimizer_s=0.0)
             )
         return SharedContext(self.node_protocol, environment, self.job.seed)
 

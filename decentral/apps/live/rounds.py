@@ -65,7 +65,7 @@ class PairwiseExchanges(NodeProtocol):
         """Return the table of emulated links, with one link from every worker to every other worker."""
         source, target = np.nonzero(~np.eye(environment.topology.n, dtype=bool))
         return LinkTable.between(
-            environment.cluster_or_default.links, source, target, environment.requirements.message_bytes, seed
+            environment.cluster_or_default.links, source, target, environment.costs.message_bytes, seed
         )
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
@@ -458,7 +458,7 @@ class Leader(Coordinator):
             after_s: An additional time to wait after the all-reduce, in seconds.
         """
         length_ns = max(collective.ns(np.isin(np.arange(self.job.n), members)) - hidden_ns, 0)
-        after_s += self.requirements.optimizer_s * self.job.paced
+        after_s += self.job.environment.costs.optimizer_s * self.job.paced
         self.sleep(self.shared.partitions.healed_ns(began_ns, *members) + round(length_ns + after_s * 1e9))
 
     def commit(self, op: Op, table: tuple, began_ns: int, fields: dict[int, dict], peers: dict) -> None:
@@ -493,7 +493,7 @@ class RoundsLeader(Host, Leader):
         self.common_state = requirements.common_state
         self.schedule: Any = self.protocol.schedule(job.environment.topology, requirements.mixing)
         kind = "gather" if requirements.gathered else self.protocol.collective
-        self.collective = Collective(job.cluster, job.n, kind, requirements.message_bytes, job.seed)
+        self.collective = Collective(job.cluster, job.n, kind, job.environment.costs.message_bytes, job.seed)
         self.queue = CollectiveQueue(
             requirements.delay_steps, self.protocol.local_steps or requirements.local_steps
         )
@@ -583,7 +583,7 @@ class AllReduceLeader(Leader):
             job.cluster,
             job.n,
             protocol.collective,
-            self.requirements.model_bytes,
+            self.job.environment.costs.model_bytes,
             job.seed,
             protocol.collective_s,
         )

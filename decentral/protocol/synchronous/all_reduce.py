@@ -22,7 +22,7 @@ from decentral.errors import (
     check_number,
     suggest,
 )
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.synchronous.base import SynchronousRun, barrier, count_started
 from decentral.protocol.synchronous.collectives import (
@@ -205,6 +205,7 @@ class AllReduce(ClusterProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the given graph, requirements and cluster, plus the expected gradient rate.
 
@@ -213,13 +214,14 @@ class AllReduce(ClusterProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
         """
         if self.first is not None:
             check_integer("protocol.first", self.first, 1, topology.n)
-        return super().environment(topology, requirements, cluster)
+        return super().environment(topology, requirements, cluster, costs)
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, which is used to estimate memory.
@@ -260,7 +262,8 @@ class _AllReduceRun(SynchronousRun):
     def __init__(
         self, protocol: AllReduce, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> None:
-        n, requirements = environment.topology.n, environment.requirements
+        n = environment.topology.n
+        costs = environment.costs
         self.quorum, self.overlap = protocol.first or n, protocol.overlap
         self.all_reduces_per_step = parts = 1 if protocol.no_sync else protocol.accumulate
         self.step_op = dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
@@ -268,9 +271,9 @@ class _AllReduceRun(SynchronousRun):
         super().__init__(environment, seed, horizon_s, ops, events)
         self.steps = protocol.steps(environment, seed)
         self.most_steps, self.equal_steps = int(self.steps.max()), protocol.batches == "equal"
-        self.optimizer_ns = round((protocol.optimizer_s + requirements.optimizer_s) * 1e9)
+        self.optimizer_ns = round((protocol.optimizer_s + costs.optimizer_s) * 1e9)
         self.collective = Collective(
-            self.cluster, n, protocol.collective, requirements.model_bytes, seed, protocol.collective_s
+            self.cluster, n, protocol.collective, costs.model_bytes, seed, protocol.collective_s
         )
 
     def rounds(self) -> Iterator[int]:

@@ -154,12 +154,12 @@ class _OverlappedRun(SynchronousRun):
     ) -> None:
         super().__init__(environment, seed, horizon_s, (LOAD, REDUCE), events)
         self.group, self.warm_up = protocol.group, protocol.warm_up
-        self.optimizer_ns = round((protocol.optimizer_s + environment.requirements.optimizer_s) * 1e9)
+        self.optimizer_ns = round((protocol.optimizer_s + environment.costs.optimizer_s) * 1e9)
         self.collective = Collective(
             self.cluster,
             self.n,
             protocol.collective,
-            environment.requirements.model_bytes,
+            environment.costs.model_bytes,
             seed,
             protocol.collective_s,
         )

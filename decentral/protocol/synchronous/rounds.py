@@ -25,7 +25,7 @@ from decentral.errors import (
     check_number,
     suggest,
 )
-from decentral.protocol.base import Environment, Requirements
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
@@ -337,6 +337,7 @@ class Rounds(ClusterProtocol):
         topology: Topology | DirectedTopology,
         requirements: Requirements,
         cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
     ) -> Environment:
         """Return the run's ``Environment``: the graph, requirements and cluster, plus expected gradient and exchange rates.
 
@@ -346,9 +347,10 @@ class Rounds(ClusterProtocol):
 
         Args:
             topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce, and its message sizes.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
             cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
                 messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: The algorithm supports none of this protocol's communication patterns, or the mixing matrices never
@@ -413,7 +415,7 @@ class Rounds(ClusterProtocol):
         time_unit_s = 1 / cluster.gradient_rate(n)
         mixed = schedule if pattern == "mix" else None
         environment = Environment(
-            topology, 1 / time_unit_s, time_unit_s, requirements, cluster, schedule=mixed
+            topology, 1 / time_unit_s, time_unit_s, requirements, cluster, costs, schedule=mixed
         )
         if pattern in ("average", "pairs") or schedule is None:
             links, own = n // 2, topology

@@ -106,18 +106,18 @@ class RoundsRun(SynchronousRun):
 
         if pattern == "average":
             kind = "gather" if requirements.gathered else options.collective
-            self.collective = Collective(self.cluster, n, kind, requirements.message_bytes, seed)
-            self.optimizer_ns = round(requirements.optimizer_s * 1e9)
+            self.collective = Collective(self.cluster, n, kind, environment.costs.message_bytes, seed)
+            self.optimizer_ns = round(environment.costs.optimizer_s * 1e9)
             self.mean_of_all = self.log.add_table(
                 np.arange(n), np.arange(n), np.full(n, 1 / n), reusable=True
             )
         elif pattern == "pairs" or schedule is None:
-            self.mixing = RandomPairMixing(self, requirements.message_bytes)
+            self.mixing = RandomPairMixing(self, environment.costs.message_bytes)
         else:
             self.mixing = ScheduledMixing(
                 self,
                 schedule,
-                requirements.message_bytes,
+                environment.costs.message_bytes,
                 pattern == "exchange",
                 requirements.may_stay_silent,
             )

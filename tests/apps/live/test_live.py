@@ -174,8 +174,9 @@ def test_a_reply_that_arrives_in_an_outage_crosses_the_link_again(pool):
 def test_the_server_takes_the_time_of_its_optimizer(pool):
     @dataclasses.dataclass(frozen=True)
     class SlowServer(d.Server):
-        def environment(self, topology, requirements, cluster=None):
-            return super().environment(topology, dataclasses.replace(requirements, optimizer_s=0.05), cluster)
+        def environment(self, topology, requirements, cluster, costs):
+            slow = dataclasses.replace(costs, optimizer_s=0.05)
+            return super().environment(topology, requirements, cluster, slow)
 
     trace = checked(pool, d.SGD(MOMENTUM), SlowServer(), stop=d.StopAtGradients(30)).trace
     assert trace.time_s[trace.applied[0]].max() >= 30 * 0.05
