@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from decentral import files
 from decentral.errors import Conflict
 
 _READ_ON_IMPORT = {
@@ -54,6 +53,8 @@ def _import(package: str) -> Any:
 
 def check_wandb_settings(folder: Path) -> None:
     """Raise ``Conflict`` if a folder has settings of Weights & Biases that could send the API key or the logs elsewhere."""
+    from decentral import files  # It imports NumPy, which `decentral --help` must not wait for.
+
     # Ignoring the file instead would upload the runs of a user who has typed `wandb offline`.
     for path in (folder / "wandb" / "settings", folder / ".wandb" / "settings"):
         if not path.exists():
