@@ -7,7 +7,7 @@ first record and flushes after every record.
 Example:
     >>> import decentral
     >>> from decentral.loggers import CSVLogger
-    >>> quadratic = decentral.problem.quadratic(n=4, d=2, dtype="float32")
+    >>> quadratic = decentral.problem.quadratic(n=4, d=2)
     >>> with CSVLogger("metrics.csv") as logger:
     ...     result = decentral.simulate(quadratic, {"kind": "ring", "n": 4}, decentral.Gossip(), stop=5.0, callback=logger)
 """

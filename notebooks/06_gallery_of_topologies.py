@@ -159,4 +159,4 @@ for name, environment in real.items():
 plotting.topology_figure({name: environment.topology() for name, environment in real.items()}, columns=6)
 
 # %% [markdown]
-# To use your own graph, pass any connected networkx graph to `topology.Topology.from_graph(graph)`.
+# To use your own graph, pass any connected networkx graph to `decentral.simulate` or `decentral.compare`.

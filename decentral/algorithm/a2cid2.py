@@ -96,7 +96,7 @@ class A2CiD2(WithOptimizer):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=16, d=3, heterogeneity=1.0, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=16, d=3, heterogeneity=1.0)
         >>> a2cid2 = decentral.A2CiD2({"kind": "sgd", "learning_rate": 0.02})
         >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=16), a2cid2, stop=100.0)
         >>> print(f"{result.algorithm.eta:.2f} {result.algorithm.alpha_tilde:.2f}")  # The defaults for this graph.

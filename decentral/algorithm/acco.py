@@ -73,7 +73,7 @@ class ACCO(Overlapping):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> acco = decentral.ACCO({"kind": "sgd", "learning_rate": 0.05})
         >>> graph = decentral.topology.named("complete", n=4)
         >>> cluster = decentral.Cluster(links=decentral.Links(latency_s=0.1))

@@ -123,7 +123,7 @@ class Algorithm:
         ...
         ...     def eval_params(self, state):
         ...         return state
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=4), PlainGossip(), stop=50.0)
         >>> result.final.shape  # One state per worker.
         (4, 3)

@@ -105,7 +105,7 @@ class DADAO(Accelerated):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0)
         >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=8), decentral.DADAO(), stop=300.0)
         >>> error = result.metrics["distance_to_optimum"][0]
         >>> print(error[-1] < 1e-4 * error[0])  # It converges to the optimum although the data are non-IID.

@@ -81,7 +81,7 @@ class DiLoCo(Averaging):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> diloco = decentral.DiLoCo({"kind": "adamw", "learning_rate": 0.01}, local_steps=10)
         >>> graph = decentral.topology.named("complete", n=4)
         >>> result = decentral.simulate(problem, graph, diloco, decentral.Rounds(), stop=decentral.StopAtGradients(240))

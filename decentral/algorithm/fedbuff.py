@@ -49,7 +49,7 @@ class FedBuff(Buffered):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=20, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=20, d=3)
         >>> fedbuff = decentral.FedBuff({"kind": "sgd", "learning_rate": 0.05}, local_steps=5, buffer=2)
         >>> graph = decentral.topology.named("complete", n=20)
         >>> protocol = decentral.Federated(concurrency=4)  # At most 4 of the 20 clients train at a time.

@@ -48,7 +48,7 @@ class Gossip(Averaging):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0)
         >>> gossip = decentral.Gossip({"kind": "sgd", "learning_rate": 0.02})
         >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=8), gossip, stop=100.0)
         >>> error = result.metrics["suboptimality"][0]

@@ -36,7 +36,7 @@ class LocalSGD(Averaging):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> local_sgd = decentral.LocalSGD({"kind": "sgd", "learning_rate": 0.05}, local_steps=5)
         >>> graph = decentral.topology.named("complete", n=4)
         >>> result = decentral.simulate(problem, graph, local_sgd, decentral.Rounds(), stop=decentral.StopAtGradients(200))

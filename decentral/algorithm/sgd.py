@@ -27,7 +27,7 @@ class SGD(WithOptimizer):
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> sgd = decentral.SGD({"kind": "sgd", "learning_rate": 0.05})
         >>> graph = decentral.topology.named("complete", n=4)
         >>> result = decentral.simulate(problem, graph, sgd, decentral.AllReduce(), stop=decentral.StopAtGradients(200))

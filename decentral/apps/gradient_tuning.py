@@ -127,7 +127,7 @@ def tune_by_gradient(
     Example:
         >>> from decentral import A2CiD2, problem, simulate, topology
         >>> from decentral.apps.gradient_tuning import tune_by_gradient
-        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=16, d=5)
         >>> ring = topology.named("ring", n=16)
         >>> names = "eta", "alpha_tilde"
         >>> tuned = tune_by_gradient(quadratic, ring, A2CiD2(), tune=names, stop=10.0, seeds=3, metric="distance_to_optimum")

@@ -51,7 +51,7 @@ class Problem(abc.ABC):
     Example:
         >>> import jax
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> problem.n_workers, problem.is_stochastic
         (4, False)
         >>> params = problem.initial(jax.random.key(0))

@@ -112,7 +112,7 @@ def digits(
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.digits(n=8, partition="label", batch_size=16, dtype="float32")
+        >>> problem = decentral.problem.digits(n=8, partition="label", batch_size=16)
         >>> problem.n_workers, problem.samples_per_epoch, problem.held_out["features"].shape
         (8, 1438, (359, 65))
     """

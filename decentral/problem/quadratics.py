@@ -276,7 +276,7 @@ def quadratic(
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=8, d=5, condition_number=10.0, noise=0.1, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=8, d=5, condition_number=10.0, noise=0.1)
         >>> round(problem.mu, 3), round(problem.L, 3), problem.optimum.shape
         (0.1, 1.0, (5,))
     """

@@ -119,7 +119,7 @@ def logistic(
     return logistic_from_arrays(features, labels, l2=l2, batch_size=batch_size, dtype=dtype, initial=initial)
 
 
-def _arrays(n: int, m: int, d: int, dtype: str) -> tuple[np.ndarray, np.ndarray]:
+def _arrays(n: int, m: int, d: int, dtype: str | None) -> tuple[np.ndarray, np.ndarray]:
     width = check_dtype(dtype).itemsize
     for name, value in (("n", n), ("samples_per_worker", m), ("d", d)):
         check_integer(f"problem.{name}", value)

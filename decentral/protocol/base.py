@@ -528,7 +528,7 @@ class StopAtGradients:
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> ring = decentral.topology.named("ring", n=4)
         >>> result = decentral.simulate(problem, ring, decentral.Gossip(), stop=decentral.StopAtGradients(100))
         >>> int(result.metrics["gradients"][0, -1])  # first seed, last evaluation

@@ -473,7 +473,7 @@ class Federated(NodeProtocol):
         2, so all four upload every 2 seconds.
 
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> workers = decentral.topology.named("complete", n=4)
         >>> cluster = decentral.Cluster(speeds=(4.0, 1.0, 1.0, 1.0))
         >>> algorithm = decentral.AsyncLocalSGD(optimizer={"kind": "sgd", "learning_rate": 0.01})

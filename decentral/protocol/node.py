@@ -175,7 +175,7 @@ class NodeProtocol(ClusterProtocol):
         ...             for neighbor in self.ctx.neighbors:
         ...                 self.ctx.send(neighbor)
         ...             self.ctx.set_timer(self.protocol.period_s)
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> ring = decentral.topology.named("ring", n=4)
         >>> gossip = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})
         >>> result = decentral.simulate(problem, ring, gossip, Broadcast(), stop=11.0)

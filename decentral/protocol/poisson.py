@@ -32,7 +32,7 @@ from decentral.topology.rates import optimal_rates_within
 
 @dataclass(frozen=True)
 class Poisson(NodeProtocol):
-    """Pairwise gossip with an independent Poisson clock on every edge. This is the default protocol.
+    """Pairwise gossip with an independent Poisson clock on every edge. It is the default for asynchronous gossip.
 
     *Without a cluster*, the protocol follows the idealized model that the DADAO and A2CiD2 papers analyze. A worker computes a
     gradient at each tick of its own Poisson clock, and two neighbors exchange messages at each tick of their edge's clock. These
@@ -77,7 +77,7 @@ class Poisson(NodeProtocol):
         Each of four workers takes part in two exchanges per second, so about 400 exchanges happen in 100 seconds.
 
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> ring = decentral.topology.named("ring", n=4)
         >>> protocol = decentral.Poisson(exchanges_per_time_unit=2.0)
         >>> result = decentral.simulate(problem, ring, decentral.Gossip(), protocol, stop=100.0)

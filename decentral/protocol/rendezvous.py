@@ -372,7 +372,7 @@ class Rendezvous(NodeProtocol):
         A gradient takes one second and a message 0.1 s. Exchanges run in the background, so no worker loses compute time.
 
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> ring = decentral.topology.named("ring", n=4)
         >>> cluster = decentral.Cluster(links=decentral.Links(latency_s=0.1))
         >>> protocol = decentral.Rendezvous(exchanges_per_gradient=2.0, count="fixed")

@@ -310,7 +310,7 @@ class Server(NodeProtocol):
         Worker 3 is ten times slower than the others, so its gradients are too stale to be applied.
 
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> workers = decentral.topology.named("complete", n=4)
         >>> cluster = decentral.Cluster(speeds=(1.0, 1.0, 1.0, 0.1))
         >>> sgd = decentral.SGD(optimizer={"kind": "sgd", "learning_rate": 0.01})

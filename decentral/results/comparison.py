@@ -47,7 +47,7 @@ class Comparison:
 
     Example:
         >>> from decentral import A2CiD2, Comparison, Gossip, problem, simulate, topology
-        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=16, d=5)
         >>> ring = topology.named("ring", n=16)
         >>> gossip, a2cid2 = (simulate(quadratic, ring, each, stop=10.0) for each in (Gossip(), A2CiD2()))
         >>> both = Comparison({"Gossip SGD": gossip, "A2CiD2": a2cid2})
@@ -263,7 +263,7 @@ def load(*directories: str | Path) -> Comparison:
 
     Example:
         >>> import decentral
-        >>> quadratic = decentral.problem.quadratic(n=8, d=5, dtype="float32")
+        >>> quadratic = decentral.problem.quadratic(n=8, d=5)
         >>> for kind in ("ring", "complete"):
         ...     result = decentral.simulate(quadratic, {"kind": kind, "n": 8}, decentral.Gossip(), stop=10.0)
         ...     folder = result.save(f"runs/{kind}", overwrite=True)

@@ -211,7 +211,7 @@ class Result:
 
     Example:
         >>> from decentral import Gossip, problem, simulate, topology
-        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=16, d=5)
         >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3)
         >>> result.name, result.seeds
         ('gossip', (0, 1, 2))
@@ -353,7 +353,7 @@ class Result:
 
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
-            >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+            >>> quadratic = problem.quadratic(n=16, d=5)
             >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0)
             >>> result.model().shape, result.model(worker=3).shape
             ((5,), (5,))
@@ -565,7 +565,7 @@ class Result:
 
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
-            >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+            >>> quadratic = problem.quadratic(n=16, d=5)
             >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=2)
             >>> halfway = result.metrics["suboptimality"][0, 50]  # The value of the first seed after 5 s.
             >>> round(float(result.time_to_target("suboptimality", halfway)[0]))
@@ -601,7 +601,7 @@ class Result:
 
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
-            >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+            >>> quadratic = problem.quadratic(n=16, d=5)
             >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3)
             >>> result.to_dataframe().groupby("record")["loss"].agg(["mean", "std"]).shape
             (101, 2)
@@ -641,7 +641,7 @@ class Result:
 
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
-            >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+            >>> quadratic = problem.quadratic(n=16, d=5)
             >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3)
             >>> (axes,) = result.plot("suboptimality", against="bytes", log=True).axes
             >>> axes.get_xlabel(), axes.get_yscale()

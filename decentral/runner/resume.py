@@ -92,7 +92,7 @@ def resume(
 
     Example:
         >>> import decentral
-        >>> quadratic = decentral.problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = decentral.problem.quadratic(n=16, d=5)
         >>> short = decentral.simulate(quadratic, decentral.topology.named("ring", n=16), decentral.Gossip(), stop=200.0)
         >>> float(decentral.resume(short, stop=300.0).metrics["time_s"][0, -1])
         300.0

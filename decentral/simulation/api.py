@@ -103,7 +103,7 @@ def simulate(
 
     Example:
         >>> from decentral import A2CiD2, problem, simulate
-        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=16, d=5)
         >>> result = simulate(quadratic, "ring", A2CiD2(), stop=100.0)
         >>> error = result.metrics["suboptimality"]
         >>> error.shape  # One seed and 101 evaluations.
@@ -212,7 +212,7 @@ def replay(
         >>> from decentral import A2CiD2, Record, Trace, problem, replay
         >>> trace = Trace.from_arrays([0.3, 0.5], [0, 1], [[2, -1], [0, 1]], n_workers=3)  # A gradient and an exchange.
         >>> algorithm = A2CiD2({"kind": "sgd", "learning_rate": 0.05}, eta=0.14, alpha_tilde=1.87)
-        >>> quadratic = problem.quadratic(n=3, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=3, d=5)
         >>> result = replay(trace, quadratic, algorithm, record=Record(events=(1, 2), states=True))
         >>> result.states[-1].x_tilde.shape  # Each worker's state after its own last event.
         (3, 5)

@@ -60,7 +60,7 @@ class Record:
 
     Example:
         >>> from decentral import Gossip, Record, problem, simulate, topology
-        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=16, d=5)
         >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, record=Record(count=4))
         >>> result.metrics["time_s"].tolist()
         [[0.0, 2.5, 5.0, 7.5, 10.0]]

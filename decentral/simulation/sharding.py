@@ -38,7 +38,7 @@ class Devices:
 
     Example:
         >>> from decentral import A2CiD2, Devices, problem, simulate, topology
-        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=16, d=5)
         >>> result = simulate(quadratic, topology.named("ring", n=16), A2CiD2(), stop=10.0, devices=Devices())
     """
 

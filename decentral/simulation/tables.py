@@ -86,7 +86,7 @@ def as_protocol(value: Any, default: Protocol) -> Protocol:
     if isinstance(value, Mapping) and "kind" not in value:
         return with_settings(default, value)
     # Protocols are defined by their methods and need not have a common base class.
-    if not hasattr(value, "environment"):
+    if isinstance(value, Mapping) or not hasattr(value, "environment"):
         return made("protocol", value, PROTOCOLS, ())
     if isinstance(value, type):
         return made("protocol", value.__name__, {value.__name__: value}, ())

@@ -87,7 +87,7 @@ class Unroll:
         >>> from decentral import A2CiD2, Record, problem, topology
         >>> from decentral.simulation.api import prepare
         >>> from decentral.simulation.unroll import Unroll
-        >>> quadratic = problem.quadratic(n=16, d=5, dtype="float32")
+        >>> quadratic = problem.quadratic(n=16, d=5)
         >>> unroll = Unroll(prepare(quadratic, topology.named("ring", n=16), A2CiD2(), stop=5.0, record=Record(count=1)))
         >>> def loss(rate):
         ...     algorithm = dataclasses.replace(unroll.algorithm, eta=rate)

@@ -76,7 +76,8 @@ def worker_scales(
             # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
             _check_rescaled_gradients(inner, problem)
             gradients = inverse_rates if gradients is None else gradients * inverse_rates
-    return jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), WorkerScales(gradients, steps))
+    arrays = jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), (gradients, steps))
+    return WorkerScales(*arrays)
 
 
 def _check_sample_weights(algorithm: Algorithm, problem: Problem, has_one_optimizer: bool) -> None:

@@ -345,7 +345,7 @@ def test_dadao_warns_of_rates_too_low():
     clocks = Poisson(exchanges_per_time_unit=0.5).environment(
         topology, DADAO().requirements(Environment(topology))
     )
-    with warns_with(UserWarning, "chi_1 chi_2 <= 1/2", "protocol.exchanges_per_time_unit"):
+    with warns_with(UserWarning, "chi_1 chi_2 <= 1/2", "Poisson()"):
         DADAO().resolve(quadratic(10, d=2), clocks)
 
 
@@ -391,7 +391,7 @@ class Unknown:
             raises_invalid("optimizer.learning_rate", got=float("nan")),
         ),
         (lambda: Optimizer(optax.sgd(0.1), momentum=0.9), raises_invalid("optimizer", got=["momentum"])),
-        (lambda: as_optimizer(0.1), raises_invalid("optimizer", got=0.1)),
+        (lambda: as_optimizer([0.1]), raises_invalid("optimizer", got=[0.1])),
     ],
 )
 def test_what_is_missing_or_wrong_is_named(resolve, rejected):

@@ -234,7 +234,7 @@ def test_a_figure_shows_means_in_the_bands_of_their_intervals():
         mean, half_width = mean_interval(metrics["suboptimality"])
         np.testing.assert_allclose(line.get_xydata(), np.stack([metrics["time_s"][0], mean], 1), rtol=1e-14)
         assert band.get_datalim(axes.transData).y1 == pytest.approx((mean + half_width).max())
-    assert [text.get_text() for text in figure.legends[0].get_texts()] == list(data)
+    assert [text.get_text() for text in figure.legends[0].get_texts()] == ["Gossip", "A2CiD2"]
     assert caption(figure).startswith("Mean of 3 seeds; band: 95% confidence interval")
     assert "Gradients: mean over the seeds." in caption(plot_metric(data, "suboptimality", x="gradients"))
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import networkx as nx
 import numpy as np
 import pytest
 
@@ -392,7 +391,7 @@ def test_divergence_before_the_first_record_still_names_the_worker():
             {"algorithm": [Gossip(optimizer=MOMENTUM)] * 2},
             raises_invalid("algorithm", 2),
         ),
-        ({"algorithm": Gossip}, raises_invalid("algorithm", "decentral.Algorithm")),
+        ({"algorithm": 3}, raises_invalid("algorithm", "decentral.Algorithm")),
         ({"algorithm": Gossip()}, raises_invalid("chi", got=None)),
         ({"record": Record(events=(10**6,))}, raises_invalid("record.events", got=1000000)),
         ({"record": Record(times_s=(1e6,))}, raises_invalid("record.times_s", got=1000000.0)),
@@ -407,11 +406,6 @@ def test_invalid_arguments_are_named(change, rejected):
     }
     with rejected:
         decentral.replay(**options | change)
-
-
-def test_a_networkx_graph_is_no_topology_yet():
-    with raises_invalid("topology", "Topology.from_graph"):
-        decentral.simulate(noisy(), nx.cycle_graph(8), Gossip(optimizer=MOMENTUM), stop=1.0)
 
 
 def test_replicas_of_different_structure_are_rejected():

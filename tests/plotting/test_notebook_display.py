@@ -175,7 +175,7 @@ def test_a_custom_score_needs_an_explicit_direction():
 def test_figures(both):
     paper = both.plot("loss", against="seconds", log=False, names={"gossip": "Gossip SGD"}, venue="icml")
     assert paper.get_figwidth() == 3.25
-    assert [text.get_text() for text in paper.legends[0].get_texts()] == ["Gossip SGD", "a2cid2"]
+    assert [text.get_text() for text in paper.legends[0].get_texts()] == ["Gossip SGD", "A2CiD2"]
     (axes,) = paper.axes
     assert (axes.get_yscale(), axes.get_title(loc="left"), paper.get_supxlabel()) == ("linear", "", "")
     assert len(both["gossip"].plot().axes) == 3

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -880,13 +881,14 @@ def test_from_sample_loss_rejects_invalid_arguments(arguments, options, rejected
 def test_float64_without_x64_is_rejected_instead_of_downcast():
     with jax.enable_x64(False):
         for build in (
-            lambda: quadratic(3),
-            lambda: breast_cancer(3),
-            lambda: from_sample_loss(square, np.zeros(1), np.zeros((2, 3, 1))),
+            partial(quadratic, 3),
+            partial(breast_cancer, 3),
+            partial(from_sample_loss, square, np.zeros(1), np.zeros((2, 3, 1))),
         ):
             with raises_invalid("problem.dtype", "jax.config.update", '"jax_enable_x64"', got="float64"):
-                build()
-        assert quadratic(3, dtype="float32").initial(KEY).dtype == np.float32
+                build(dtype="float64")
+            assert build().initial(KEY).dtype == np.float32
+    assert quadratic(3).dtype == np.float64
 
 
 def test_missing_scikit_learn_is_one_message(monkeypatch):

@@ -78,7 +78,7 @@ def test_links_between_files(page):
                 assert path.resolve().exists(), f"{page}: {target}"
 
 
-COMPILES = ("problem.mlp", "PETRA", "tune_by_gradient", "decentral.sweep")
+COMPILES = ("problem.mlp", "PETRA", "tune_by_gradient", "decentral.sweep", "decentral.compare")
 """A README block that contains one of these names takes many seconds to compile."""
 
 

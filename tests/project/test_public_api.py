@@ -23,7 +23,7 @@ PACKAGE = Path(decentral.__file__).parent
 NOTEBOOKS = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "notebooks").glob("*.py"))
 
 STABLE = """
-    simulate replay run resume sweep load load_cluster register enable_compilation_cache
+    simulate compare replay run resume sweep load load_cluster register enable_compilation_cache
     Result Comparison Evaluation Sweep Trace
     Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
     StopAtSamples StopAtEpochs StopAtTokens

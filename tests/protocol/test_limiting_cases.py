@@ -431,7 +431,7 @@ def test_every_family_minimizes_the_mean_over_samples_where_it_is_asked_to(algor
 
 def test_adam_of_each_worker_would_undo_the_weights():
     adam = {"kind": "adam", "learning_rate": 0.1}
-    with raises_invalid("problem.weights", "adam", got="samples"):
+    with raises_invalid("problem.weights", "sgd", got="samples"):
         decentral.simulate(clients(weights="samples"), TWO, Gossip(optimizer=adam), stop=5.0)
 
 

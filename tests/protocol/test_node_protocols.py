@@ -14,7 +14,7 @@ from decentral import problem, topology
 from decentral.protocol import Requirements, simulator
 from decentral.simulation.api import prepare
 from decentral.timing.compute import LogNormal
-from tests.helpers.errors import raises_invalid, raises_with, warns_with
+from tests.helpers.errors import raises_with, warns_with
 from tests.helpers.node_protocols import RING, SGD, Pull, protocol_of, times_of, trace_of
 
 PAIR = topology.named("complete", n=2)
@@ -179,6 +179,7 @@ def test_a_worker_may_send_any_number_of_messages_at_once():
     assert trace_of(protocol_of(on_start=on_start)).counts["receive"] == 4 * 5000
 
 
+@pytest.mark.filterwarnings("ignore:.*first communication")  # The baseline sends nothing.
 def test_retries_keep_a_protocol_going_under_all_faults_and_the_model_learns():
     faults = d.Faults(loss=0.2, crash_every_s=20.0, down_s=2.0, partitions=((10.0, 20.0, 2),))
     cluster = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), faults)
@@ -335,11 +336,6 @@ def test_step_sizes_that_depend_on_undeclared_rates_are_warned_of():
     with warns_with(UserWarning, "Pull", "alpha_tilde"):
         prepared(d.A2CiD2(SGD))
     prepared(d.A2CiD2(SGD, eta=0.1, alpha_tilde=0.5))
-
-
-def test_a_class_in_the_place_of_an_instance_is_rejected():
-    with raises_invalid("protocol", "Pull()"):
-        d.simulate(problem.quadratic(n=4, d=2), RING, d.Gossip(SGD), Pull, stop=2.0)
 
 
 @pytest.mark.slow

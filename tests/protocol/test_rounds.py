@@ -572,7 +572,7 @@ def test_matrices_of_another_convention_are_rejected(algorithm, mixing, rejected
 
 def test_an_unused_matrix_is_warned_of():
     with warns_with(UserWarning, "protocol.mixing"):
-        simulate(targets(4), named("ring", n=4), LocalSGD(optimizer=STEP), Rounds(mixing=RING), stop=2.0)
+        simulate(targets(4), named("ring", n=4), LocalSGD(optimizer=STEP), Rounds(mixing=RING), stop=8.0)
 
 
 def test_a_transposed_matrix_is_detected_on_a_directed_graph():

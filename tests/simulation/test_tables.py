@@ -45,6 +45,7 @@ def test_constructors_build_what_the_spec_builds(name):
         assert construct("algorithm", arguments) == spec.algorithms()[own_name]
         protocol = table.get("protocol", tables.get("protocol", {}))
         protocol = {"kind": protocol} if isinstance(protocol, str) else protocol
+        protocol = {"kind": "poisson"} | protocol  # Only experiments on asynchronous gossip omit the kind.
         assert construct("protocol", protocol) == spec.protocols()[own_name]
     for category in {"cluster", "stop", "record", "devices"} & tables.keys():
         table = tables[category]
@@ -99,7 +100,7 @@ def test_simulate_rejects_what_is_neither_object_nor_table(argument, value):
 @pytest.mark.parametrize(
     ("build", "name"),
     [
-        (lambda: Cluster(compute=1.0), "cluster.compute"),
+        (lambda: Cluster(compute=[1.0, 4.0]), "cluster.compute"),
         (lambda: Cluster(compute=Exponential), "cluster.compute"),
         (lambda: Cluster(compute={"kind": "constant", "mean": 1.0}), "cluster.compute.mean"),
         (lambda: Cluster(links=None), "cluster.links"),

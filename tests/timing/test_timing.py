@@ -604,7 +604,7 @@ def test_clusters_from_tables():
         ({"compute": {}}, raises_invalid("cluster.compute.kind")),
         ({"compute": {"kind": "gamma", "mean_s": 1.0}}, raises_invalid("cluster.compute.shape")),
         ({"compute": {"kind": "constant", "mean": 1.0}}, raises_invalid("cluster.compute.mean", "'mean_s'")),
-        ({"compute": 3}, raises_invalid("cluster.compute")),
+        ({"compute": -3}, raises_invalid("cluster.compute")),
         ({"links": {"latncy_s": 1.0}}, raises_invalid("cluster.links.latncy_s", "'latency_s'")),
         ({"links": {"kind": "node"}}, raises_invalid("cluster.links.kind", "'nodes'")),
         ({"faults": {"los": 0.1}}, raises_invalid("cluster.faults.los", "'loss'")),

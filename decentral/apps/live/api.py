@@ -119,7 +119,7 @@ def live(
     Example:
         >>> import decentral
         >>> from decentral.apps.live import live, verify
-        >>> digits = decentral.problem.digits(n=2, dtype="float32")
+        >>> digits = decentral.problem.digits(n=2)
         >>> result = live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
         >>> bool(verify(result))
         True

@@ -118,7 +118,7 @@ class AllReduce(ClusterProtocol):
         four times as many updates.
 
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> workers = decentral.topology.named("complete", n=4)
         >>> cluster = decentral.Cluster(speeds=(1.0, 1.0, 1.0, 0.25))
         >>> sgd = decentral.SGD(optimizer={"kind": "sgd", "learning_rate": 0.05})

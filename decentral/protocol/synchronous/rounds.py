@@ -135,7 +135,7 @@ class Rounds(ClusterProtocol):
         Local SGD with 5 local steps of one second each averages the models 4 times in 20 seconds.
 
         >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> workers = decentral.topology.named("complete", n=4)
         >>> local_sgd = decentral.LocalSGD(optimizer={"kind": "sgd", "learning_rate": 0.05})
         >>> result = decentral.simulate(problem, workers, local_sgd, decentral.Rounds(local_steps=5), stop=20.0)

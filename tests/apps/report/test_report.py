@@ -71,7 +71,7 @@ def test_a_run(tmp_path):
     assert [view["name"] for view in found.data["timelines"]] == ["gossip, a2cid2"]
     summary = json.loads((run / "summary.json").read_text())["algorithms"]
     for line in curves["lines"]:
-        final, drawn = summary[line["name"]]["final"]["loss"], line["metrics"]["loss"]
+        final, drawn = summary[line["name"].lower()]["final"]["loss"], line["metrics"]["loss"]
         assert [drawn["mean"][-1], drawn["half"][-1]] == pytest.approx([*final.values()], rel=1e-5)
 
 
@@ -189,7 +189,7 @@ def test_a_sweep(tmp_path, capsys):
     assert curves["axes"]["topology.n"]["categories"] == ["6", "12"]
     assert curves["axes"]["optimizer.learning_rate"]["categories"] == ["0.1", "0.3"]
     lines = {line["name"]: line for line in curves["lines"]}
-    line = lines["gossip (topology.n = 6)"]
+    line = lines["Gossip (topology.n = 6)"]
     assert line["axes"] == {"optimizer.learning_rate": [0, 1]}
     final = json.loads((path / "runs/000000000000/summary.json").read_text())["algorithms"]["gossip"]["final"]
     assert line["metrics"]["loss"]["mean"][0] == pytest.approx(final["loss"]["mean"], rel=1e-5)

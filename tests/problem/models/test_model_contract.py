@@ -217,7 +217,7 @@ def test_a_stochastic_loss_without_an_evaluation_function_warns():
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
-        ("loss", {"loss": lambda params, sample: 0.0}),
+        ("loss", {"loss": lambda params: 0.0}),
         ("loss", {"loss": lambda params, state, batch, key: params.sum()}),
         ("loss", {"loss": lambda params, state, batch, key: (batch["y"], state)}),
         ("state", {"loss": lambda params, state, batch, key: (params.sum(), {"mean": batch["x"].mean()})}),
