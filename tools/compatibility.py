@@ -1,6 +1,6 @@
 """Write docs/compatibility.md by trying every algorithm with every protocol and fault: ``python -m tools.compatibility``.
 
-Every accepted combination is trained, which takes about a quarter of an hour.
+Every accepted combination is trained, which takes about ten minutes.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ STAGES = 4
 STOP_S = 3000.0
 REMAINING_ERROR = 0.05
 """The largest ratio of the final to the initial error at which a run counts as converged."""
+REMAINING_LOSS = 0.5
+"""The same ratio for the loss of a neural network, whose minimum is unknown and well above zero."""
 YES = "✓"
 UNTUNED = "○"
 NO = "–"
@@ -83,8 +85,8 @@ Every combination was trained for {STOP_S:,.0f} simulated seconds, at one gradie
 non-IID quadratic on a ring of {WORKERS} workers, or for pipelines a multilayer perceptron with {STAGES} stages. Algorithms have
 their default settings. Where the learning rate has no default, it is {SGD["learning_rate"]}.
 
-* {YES} means that the algorithm **converges with its defaults**: the workers' squared distance to the optimum (for pipelines, the
-  loss) ended below {REMAINING_ERROR:.0%} of its initial value. This is one problem and one seed, and not a proof.
+* {YES} means that the algorithm **converges with its defaults**: the workers' squared distance to the optimum ended below
+  {REMAINING_ERROR:.0%} of its initial value, or a pipeline's loss below {REMAINING_LOSS:.0%}. This is one problem and one seed, and not a proof.
 * {UNTUNED} means that the combination runs, but did not converge. Tune its step sizes.
 * {NO} means that it raises {{class}}`~decentral.InvalidInput` before training starts, as do all pairs that are not listed.
 
@@ -185,8 +187,11 @@ def trained_mark(algorithm: str, protocol: Protocol, condition: str) -> str:
         return NO
     except decentral.Diverged:
         return UNTUNED
-    errors = metrics.get("distance_to_optimum", metrics["loss"])[0]
-    return YES if errors[-1] < REMAINING_ERROR * errors[0] else UNTUNED
+    if "distance_to_optimum" in metrics:
+        initial, final = metrics["distance_to_optimum"][0]
+        return YES if final < REMAINING_ERROR * initial else UNTUNED
+    initial, final = metrics["loss"][0]
+    return YES if final < REMAINING_LOSS * initial else UNTUNED
 
 
 def table(header: list[str], rows: list[list[str]], labels: int) -> str:
