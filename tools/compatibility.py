@@ -86,8 +86,9 @@ non-IID quadratic on a ring of {WORKERS} workers, or for pipelines a multilayer 
 their default settings. Where the learning rate has no default, it is {SGD["learning_rate"]}.
 
 * {YES} means that the algorithm **converges with its defaults**: the workers' squared distance to the optimum ended below
-  {REMAINING_ERROR:.0%} of its initial value, or a pipeline's loss below {REMAINING_LOSS:.0%}. This is one problem and one seed, and not a proof.
-* {UNTUNED} means that the combination runs, but did not converge. Tune its step sizes.
+  {REMAINING_ERROR:.0%} of its initial value, or a pipeline's loss below {REMAINING_LOSS:.0%}.
+  This is one problem and one seed, and not a proof.
+* {UNTUNED} means that the combination runs, but stalled or diverged. Tune its step sizes.
 * {NO} means that it raises {{class}}`~decentral.InvalidInput` before training starts, as do all pairs that are not listed.
 
 The clusters have link latencies, and these {{class}}`~decentral.Faults`:

@@ -81,6 +81,9 @@ def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
             value,
             "a decentral.Algorithm, a name such as 'gossip', or a table (dict) with the key 'kind'",
         )
+    if isinstance(value, str) and value not in ALGORITHMS:
+        kinds_by_class_name = {cls.__name__: kind for kind, cls in ALGORITHMS.items()}
+        value = kinds_by_class_name.get(value, value)
     kind, arguments = split_table(name, value, ALGORITHMS)
     # The __post_init__ of a user's class need not call that of Algorithm, so the tables are converted here too.
     return function_of(name, ALGORITHMS, kind, arguments)(**with_objects(arguments))
@@ -272,8 +275,9 @@ class Algorithm:
             >>> decentral.DiLoCo().default_protocol(n_workers=8) == decentral.Rounds()
             True
         """
-        # The patterns do not depend on the graph, whose constants can take long to compute.
-        requirements = self.requirements(Environment(named("path", n=2)))
+        # The patterns do not depend on the graph, whose constants take long to compute if it is large.
+        graph = named("ring", n=min(n_workers, 16))
+        requirements = self.requirements(Environment(graph))
         pattern = check_choice("requirements.patterns", requirements.patterns[0], USUAL_PROTOCOLS)
         return USUAL_PROTOCOLS[pattern]
 

@@ -806,7 +806,9 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
         value = {"kind": "sgd", "learning_rate": value}
     elif isinstance(value, str):
         value = {"kind": value}
-    elif inspect.isfunction(value) and value.__module__.startswith("optax."):
+    elif (
+        inspect.isfunction(value) and value.__module__.startswith("optax.") and value.__name__ in optimizers()
+    ):
         value = {"kind": value.__name__}
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
         raise InvalidInput(

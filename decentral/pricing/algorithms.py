@@ -24,7 +24,7 @@ from decentral.protocol import (
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.simulation.environment import environment_of, optimizer_costs
 from decentral.simulation.shapes import state_vectors
-from decentral.simulation.tables import Table, as_cluster, as_protocol, as_topology
+from decentral.simulation.tables import Table, as_cluster, as_topology, protocol_for
 from decentral.timing import Cluster, Faults
 from decentral.topology import DirectedTopology, Topology, named
 
@@ -232,7 +232,7 @@ def communication_of(
             "To estimate the cost of a pipeline, set the algorithm's kind to 'petra' or 'dfa' in a scenario for decentral cost."
         )
         raise Conflict("algorithm", message, got=type(algorithm).__name__)
-    protocol = as_protocol(protocol, algorithm.default_protocol(graph.n, cluster))
+    protocol = protocol_for(algorithm, graph.n, cluster, protocol)
     if isinstance(protocol, Recorded):
         raise InvalidInput(
             "protocol",

@@ -317,11 +317,14 @@ def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None 
     run = RunFolder(path)
     if not run.finished:
         status, error = run.manifest.get("status"), run.manifest.get("error")
+        remedy = f"If it is no longer running, continue it with: decentral resume {path}"
+        if run.manifest.get("kind") == folders.SAVED:
+            remedy = "If it is no longer running, repeat the call that wrote it."
         if status not in ("running", "interrupted") or not run.results:
             advice = (
                 f"Its error was: {error}"
                 if status == "failed"
-                else f"It has not recorded any metrics. If it is no longer running, continue it with: decentral resume {path}"
+                else f"It has not recorded any metrics. {remedy}"
             )
             advice += folders.before_extension_advice(path, run.manifest)
             raise Conflict(
@@ -331,8 +334,7 @@ def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None 
             f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
         )
         warnings.warn(
-            f"{path} has not finished (its status is {status!r}). Its metrics so far end at: {reached}. "
-            f"If it is no longer running, continue it with: decentral resume {path}",
+            f"{path} has not finished (its status is {status!r}). Its metrics so far end at: {reached}. {remedy}",
             stacklevel=3,
         )
     for name, result in run.results.items():

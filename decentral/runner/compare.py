@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from decentral.algorithm import ALGORITHMS, Algorithm
+from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm
 from decentral.config.overrides import addressed, flat
 from decentral.errors import InvalidInput, InvalidInputs
@@ -29,9 +29,9 @@ from decentral.simulation.sharding import Devices, as_devices
 from decentral.simulation.tables import (
     as_cluster,
     as_problem,
-    as_protocol,
     as_record,
     as_topology,
+    protocol_for,
     uses_cluster_graph,
     workers_of,
 )
@@ -44,6 +44,8 @@ from decentral.topology import Topology
 if TYPE_CHECKING:
     import networkx as nx
 
+_OPTIMIZER_SETTINGS = ("learning_rate", "weight_decay", "momentum", "b1", "b2", "clip")
+"""The keys that refer to the optimizer, unless the algorithm has a setting of that name."""
 _SEARCH_OPTIONS = [field.name for field in dataclasses.fields(Tune) if field.name != "algorithm"]
 
 
@@ -108,7 +110,9 @@ def compare(
 
     Raises:
         InvalidInput: An argument is invalid, two arguments are incompatible, or ``out`` is not empty.
-        RunFailed: A state became NaN or infinite, or every tuning trial of an algorithm diverged.
+
+    Warns:
+        RunWarning: An algorithm diverged, or has another of the faults that :func:`simulate` warns of. The others still run.
 
     Example:
         >>> import decentral
@@ -125,12 +129,11 @@ def compare(
     machines = as_cluster(cluster, graph.n, graph_used=uses_cluster_graph(topology))
 
     entries = _labeled(algorithms)
-    file_names = folders.file_names(list(entries))
+    names = {label: label for label in entries} if out is None else folders.file_names(list(entries))
     methods = {}
     for label, (algorithm, own_protocol) in entries.items():
-        given = protocol if own_protocol is None else own_protocol
-        chosen_protocol = as_protocol(given, algorithm.default_protocol(graph.n, machines))
-        methods[label] = Method(file_names[label], algorithm, chosen_protocol, constants)
+        chosen_protocol = protocol_for(algorithm, graph.n, machines, protocol, own_protocol)
+        methods[label] = Method(names[label], algorithm, chosen_protocol, constants)
 
     spec = ObjectSpec(
         name="comparison",
@@ -153,7 +156,7 @@ def compare(
     return run_spec(
         spec,
         None if out is None else Destination(out, overwrite),
-        {"kind": folders.SAVED, "titles": {name: label for label, name in file_names.items()}},
+        {"kind": folders.SAVED, "titles": {name: label for label, name in names.items()}},
         progress=progress,
         callbacks=as_callbacks(callback),
     )
@@ -212,8 +215,11 @@ def _full_key(method: Method, key: str) -> str:
         wrapped = dataclasses.replace(method, algorithm=inner)
         inner_key = _full_key(wrapped, key)
         return f"inner.{inner_key}" if wrapped.has_setting(inner_key) else key
-    if key == "learning_rate" and method.has_setting("optimizer"):
-        return "optimizer.learning_rate"
+    outer = method.value_of("outer_optimizer")
+    if key == "learning_rate" and isinstance(outer, Optimizer) and outer.needs_learning_rate:
+        return "outer_optimizer.learning_rate"
+    if key in _OPTIMIZER_SETTINGS and method.has_setting("optimizer"):
+        return f"optimizer.{key}"
     if key == "optimizer.learning_rate" and method.has_setting("learning_rate"):
         return "learning_rate"
     return key

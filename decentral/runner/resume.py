@@ -207,7 +207,7 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> Path:
     if manifest.get("kind") == folders.SAVED:
         raise conflict(
             f"{path} holds results of Python objects, so it has no spec to resume from. To extend one, call "
-            f'decentral.simulate with a later stop and resume_from=decentral.load("{path}")[0].'
+            f'decentral.simulate with a later stop and resume_from=decentral.load("{path}")[NAME].'
         )
     if "kind" in manifest:
         raise conflict(f"{path} holds a {manifest['kind']}, but this function resumes only simulated runs.")

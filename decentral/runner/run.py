@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import itertools
 import time
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -179,7 +180,9 @@ def run_spec(
         # Nothing is written until the input is known to be valid, as far as that can be known before tuning.
         trials = None if spec.tune is None else trial_setups(spec)
         setups = checked_setups(spec, live) if trials is None else []
-        simulations = simulations_of(setups) if setups and live is None else None
+        simulations = (
+            simulations_of(setups, tolerant=spec.survives_divergence) if setups and live is None else None
+        )
         writer = None
         if destination is not None:
             writer = stack.enter_context(
@@ -194,7 +197,7 @@ def run_spec(
         if live is not None:
             assert writer is not None
             setups = live.with_events(setups, writer.path, progress=bool(progress))
-        simulations = simulations or simulations_of(setups)
+        simulations = simulations or simulations_of(setups, tolerant=spec.survives_divergence)
         if writer is not None:
             write_inputs(writer, spec, setups)
             opened = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
@@ -234,12 +237,12 @@ def checked_setups(spec: Spec, live: EventSource | None = None) -> list[Setup]:
     return setups
 
 
-def simulations_of(setups: Sequence[Setup]) -> Iterator[Simulation]:
+def simulations_of(setups: Sequence[Setup], *, tolerant: bool = False) -> Iterator[Simulation]:
     """Return an iterator that creates the simulation of each algorithm when it is needed, which saves memory.
 
     The first simulation is created immediately, so that invalid inputs are reported early.
     """
-    later = map(Simulation, setups)
+    later = (Simulation(setup, tolerant=tolerant) for setup in setups)
     return itertools.chain(iter([next(later)]), later)
 
 
@@ -286,6 +289,8 @@ def execute(
             result = run_to_end(simulation, progress=progress, callback=callbacks)
         else:
             result = _run_one(writer, simulation, checkpoints, progress, callbacks)
+        if simulation.tolerant and (warning := RunOutcome(simulation).warning):
+            warnings.warn(warning, stacklevel=4)
         del simulation  # Its state is freed before the next one is allocated.
         if writer is not None:
             writer.write_result(result, record.final)

@@ -314,7 +314,7 @@ def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | Non
             break
         current = _set_up(spec, {name: more}, first.shared)[name]
     best = min(trials, key=lambda trial: _order(trial, sign))
-    if all(value is None for value in best["final"]):
+    if all(value is None for value in best["final"]) and not spec.survives_divergence:
         raise RunFailed(
             f"{name}: tuning failed because all {len(trials)} hyperparameter combinations that were tried diverged. "
             "Try smaller step sizes."
@@ -329,7 +329,7 @@ def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | Non
     for key, end in edges.items():
         warnings.warn(
             f"{name}: the best {key}, {chosen[key]:g}, is the {end} value that was tried, so the optimum may be outside the "
-            f"grid. Extend tune.algorithm.{name}.{key} before you draw conclusions from this run.",
+            f"grid. Extend its list in tune before you draw conclusions from this run.",
             GridEdgeWarning,
             stacklevel=2,
         )

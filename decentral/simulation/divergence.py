@@ -10,14 +10,13 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral.algorithm import A2CiD2, Algorithm, Gossip
+from decentral.algorithm import DADAO, Algorithm
 from decentral.algorithm.base import innermost
-from decentral.algorithm.compression import is_coarse
 from decentral.errors import RunFailed
 from decentral.protocol import Environment
 from decentral.results.result import Result
 from decentral.simulation.sharding import fetched
-from decentral.timing import Faults
+from decentral.timing import Cluster, Faults
 
 GROWTH = 1e3
 """The factor by which an error must grow for its run to count as diverged."""
@@ -30,7 +29,6 @@ A smaller one may come from a start near the optimum, far below the noise floor.
 """
 _WORSE = {"distance_to_optimum": 1.0, "loss": 0.25, "validation_loss": 0.25}
 """The relative increase of each metric at which a run counts as clearly worse than at its start."""
-COMPRESSOR_REMEDY = "Use the compressor 'int8', 'fp16' or 'bf16', or use CHOCO, which compresses differences."
 
 
 class Diverged(RunFailed):
@@ -66,8 +64,6 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
         holder: The kind of node that stores the model: ``"worker"``, ``"server"`` or ``"stage"``.
     """
     algorithm = innermost(algorithm)  # A wrapper has no step sizes of its own.
-    if sends_coarse_models(algorithm):
-        return f"The likely cause is the compression of whole models. {COMPRESSOR_REMEDY}"
     changes = [_smaller_steps(algorithm, environment)]
     if getattr(algorithm, "outer_optimizer", None) is not None:
         changes.append("a smaller outer_optimizer.learning_rate")
@@ -77,6 +73,10 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
         changes.append("a larger algorithm.accumulate")
     elif environment is not None and _has_exchange_rate(environment):
         changes.append("more frequent exchanges")
+    if getattr(algorithm, "compressor", None) is not None:
+        changes.append("a more accurate compressor")
+    if isinstance(algorithm, DADAO) and not algorithm.warm_start:
+        changes.append("warm_start=True")
     advice = ", or ".join(changes)
     if environment is None or environment.cluster is None:
         return f"The steps are probably too large. Try {advice}."
@@ -86,6 +86,8 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
             'The likely cause is step_sizes="paper", which assumes that gradients and messages take no time. Use '
             f'step_sizes="cluster", which accounts for delays. Otherwise try {advice}.'
         )
+    if environment.cluster == Cluster():
+        return f"The steps are probably too large. Try {advice}."
     causes = "delays" if environment.cluster.faults == Faults() else "delays and faults"
     return f"The steps are probably too large for this problem, or for the {causes} of this cluster. Try {advice}."
 
@@ -108,12 +110,6 @@ def _has_exchange_rate(environment: Environment) -> bool:
     """Return whether the workers exchange asynchronously, on ideal clocks or on a cluster."""
     is_asynchronous = environment.cluster is None or environment.exchanges_overlap is not None
     return is_asynchronous and environment.topology.n > 1
-
-
-def sends_coarse_models(algorithm: Algorithm) -> bool:
-    """Return whether an algorithm applies a coarse compressor to whole models instead of differences."""
-    algorithm = innermost(algorithm)
-    return isinstance(algorithm, Gossip | A2CiD2) and is_coarse(algorithm.compressor)
 
 
 class Growth(NamedTuple):
@@ -163,15 +159,19 @@ def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: flo
     return None
 
 
-def worsening(curves: Mapping[str, np.ndarray], rounding: float) -> Growth | None:
+def worsening(curves: Mapping[str, np.ndarray], optimum: Any) -> Growth | None:
     """Return the main error metric of one seed if it ended clearly above its initial value, and otherwise None."""
     name = next((name for name in _WORSE if name in curves), None)
     if name is None:
         return None
     initial = float(curves[name][0])
     final = float(curves[name][-1])
-    # A run that starts exactly at the solution measures its noise floor, and cannot do better than it began.
-    if abs(initial) > rounding and final > initial + _WORSE[name] * abs(initial):
+    # Any noise moves a run away from a start at the solution. That matters only if the error is large for this problem.
+    noise_floor = -math.inf
+    if abs(initial) < _NEAR_ZERO:
+        squared_norm = sum(float(np.square(leaf).sum()) for leaf in jax.tree.leaves(optimum))
+        noise_floor = min(1.0, _NEAR_ZERO * squared_norm) or 1.0
+    if final > max(initial + _WORSE[name] * abs(initial), noise_floor):
         return Growth(name, initial, final)
     return None
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import jax
 import numpy as np
 
+from decentral.algorithm import A2CiD2, Gossip
 from decentral.algorithm.base import innermost
+from decentral.algorithm.compression import is_coarse
 from decentral.engine import ops
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
-from decentral.simulation.divergence import COMPRESSOR_REMEDY, sends_coarse_models
 from decentral.simulation.setup import Setup
 
 _DELIVERIES = (
@@ -41,12 +42,13 @@ def no_communication_warning(events: Trace | Stream) -> str | None:
 
 def compression_warning(setup: Setup) -> str | None:
     """Return a warning if a compressor distorts the models that the workers average."""
-    if setup.problems[0].n_workers == 1 or not sends_coarse_models(setup.given):
+    algorithm = innermost(setup.given)
+    averages_models = isinstance(algorithm, Gossip | A2CiD2) and setup.problems[0].n_workers > 1
+    if not averages_models or not is_coarse(algorithm.compressor):
         return None
-    compressor = innermost(setup.given).compressor
     return (
-        f"{compressor!r} is applied to whole models, so its error grows with the parameters and does not vanish at the "
-        f"optimum. {COMPRESSOR_REMEDY}"
+        f"{algorithm.compressor!r} is applied to whole models, so its error grows with the parameters and does not vanish at the "
+        "optimum. Use the compressor 'int8', 'fp16' or 'bf16', or use CHOCO, which compresses differences."
     )
 
 

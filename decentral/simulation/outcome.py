@@ -133,19 +133,28 @@ class RunOutcome:
     @cached_property
     def warning(self) -> RunWarning | None:
         """The most serious warning about how the finished run's error developed, or None."""
-        if self.divergence_warning:
-            return DivergenceWarning(self.divergence_warning)
+        if message := self._overflow_message() or self.divergence_warning:
+            return DivergenceWarning(message)
         if message := self._worsening_message() or self._idle_server_message():
             return RunWarning(f"{self.run.name}: {message}")
         return None
 
+    def _overflow_message(self) -> str | None:
+        """Return a message if the run went on although a state had become NaN or infinite."""
+        if not self.run.tolerant or not self.bad.any():
+            return None
+        k = int(self.bad.argmax())
+        advice = remedy(self.algorithms[k], self.environments[k], self.run.holder)
+        if not all(np.isfinite(values[k, 0]) for values in self._error_curves.values()):
+            advice = "It was so at the first evaluation. Check the initial parameters, the loss function and the data."
+        return f"{self.run.name}: the run diverged to NaN or infinity in {self.bad.sum()} of {len(self.bad)} seeds. {advice}"
+
     def _worsening_message(self) -> str | None:
-        rounding = float(np.finfo(self.run.dtype).eps)
         replicas = self.trace.replicas
         increases = {}
         for k in range(len(replicas)):
             curves = {name: values[k] for name, values in self._error_curves.items()}
-            if increase := worsening(curves, rounding):
+            if increase := worsening(curves, self.problems[k].optimum):
                 increases[k] = increase
         if not increases:
             return None
@@ -167,7 +176,7 @@ class RunOutcome:
         is_solved = np.abs(errors).max() <= np.finfo(self.run.dtype).eps
         if is_solved or np.ptp(errors, axis=1).any():
             return None
-        return "the run ended before the global server's model had changed. Use a later stop."
+        return "the run ended before the global server's model had changed. Use a later stop, unless a step size is zero."
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
         """Return the recorded metrics by name, from the evaluation with index ``first`` on, as arrays ``(seeds, records)``."""
@@ -351,7 +360,7 @@ class RunOutcome:
             messages.append(str(self.warning))
         if messages:
             constants["warnings"] = messages
-        if self.divergence_warning:
+        if isinstance(self.warning, DivergenceWarning):
             constants["diverged_seeds"] = [trace.replicas[k].seed or 0 for k in np.flatnonzero(self.diverged)]
         if self.setup.cluster is not None and isinstance(
             self.setup.cluster.compute, DeviceTime | MeasuredTime
@@ -458,7 +467,8 @@ def _learners(results: Sequence[Result], metric: str, sign: int) -> Sequence[Res
     improvements = []
     for result in results:
         curves = sign * result.metrics[metric]
-        improvements.append(np.nan_to_num(curves[:, 0] - curves[:, -1]).min())
+        is_finite = np.isfinite(curves[:, [0, -1]]).all()
+        improvements.append((curves[:, 0] - curves[:, -1]).min() if is_finite else -np.inf)
     if max(improvements) <= 0:
         return results
     required = LEAST_IMPROVEMENT * max(improvements)

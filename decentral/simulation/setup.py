@@ -41,14 +41,15 @@ from decentral.simulation.tables import (
     Table,
     as_cluster,
     as_problem,
-    as_protocol,
     as_record,
     as_topology,
     per_seed,
+    protocol_for,
     uses_cluster_graph,
     workers_of,
 )
 from decentral.simulation.unused_settings import warn_of_unused
+from decentral.simulation.worker_scales import check_rescalable
 from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
 
@@ -210,6 +211,7 @@ def make_setup(
         protocol=protocol, cluster=cluster, stop=stop, given_stop=given_stop, constants=constants, trace_name=name,
         executor=executor, may_stream=may_stream and executor == "batched", requested_executor=requested, **fields,
     )  # fmt: skip
+    check_rescalable(algorithm, protocol, environments[0])
     size = setup.checked_size(data_sets=data_sets)
     if constants == "assumed":
         _warn_of_unknown_rates(name, algorithm, protocol, problems[0], environments[0])
@@ -247,7 +249,7 @@ def user_setup(
     n_workers = topologies[0].n
     problems = per_seed(partial(as_problem, n=n_workers), given_problems, chosen, ALL_PROBLEMS)
     cluster = as_cluster(cluster, n_workers, graph_used=uses_cluster_graph(topology))
-    protocol = as_protocol(protocol, algorithm.default_protocol(n_workers, cluster))
+    protocol = protocol_for(algorithm, n_workers, cluster, protocol)
     setup = make_setup(
         name or type(algorithm).__name__.lower(), problems, topologies, algorithm, protocol, cluster=cluster, stop=stop,
         record=record, devices=devices, seeds=chosen, **fields,

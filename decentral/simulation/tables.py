@@ -15,7 +15,9 @@ from numbers import Real
 from typing import Any
 
 import numpy as np
+import scipy.sparse as sp
 
+from decentral.algorithm.base import Algorithm, name_in_messages
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -79,24 +81,36 @@ def _has_only_arguments(table: Any) -> bool:
     return table.keys() <= {"kind", *Cluster.__dataclass_fields__} and not has_sites and "trace" not in faults
 
 
-def as_protocol(value: Any, default: Protocol) -> Protocol:
-    """Convert a protocol, its class, its name or a table. None selects ``default``, and a table without ``kind`` changes it."""
-    if value is None:
-        return default
-    if isinstance(value, Mapping) and "kind" not in value:
-        return with_settings(default, value)
+def protocol_for(algorithm: Algorithm, n_workers: int, cluster: Cluster | None, *choices: Any) -> Protocol:
+    """Return an algorithm's protocol, given the user's choices from the most general to the most specific.
+
+    None leaves the earlier choice or the algorithm's default in place, and a table without ``kind`` changes its settings.
+    """
+    if not choices:
+        return algorithm.default_protocol(n_workers, cluster)
+    *earlier, choice = choices
+    if choice is None:
+        return protocol_for(algorithm, n_workers, cluster, *earlier)
+    if isinstance(choice, Mapping) and "kind" not in choice:
+        return _with_settings(protocol_for(algorithm, n_workers, cluster, *earlier), choice, algorithm)
+    return as_protocol(choice)
+
+
+def as_protocol(value: Any) -> Protocol:
+    """Convert a protocol, its class, its name or its table."""
     # Protocols are defined by their methods and need not have a common base class.
-    if isinstance(value, Mapping) or not hasattr(value, "environment"):
+    if not hasattr(value, "environment"):
         return made("protocol", value, PROTOCOLS, ())
     if isinstance(value, type):
         return made("protocol", value.__name__, {value.__name__: value}, ())
     return value
 
 
-def with_settings(protocol: Any, settings: Table) -> Protocol:
+def _with_settings(protocol: Any, settings: Table, algorithm: Algorithm) -> Protocol:
     """Return a copy of a protocol with other values for some of its fields."""
     names = [field.name for field in dataclasses.fields(protocol)]
-    check_keys("protocol", settings, names, names, of=type(protocol).__name__, also=["kind"])
+    owner = f"The protocol {type(protocol).__name__} of {name_in_messages(algorithm)}"
+    check_keys("protocol", settings, names, names, of=owner, also=["kind"])
     return dataclasses.replace(protocol, **{key: as_tuples(value) for key, value in settings.items()})
 
 
@@ -124,6 +138,8 @@ def _from_graph(graph: Any) -> Topology | DirectedTopology:
     """Convert a networkx graph or an adjacency matrix."""
     import networkx as nx
 
+    if sp.issparse(graph):
+        graph = graph.toarray()
     if isinstance(graph, np.ndarray):
         if graph.ndim != 2 or graph.shape[0] != graph.shape[1] or not np.isin(graph, (0, 1)).all():
             advice = "To average with a mixing matrix W, pass protocol=Rounds(mixing=W)."

@@ -7,6 +7,7 @@ number of steps, so it scales the optimizer's steps, where normalization and cli
 from __future__ import annotations
 
 import enum
+import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -18,10 +19,12 @@ from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.averaging import accumulators_of
 from decentral.algorithm.base import WithOptimizer, innermost
 from decentral.engine.execute import Program
+from decentral.engine.kernel import Kernel
 from decentral.engine.ops import AVERAGE, PUSH
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
 from decentral.problem import Problem
+from decentral.protocol import Environment, Mailbox, Protocol
 from decentral.simulation.initial_state import worker_weights
 
 _LARGE_GRADIENT = 1e6
@@ -41,9 +44,7 @@ class _Response(enum.Enum):
     """The effect that the scale of a gradient has on an optimizer."""
 
     PROPORTIONAL = enum.auto()  # It scales the step, as in SGD.
-    NORMALIZED = (
-        enum.auto()
-    )  # It reaches the state, so it counts if the workers share that state, as in Adam.
+    NORMALIZED = enum.auto()  # It only reaches the state, as in Adam.
     CLIPPED = enum.auto()  # It has none.
 
 
@@ -70,7 +71,7 @@ def worker_scales(
     if algorithm.rescale == "realized_rate":
         counts = trace.gradients_of_workers.reshape(len(trace.replicas), -1)
         inverse_rates = (counts.mean(1, keepdims=True) / np.maximum(counts, 1)).ravel()
-        if isinstance(inner, WithOptimizer) and not _averages_accumulators(inner, problem):
+        if _steps_with_optimizer(inner, problem) and not _averages_accumulators(inner, problem):
             steps = inverse_rates
         else:
             # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
@@ -78,6 +79,33 @@ def worker_scales(
             gradients = inverse_rates if gradients is None else gradients * inverse_rates
     arrays = jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), (gradients, steps))
     return WorkerScales(*arrays)
+
+
+def check_rescalable(algorithm: Algorithm, protocol: Protocol, environment: Environment) -> None:
+    """Reject ``rescale`` if fast workers would dominate through their messages, or warn if that is unknown."""
+    if algorithm.rescale == "none" or not environment.cluster_or_default.unequal:
+        return
+    reason = (
+        "rescale = 'realized_rate' corrects the number of steps, but a bias remains if fast workers also send more one-sided "
+        "messages"
+    )
+    if isinstance(protocol, Mailbox) and not protocol.replies(environment.requirements):
+        raise Conflict("algorithm.rescale", f"{reason}. Set protocol.reply = true.", algorithm.rescale)
+    if not environment.rates_are_known:
+        warnings.warn(f"{reason}. Check that they do not under {type(protocol).__name__}.", stacklevel=5)
+
+
+def _steps_with_optimizer(algorithm: Algorithm, problem: Problem) -> bool:
+    """Return whether scaling the optimizer's steps reaches the update, which a subclass may have replaced."""
+    if not isinstance(algorithm, WithOptimizer):
+        return False
+
+    def updated(weight, key):
+        params = problem.initial(key)
+        state = algorithm.with_update_weight(weight).update(algorithm.init(params, key), params, key)
+        return (state,)
+
+    return Kernel(updated, jax.ShapeDtypeStruct((), problem.dtype), jax.random.key(0)).reads(0)
 
 
 def _check_sample_weights(algorithm: Algorithm, problem: Problem, has_one_optimizer: bool) -> None:
@@ -102,11 +130,16 @@ def _check_sample_weights(algorithm: Algorithm, problem: Problem, has_one_optimi
         raise Conflict("problem.weights", message, "samples")
 
 
-def _check_rescaled_gradients(algorithm: Algorithm, problem: Problem) -> None:
-    if _averages_accumulators(algorithm, problem) and _response(algorithm, problem) is _Response.CLIPPED:
+def _check_rescaled_gradients(algorithm: Any, problem: Problem) -> None:
+    if not _averages_accumulators(algorithm, problem):
+        return
+    response = _response(algorithm, problem)
+    # A user's transformation that is not proportional may clip after it has updated its state.
+    is_named = isinstance(algorithm.optimizer.kind, str)
+    if response is _Response.CLIPPED or (response is _Response.NORMALIZED and not is_named):
         message = (
-            "With accumulators = 'average', rescale = 'realized_rate' has to scale the gradients, but clipping them would undo "
-            "that. Set accumulators = 'local', or remove the clipping."
+            "With accumulators = 'average', rescale = 'realized_rate' has to scale the gradients, which this optimizer may undo. "
+            "Set accumulators = 'local', or give the optimizer by name and without clipping."
         )
         raise Conflict("algorithm.rescale", message, "realized_rate")
 

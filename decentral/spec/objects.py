@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Hashable, Mapping
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
+
+import optax
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.optimizer import LearningRateSchedule, as_optimizer
@@ -56,7 +58,7 @@ class Method:
     def at(self, values: Mapping[str, Any]) -> Method:
         """Return a copy with new values for some dotted keys."""
         where = f"tune.{self.name}"
-        protocol = as_protocol(values.get("protocol"), self.protocol)
+        protocol = as_protocol(values.get("protocol", self.protocol))
         protocol = _replaced(protocol, _below("protocol", values), f"{where}.protocol")
         own = {key: value for key, value in values.items() if key.partition(".")[0] != "protocol"}
         algorithm = _replaced(self.algorithm, own, where)
@@ -82,7 +84,7 @@ def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
     """Return a copy of a component with new values for dotted keys. They are set together, because they may be related."""
     if not values:
         return component
-    if where.endswith("optimizer") and not isinstance(component, Algorithm):
+    if isinstance(component, Optimizer | optax.GradientTransformation):
         component = _tunable_optimizer(component, where)
     settings = _settings(component)
     is_recipe = isinstance(component, Optimizer | LearningRateSchedule)
@@ -121,6 +123,9 @@ class ObjectSpec(Spec):
     Its other fields hold the objects that the tables of a TOML file would describe.
     """
 
+    survives_divergence: ClassVar[bool] = (
+        True  # The results may exist only in memory, so an error would lose them.
+    )
     chosen_seeds: tuple[int, ...] = (0,)
     initial: Any = None
 

@@ -15,7 +15,7 @@ import os
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import jax
 
@@ -43,7 +43,7 @@ from decentral.results.folder import check_name
 from decentral.simulation.executors.choice import EXECUTORS
 from decentral.simulation.record import Record
 from decentral.simulation.sharding import Devices
-from decentral.simulation.tables import as_cluster, as_problem, as_protocol, as_topology
+from decentral.simulation.tables import as_cluster, as_problem, as_topology, protocol_for
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.tune import Tune
 from decentral.timing.cluster import Cluster
@@ -95,6 +95,9 @@ class Spec:
         executor: The way in which the simulated events are executed. It is ``"auto"``, ``"batched"`` or ``"sequential"``, as in
             :func:`decentral.simulate`. None means ``"auto"``.
     """
+
+    survives_divergence: ClassVar[bool] = False
+    """Whether the other algorithms still run after one has become NaN or infinite."""
 
     name: str
     topology: Any
@@ -197,11 +200,8 @@ class Spec:
     def _protocols(self) -> dict[str, Protocol]:
         protocols = {}
         for (name, algorithm), table in zip(self.algorithms().items(), self.algorithm, strict=True):
-            protocol = algorithm.default_protocol(self.topology.n, self.cluster_object())
-            own = self._given_protocol(table.protocol)
-            if own is None or (isinstance(own, Mapping) and "kind" not in own):
-                protocol = as_protocol(self._given_protocol(self.protocol), protocol)
-            protocols[name] = as_protocol(own, protocol)
+            choices = map(self._given_protocol, (self.protocol, table.protocol))
+            protocols[name] = protocol_for(algorithm, self.topology.n, self.cluster_object(), *choices)
         return protocols
 
     def _given_protocol(self, table: Any) -> Any:

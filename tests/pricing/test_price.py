@@ -59,6 +59,7 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
     local_steps = algorithm.requirements(decentral.Environment(topology)).local_steps
     steps = max(1500, 60 * local_steps) * (3 if kind in ("dpsgd", "sgp") else 1)
     for name, calm in CLUSTERS.items():
+        protocol = algorithm.default_protocol(N, calm)
         errors[name] = error_of_price(algorithm, protocol, topology, calm, steps)
         failing = dataclasses.replace(calm, faults=Faults(crash_every_s=200.0, down_s=20.0))
         if kind in NEED_EVERY_WORKER:

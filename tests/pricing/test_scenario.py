@@ -91,8 +91,7 @@ def test_memory_is_what_a_simulated_worker_holds(kind, buffers):
         decentral.problem.quadratic(n, d=d, structure="diagonal", dtype="float32"),
         {"kind": "complete", "n": n},
         {"kind": kind, "optimizer": {"kind": "sgd", "learning_rate": 0.01}},
-        None if kind == "a2cid2" else "rounds",
-        stop=20.0,
+        stop=50.0,
     )
     strategy = SimulatedStrategy({"kind": kind, "optimizer": {"kind": "adam"}})
     parts = cost.memory(

@@ -105,3 +105,15 @@ def test_no_text_of_the_tuning_figure_overlaps_or_is_cut_off(values):
     boxes = [text.get_window_extent() for text in texts]
     assert all(figure.bbox.contains(*corner) for box in boxes for corner in box.corners())
     assert not any(first.overlaps(second) for first, second in itertools.combinations(boxes, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*every tried point")
+def test_a_diverging_method_does_not_lose_the_others(tmp_path):
+    methods = {"bad": Gossip(), "good": Gossip(0.3)}
+    with pytest.warns(decentral.RunWarning, match="bad: the run diverged"):
+        compare(PROBLEM, "ring", methods, stop=40.0, seeds=2, tune={"bad.lr": [1e20]}, out=tmp_path / "run")
+    loaded = decentral.load(tmp_path / "run")
+    assert loaded["bad"].diverged_seeds == (0, 1)
+    assert loaded["good"].info["to_target"]["time_s"]["reached"] == 2
+    assert "not reached" in loaded.table()

@@ -119,7 +119,7 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     """
     grid = {"alpha": [0.3, 0.5], **rates(0.1, 0.2, 1e30)}
     source = tables(grid, topology={"kind": "random_geometric", "n": 6})
-    entry = tuned(source, tmp_path / "run", "tune.algorithm.gossip.alpha", "0.5", "largest")
+    entry = tuned(source, tmp_path / "run", "gossip", "alpha", "0.5", "largest")
     assert tuning_of(tmp_path / "run")["seeds"] == [5, 6]  # The run's own seeds are 3 and 4.
     assert [trial["score"] is None for trial in entry["trials"]] == [False, False, True] * 2
     spec = load_spec(source)

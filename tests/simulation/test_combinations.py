@@ -176,6 +176,7 @@ def test_a_combination_learns_from_any_start_or_says_why_not(case):
     try:
         result, messages = run(case, quadratic(case.n, 0.0))
     except decentral.InvalidInput:
+        assert case.protocol or case.faults or case.compressor or case.algorithm == "Continuized"
         event("rejected")
         return
     event("warned" if result.warnings else "ran without a warning")
@@ -190,21 +191,32 @@ def test_a_combination_learns_from_any_start_or_says_why_not(case):
     algorithm=st.sampled_from(["Gossip", "A2CiD2", "ADPSGD"]),
     optimizer=st.sampled_from(list(OPTIMIZERS)),
     accumulators=st.sampled_from(["local", "average"]),
+    protocol=st.sampled_from(["poisson", "rendezvous", "mailbox"]),
 )
-@example("Gossip", "adam", "local")
-@example("A2CiD2", "clipped", "local")
-@example("Gossip", "momentum", "average")
-@example("Gossip", "optax", "average")
-def test_rescaling_removes_the_bias_toward_fast_workers(algorithm, optimizer, accumulators):
+@example("Gossip", "adam", "local", "poisson")
+@example("A2CiD2", "clipped", "local", "poisson")
+@example("Gossip", "momentum", "average", "poisson")
+@example("Gossip", "optax", "average", "poisson")
+@example("Gossip", "sgd", "local", "mailbox")
+def test_rescaling_removes_the_bias_toward_fast_workers(algorithm, optimizer, accumulators, protocol):
     """Fast workers have their minimum at 0 and slow ones at 1. Without rescaling, the model ends below 0.25."""
     problem = Quadratic.of(np.ones(8), np.tile([[0.0], [1.0]], (4, 1)), noise=0.5)
     arguments = {"rescale": "realized_rate"}
     if algorithm != "A2CiD2":
         arguments["accumulators"] = accumulators
     case = Case(
-        algorithm, None, "complete", 8, "unequal speeds", None, optimizer, stop_s=2000.0, arguments=arguments
+        algorithm,
+        protocol,
+        "complete",
+        8,
+        "unequal speeds",
+        None,
+        optimizer,
+        stop_s=2000.0,
+        arguments=arguments,
     )
-    if optimizer == "optax" and arguments.get("accumulators") == "average":
+    is_one_sided = protocol == "mailbox" and algorithm != "ADPSGD"
+    if is_one_sided or (optimizer == "optax" and arguments.get("accumulators") == "average"):
         with pytest.raises(decentral.InvalidInput, match="rescale"):
             run(case, problem)
     else:
@@ -229,3 +241,24 @@ def test_sample_weights_move_the_optimum_or_are_rejected(optimizer):
         return
     assert rejected_key == "problem.weights"
     assert optimizer not in (OPTIMIZERS["sgd"], OPTIMIZERS["momentum"])
+
+
+def test_rescaling_reaches_an_update_that_bypasses_the_optimizer():
+    @decentral.pytree
+    class ByHand(decentral.Gossip):
+        def update(self, state, gradient, key):
+            return state._replace(x=state.x - 0.01 * gradient)
+
+    problem = Quadratic.of(np.ones(2), np.array([[0.0], [1.0]]))
+    algorithm = ByHand(0.01, rescale="realized_rate")
+    result = decentral.simulate(problem, "path", algorithm, cluster=CLUSTERS["unequal speeds"], stop=1000.0)
+    assert result.model()[0] == pytest.approx(0.5, abs=0.05)
+
+
+def test_leaving_the_optimum_is_reported_unless_it_is_only_noise():
+    problem = Quadratic.of(
+        np.tile([0.1, 1.0], (4, 1)), np.full((4, 2), SHIFT), noise=0.1, initial=np.full(2, SHIFT)
+    )
+    assert not decentral.simulate(problem, "ring", decentral.DADAO(), stop=5.0).warnings
+    with pytest.warns(decentral.RunWarning, match="ended worse.*warm_start=True"):
+        decentral.simulate(problem, "ring", decentral.DADAO(warm_start=False), stop=5.0)

@@ -242,6 +242,8 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
     """
     if is_sweep(folder.path):
         raise _Mismatch("it has a sweep.json, so loading it returns other runs than this one.")
+    if "titles" in folder.manifest:
+        raise _Mismatch("manifest.json has titles, so loading it returns the results under other names.")
     with _reading(folder.path / "spec.toml"):
         if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
             raise _Mismatch("spec.toml does not have the hash that manifest.json records.")

@@ -21,7 +21,7 @@ from decentral.pricing.algorithms import extra_memory
 from decentral.protocol.base import kind_of
 from decentral.protocol.synchronous.collectives import all_reduce_ns
 from decentral.simulation.shapes import bytes_per_parameter
-from decentral.simulation.tables import as_protocol
+from decentral.simulation.tables import protocol_for
 from decentral.timing.sharing import NO_RESOURCE
 from decentral.timing.transport import LinkTable
 from decentral.topology import Topology, named
@@ -411,7 +411,7 @@ def _device_bytes(name: str) -> float:
     algorithm = as_algorithm(method.kind)
     graph = _graph("ring", 4)
     settings = {"overlap": True} if name == "dpsgd" else None
-    protocol = as_protocol(settings, algorithm.default_protocol(graph.n))
+    protocol = protocol_for(algorithm, graph.n, None, settings)
     extra = extra_memory(algorithm, protocol, graph, 16)
     # A state that is divided among all workers is neglected, and so is the saving on the optimizer, which is larger.
     return extra.buffer_bytes + (0.0 if extra.is_sharded else extra.state_bytes)

@@ -269,6 +269,7 @@ MODEL = "model_local.safetensors"
 FORGERIES = {
     "other weights": (edit(MODEL, scale("seed_1/workers/parameters", 1.001)), f"DIFFERS in {MODEL}"),
     "disguised as a sweep": (lambda path: (path / "sweep.json").write_text("{}"), "sweep.json"),
+    "other titles": (edit("manifest.json", lambda data: data.update(titles={"local": "other"})), "titles"),
     "other name": (edit("manifest.json", lambda data: data.update(name="other")), "name = 'other'"),
     "one state left": (states(leave_one_state), r"seed 1: DIFFERS after event \d+ .* has no state"),
     "no state left": (states(keep_rows(slice(0))), r"(\S+) of \1 states are missing"),
