@@ -70,6 +70,7 @@ class EventTriggered(CHOCO):
             used only to count messages. By default it is read from the mixing matrix, or from the topology if the run has no
             mixing matrix.
         order: ``"send_first"`` or ``"mix_first"``, the order of sending and of the consensus step (see :class:`CHOCO`).
+        warm_start: Whether the public copies start at the common initial model instead of 0 (see :class:`CHOCO`).
 
     References:
         Singh, Data, George, Diggavi: SPARQ-SGD: Event-triggered and compressed communication in decentralized optimization, IEEE

@@ -191,7 +191,6 @@ def test_spectral_radii(algorithm, expected):
     np.testing.assert_allclose(growth(algorithm, a, 300), exact, rtol=0.01)
 
 
-@pytest.mark.filterwarnings("ignore:.*ended worse")  # Some steps are too large on purpose.
 def test_lyapunov_function_decreases():
     """ACCO's V = f(x) - f* + lr L (f(q) - f*) + L |x - q|^2 decreases at every update, on 400 random quadratics with d = 5.
 

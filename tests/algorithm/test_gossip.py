@@ -247,7 +247,7 @@ class HalvesItsStep(Plain):
         (NameAmongTheNumbers(), "pytree", r"\.mode = 'fast'.*static"),
         (NoPytree(), "pytree", "decentral.pytree"),
         (HalvesItsStep(), "resolve", "resolv"),
-        (Gossip(optimizer=optax.sgd), "resolve", "InvalidInput: optimizer"),
+        (Gossip(optimizer=[0.1]), "resolve", "InvalidInput: optimizer"),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Algorithm) else None,
 )

@@ -5,7 +5,7 @@ import pytest
 import decentral
 from decentral.protocol import PROTOCOLS
 from tools import compatibility
-from tools.compatibility import CONDITIONS, NO, YES
+from tools.compatibility import CONDITIONS, NO, UNTUNED, YES
 
 
 def cells() -> dict[tuple[str, ...], str]:
@@ -43,7 +43,7 @@ def test_every_algorithm_and_protocol_is_listed():
         pytest.param(("DiLoCo", "Rounds", "crash, `reset`"), YES, marks=pytest.mark.slow),
         pytest.param(("SGD", "Server", "message loss"), YES, marks=pytest.mark.slow),
         pytest.param(("FedBuff", "Federated", "crash, `keep`"), YES, marks=pytest.mark.slow),
-        pytest.param(("EventTriggered", "Rounds"), YES, marks=pytest.mark.slow),
+        pytest.param(("EventTriggered", "Rounds"), UNTUNED, marks=pytest.mark.slow),
         pytest.param(("PETRA", "Pipeline"), YES, marks=pytest.mark.slow),
     ],
 )

@@ -419,6 +419,7 @@ def clients(**options):
     ],
     ids=["means of models", "one copy", "gossip", "dual gossip"],
 )
+@pytest.mark.filterwarnings("ignore:.*ignores the initial")  # MSDA shares the problem.
 def test_every_family_minimizes_the_mean_over_samples_where_it_is_asked_to(algorithm, protocol):
     """As in FedAvg, client k has the weight n_k / n."""
     result = decentral.simulate(

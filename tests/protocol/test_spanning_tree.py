@@ -72,7 +72,6 @@ def test_everyone_is_waited_for_until_the_harmonic_mean_is_enough():
 
 
 @pytest.mark.parametrize("everyone", [False, True])
-@pytest.mark.filterwarnings("ignore:.*ended worse")  # Only the arithmetic matters.
 def test_the_papers_steps_whatever_goes_wrong(everyone):
     rows = np.arange(3.0 * N).reshape(N, 3)
     curvature, center = 1 + np.sin(rows) ** 2, 2 * np.cos(3 * rows)

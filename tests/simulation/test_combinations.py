@@ -133,6 +133,8 @@ def check_progress(case: Case, result: decentral.Result) -> None:
         assert error < 1, "The defaults must be stable or rejected. A warning is not enough."
     if error > 2 or error == 1 or result.metrics["bytes"][0, -1] == 0:
         assert result.warnings
+    elif error < 0.5:
+        assert not any("ended worse" in text or "global server" in text for text in result.warnings)
 
 
 def check_advice(result: decentral.Result, messages: list[str]) -> None:
