@@ -233,8 +233,12 @@ def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_interrupted(tmp
     ]
     decentral.run(plain, out=tmp_path / "plain")
     for name in ("metrics.npz", "summary.json"):
-        for other in ("cut", "plain"):
-            assert (tmp_path / other / name).read_bytes() == (whole / name).read_bytes(), (other, name)
+        assert (tmp_path / "cut" / name).read_bytes() == (whole / name).read_bytes(), name
+    assert (tmp_path / "plain" / "metrics.npz").read_bytes() == (whole / "metrics.npz").read_bytes()
+    summary = json.loads((whole / "summary.json").read_text())
+    for entry in summary["algorithms"].values():
+        assert entry.pop("tuned") == {RATE: 1.0}
+    assert json.loads((tmp_path / "plain" / "summary.json").read_text()) == summary
     for folder, steps in (("cut", "tuned"), ("plain", "given")):
         manifest = json.loads((tmp_path / folder / "manifest.json").read_text())
         assert manifest["steps"] == {"gossip": steps, "a2cid2": steps}

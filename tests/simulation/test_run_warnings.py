@@ -139,7 +139,8 @@ def test_a_resumed_run_remembers_its_unrecorded_start():
 def test_a_noise_floor_far_above_the_start_is_no_divergence(start, record):
     result = descend(bowl(start=start, noise=1e4), 0.5, stop=100.0, record=record)
     assert result.metrics["loss"][0, -1] > 1e3
-    assert result.warnings == result.diverged_seeds == ()
+    assert result.diverged_seeds == ()
+    assert "ended worse" in result.warnings[0]
 
 
 @pytest.mark.slow
