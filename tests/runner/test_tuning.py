@@ -185,9 +185,7 @@ def test_more_is_better_where_it_is_accuracy(tmp_path):
     assert entry["chosen"] == {RATE: 0.05}
     assert entry["trials"][1]["score"] > 0.85 > entry["trials"][0]["score"]
     reported = json.loads((folder / "manifest.json").read_text())["warnings"]
-    assert (
-        len([words for words in reported if "tune.algorithm.gossip" in words or "tune.metric" in words]) == 2
-    )
+    assert len([words for words in reported if RATE in words or "tune.metric" in words]) == 2
 
 
 # -- files -------------------------------------------------------------------------------------------------------------

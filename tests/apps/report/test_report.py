@@ -197,7 +197,7 @@ def test_a_sweep(tmp_path, capsys):
     record = json.loads((path / "sweep.json").read_text())
     write_json(path / "sweep.json", record | {"search": "random"})
     lines = Reader(report(path)).data["curves"]["lines"]
-    assert [line["name"] for line in lines] == ["gossip", "a2cid2"]
+    assert [line["name"] for line in lines] == ["Gossip", "A2CiD2"]
     assert lines[0]["axes"] == {
         "optimizer.learning_rate": [0, None, 0, None, 1, None],
         "topology.n": [0, None, 1, None, 0, None],
