@@ -436,7 +436,8 @@ def from_sample_loss(
         raise InvalidInput(
             "params", [str(leaf.dtype) for leaf in leaves], "a pytree of floating-point arrays"
         )
-    dtype = check_dtype(dtype or jnp.result_type(*(leaf.dtype for leaf in leaves)))
+    widest = np.result_type(*(leaf.dtype for leaf in leaves))
+    dtype = check_dtype(dtype or jax.dtypes.canonicalize_dtype(widest))
     if not is_function and not all(np.isfinite(leaf).all() for leaf in leaves):
         raise Conflict("params", "The initial parameters contain NaN or infinity. All values must be finite.")
     if roles is not None:
