@@ -183,10 +183,30 @@ def _group_messages(trace: Trace) -> tuple[tuple, tuple]:
     keys = np.append(event[away | ~mixes[event]], event[away]) * trace.n_workers + busy
     taking_part, worker = np.divmod(np.unique(keys), trace.n_workers)
     event, sender, receiver = event[away], sender[away], receiver[away]
+
+    def span_s(events: np.ndarray, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        lead_s = _lead_s(trace, events, workers)
+        return np.maximum(start_s[events] - lead_s, 0), np.maximum(end_s[events] - lead_s, 0)
+
     return (
-        (sender, start_s[event], end_s[event], event, Outcome.DONE, sender, receiver),
-        (worker, start_s[taking_part], end_s[taking_part], taking_part, Outcome.DONE),
+        (sender, *span_s(event, receiver), event, Outcome.DONE, sender, receiver),
+        (worker, *span_s(taking_part, worker), taking_part, Outcome.DONE),
     )
+
+
+def _lead_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> np.ndarray:
+    """Return how long before the last worker each of ``workers`` finished the mixing steps of the round of its event."""
+    mixes = np.flatnonzero(where(trace, lambda op: op.pattern == MIX.pattern))
+    computations = np.flatnonzero(where(trace, lambda op: op.computes and not op.closes_slots))
+    if not (mixes.size and computations.size):
+        return np.zeros(len(events))
+    # A worker has finished mixing when it begins its next computation.
+    keys = np.sort(trace.operands[computations, 0].astype(np.int64) * len(trace) + computations)
+    position = np.searchsorted(keys, workers * len(trace) + events).clip(max=len(keys) - 1)
+    owner, following = np.divmod(keys[position], len(trace))
+    last_mix = mixes[np.searchsorted(mixes, following) - 1]
+    lead_s = trace.time_s[last_mix] - spans_s(trace)[0][following]
+    return np.where((owner == workers) & (following > events) & (lead_s > 1e-9), lead_s, 0.0)
 
 
 def _computations(trace: Trace, slots: Slots) -> Iterator[tuple]:
@@ -201,14 +221,6 @@ def _computations(trace: Trace, slots: Slots) -> Iterator[tuple]:
     worker, horizon_s = trace.operands[:, 0], trace.horizon_s
     start_s, end_s = spans_s(trace)
     rows = np.flatnonzero(where(trace, lambda op: op.computes in ("before", "after")))
-    if {"average", "gather"} & {op.name for op in trace.ops}:
-        # A gradient of a worker that ran ahead of a delayed average is recorded late. It ended when the next one began.
-        back, early_s = rows[::-1], np.zeros(len(trace))
-        seconds, left_s = (end_s - start_s)[back], horizon_s - end_s[back]
-        unbounded_s = np.full(back.size, np.inf)
-        shift_s = _one_after_another(worker[back], seconds, left_s, unbounded_s, trace.n_workers) - left_s
-        early_s[back] = np.where(shift_s > 1e-9, shift_s, 0)
-        start_s, end_s = start_s - early_s, end_s - early_s
     outcomes = np.where(end_s > horizon_s, Outcome.IN_PROGRESS, Outcome.DONE)
     yield worker[rows], start_s[rows], np.minimum(end_s, horizon_s)[rows], rows, outcomes[rows]
 
@@ -216,9 +228,9 @@ def _computations(trace: Trace, slots: Slots) -> Iterator[tuple]:
     asked_s = _asked_s(trace)
     begun = where(trace, lambda op: op.computes == "until used")[slots.put]
     _, put, _, used, reads = slots.where(begun & (~slots.reads | np.isfinite(asked_s[slots.put])))
-    until_s = np.minimum(np.where(used < 0, horizon_s, trace.time_s[used]), asked_s[put])
+    until_s = np.minimum(np.where(used < 0, horizon_s, trace.actual_time_s[used]), asked_s[put])
     outcome = np.select([reads, used < 0], [Outcome.DONE, Outcome.IN_PROGRESS], Outcome.LOST)
-    yield worker[put], trace.time_s[put], until_s, np.where(used < 0, put, used), outcome
+    yield worker[put], trace.actual_time_s[put], until_s, np.where(used < 0, put, used), outcome
 
 
 def _asked_s(trace: Trace) -> np.ndarray:
@@ -238,8 +250,8 @@ def _asked_s(trace: Trace) -> np.ndarray:
         last = starts[np.searchsorted(keys[starts], keys[requests]) - 1]
         sent_s = spans_s(trace)[0][requests]
         # A request sent before the latest start belongs to a gradient that a crash ended. The 0.5 ns allow for rounding.
-        mine = (worker[last] == worker[requests]) & (sent_s + 5e-10 >= trace.time_s[last])
-        np.minimum.at(asked_s, last[mine], np.maximum(sent_s, trace.time_s[last])[mine])
+        mine = (worker[last] == worker[requests]) & (sent_s + 5e-10 >= trace.actual_time_s[last])
+        np.minimum.at(asked_s, last[mine], np.maximum(sent_s, trace.actual_time_s[last])[mine])
     return asked_s
 
 
@@ -257,14 +269,14 @@ def _gradients_of_groups(trace: Trace, slots: Slots) -> tuple:
     key, which = np.unique(event * trace.n_workers + trace.groups.sender[entry], return_inverse=True)
     seconds = np.bincount(which, trace.groups.duration_s[entry], key.size)
     event, worker = np.divmod(key, trace.n_workers)
-    end_s = trace.time_s[event]
-    before_s = np.concatenate([[0.0], trace.time_s[rows]])
+    end_s = trace.actual_time_s[event]
+    before_s = np.concatenate([[0.0], trace.actual_time_s[rows]])
     start_s = np.maximum(np.minimum(before_s[np.searchsorted(rows, event)], end_s - seconds), 0)
     start_s = np.where(seconds > 0, start_s, end_s)
     load = _read_at(trace, slots)[event]
     if (delayed := load < event).any():  # The check avoids an unnecessary numba compilation.
         load = load[delayed]
-        bounds_s = before_s[np.searchsorted(rows, load)], trace.time_s[load]
+        bounds_s = before_s[np.searchsorted(rows, load)], trace.actual_time_s[load]
         start_s[delayed] = _one_after_another(worker[delayed], seconds[delayed], *bounds_s, trace.n_workers)
     return worker, start_s, start_s + seconds, event, Outcome.DONE
 
@@ -303,7 +315,7 @@ def _messages_in_slots(trace: Trace, slots: Slots) -> Intervals:
     computes = where(trace, lambda op: op.computes)
     # The arrival of a message between pipeline stages is not recorded. Its interval therefore runs from the end of the sender's
     # forward or backward pass to the start of the receiver's pass that uses the message.
-    arrives_s = np.where(taken, np.where(computes, start_s, trace.time_s)[slots.used], trace.horizon_s)
+    arrives_s = np.where(taken, np.where(computes, start_s, trace.actual_time_s)[slots.used], trace.horizon_s)
     # The duration of the receiving event is the transit time. The time at which a message was lost is unknown.
     has_duration = taken & ~(computes | where(trace, lambda op: op.discards))[slots.used]
     left_s = np.where(has_duration, start_s[slots.used], end_s[slots.put])
@@ -327,9 +339,9 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[tuple]:
     """
     start_s, end_s = spans_s(trace)
     # A worker that pulls parameters waits until its computation starts.
-    until_s = trace.time_s.copy()
+    until_s = trace.actual_time_s.copy()
     computed = slots.where(where(trace, lambda op: op.computes)[slots.used] & (slots.used >= 0))
-    until_s[computed.put] = np.maximum(start_s[computed.used], trace.time_s[computed.put])
+    until_s[computed.put] = np.maximum(start_s[computed.used], trace.actual_time_s[computed.put])
     for code, op in enumerate(trace.ops):
         rows = np.flatnonzero(trace.op == code)
         for message in op.sends:
@@ -345,7 +357,7 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[tuple]:
             ):  # Its input arrives when the computation starts, and its output leaves when it ends.
                 span = (span[message.receiver < 0],) * 2
             elif op.opens_slots:
-                span = trace.time_s[rows], until_s[rows]
+                span = trace.actual_time_s[rows], until_s[rows]
             yield sender if message.receiver < 0 else receiver, *span, rows, Outcome.DONE, sender, receiver
 
 
@@ -392,7 +404,7 @@ def served(trace: Trace) -> Served:
                 f"In this trace, optical processing unit {unit} completes {done.size} requests, but receives only {came.size}. "
                 "Each 'serve' event needs an earlier 'request' event at the same unit.",
             )
-        asked_s = trace.time_s[came]
+        asked_s = trace.actual_time_s[came]
         start_s, end_s = np.full((2, came.size), np.inf)
         start_s[: done.size], end_s[: done.size] = (column[done] for column in spans_s(trace))
         if done.size < came.size:  # The next request is being served.
@@ -486,7 +498,7 @@ def throughput(trace: Trace, cycle: int = 1) -> Throughput:
     events = np.flatnonzero(trace.gradients_of_events)
     events = events[len(events) // 3 :]
     events = events[: (len(events) - 1) // check_integer("cycle", cycle) * cycle + 1]
-    span_s = float(np.ptp(trace.time_s[events])) if events.size else 0.0
+    span_s = float(np.ptp(trace.actual_time_s[events])) if events.size else 0.0
     if not span_s:
         raise Conflict(
             "trace",
@@ -578,13 +590,13 @@ def staleness(trace: Trace) -> Staleness:
     received = slots.where(
         where(trace, lambda op: op.changes("worker") and not op.gradients)[slots.used] & slots.reads
     )
-    ages_s = trace.time_s[received.used] - trace.time_s[received.put]
+    ages_s = trace.actual_time_s[received.used] - trace.actual_time_s[received.put]
     if trace.has_stages:
         delayed = delays(trace)
         return Staleness(delayed.worker, delayed.updates, delayed.seconds, ages_s, np.zeros(0, np.int64))
     event, worker = trace.applied
     read = _read_at(trace, slots)
-    began_s = np.where(read < np.arange(len(trace)), trace.time_s[read], spans_s(trace)[0])[event]
+    began_s = np.where(read < np.arange(len(trace)), trace.actual_time_s[read], spans_s(trace)[0])[event]
     if (of_group := where(trace, lambda op: op.is_reduction)[event]).any():
         member, start_s, _, ends, _ = _gradients_of_groups(trace, slots)
         keys = (event * trace.n_workers + worker)[of_group]
@@ -599,7 +611,7 @@ def staleness(trace: Trace) -> Staleness:
         changes, own = _changes_of_workers(trace), (worker * len(trace))[waited]
         until, since = (np.searchsorted(changes, own + each[waited]) for each in (event, read[event]))
         updates[waited] = until - since
-    return Staleness(worker, updates, trace.time_s[event] - began_s, ages_s, _server_steps(trace))
+    return Staleness(worker, updates, trace.actual_time_s[event] - began_s, ages_s, _server_steps(trace))
 
 
 def _read_at(trace: Trace, slots: Slots) -> np.ndarray:

@@ -34,10 +34,10 @@ def spans_s(trace: Trace) -> tuple[np.ndarray, np.ndarray]:
     For the forward pass of a pipeline stage, it marks the start.
     """
     if trace.duration_s is None:
-        return trace.time_s, trace.time_s
+        return trace.actual_time_s, trace.actual_time_s
     begins = where(trace, lambda op: op.computes == "after")
-    start_s = np.where(begins, trace.time_s, np.maximum(trace.time_s - trace.duration_s, 0))
-    return start_s, np.where(begins, trace.time_s + trace.duration_s, trace.time_s)
+    start_s = np.where(begins, trace.actual_time_s, np.maximum(trace.actual_time_s - trace.duration_s, 0))
+    return start_s, np.where(begins, trace.actual_time_s + trace.duration_s, trace.actual_time_s)
 
 
 def members(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -600,7 +600,12 @@ def _choose(
     share = counts / counts.sum()
     stop = min(len(trace), sampled_events(trace.total_workers))
     first = dataclasses.replace(
-        trace, time_s=trace.time_s[:stop], op=trace.op[:stop], operands=trace.operands[:stop], duration_s=None
+        trace,
+        time_s=trace.time_s[:stop],
+        op=trace.op[:stop],
+        operands=trace.operands[:stop],
+        duration_s=None,
+        lag_s=None,
     )
     sections = _sections(first, barriers[barriers <= stop])
     rows = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))

@@ -258,7 +258,9 @@ def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> It
     def drawn(index: int) -> Iterator[Trace]:
         for piece in sources[index].pieces(max(1, PIECE_EVENTS // count)):
             groups = dataclasses.replace(piece.groups, duration_s=np.zeros(len(piece.groups.sender)))
-            yield among(dataclasses.replace(piece, groups=groups, duration_s=None), index, replicas)
+            yield among(
+                dataclasses.replace(piece, groups=groups, duration_s=None, lag_s=None), index, replicas
+            )
 
     if count == 1:
         yield from drawn(0)

@@ -80,6 +80,9 @@ class Trace:
         banks: The number of servers, and of pipeline stages of each type, in one replica. Each entry is a pair ``(name, size)``.
             For example, ``("server", 3)`` means that replica 0 has the servers 0 to 2, replica 1 has the servers 3 to 5, and so
             on. The entry for servers can be omitted if there is only one.
+        lag_s: How many seconds after its actual time each event is recorded, float64 of shape ``(events,)``, or None if no event
+            is recorded late. :class:`~decentral.Rounds` records a round only after all workers have finished the previous one,
+            so the events of a worker that runs ahead have a lag. Like durations, lags are used only for charts and summaries.
 
     Example:
         Workers 0 and 2 each compute a gradient, and then workers 0 and 1 exchange messages.
@@ -106,6 +109,12 @@ class Trace:
     groups: Groups = NO_GROUPS
     duration_s: np.ndarray | None = None
     banks: tuple[tuple[str, int], ...] = ()
+    lag_s: np.ndarray | None = None
+
+    @cached_property
+    def actual_time_s(self) -> np.ndarray:
+        """The time in seconds at which each event took place, which is ``time_s - lag_s``, shape ``(events,)``."""
+        return self.time_s if self.lag_s is None else self.time_s - self.lag_s
 
     @property
     def horizon_s(self) -> float:
@@ -262,9 +271,8 @@ class Trace:
             InvalidInput: The trace is inconsistent. The message names the first invalid event.
         """
         time_s, groups = self.time_s, self.groups
-        columns = {"op": self.op, "operands": self.operands, "duration_s": self.duration_s}
-        for name, column in columns.items():
-            if column is not None and len(column) != len(time_s):
+        for name, column in _event_columns(self).items():
+            if len(column) != len(time_s):
                 raise Conflict(
                     name,
                     f"The trace has {len(time_s)} events, but this array has {len(column)} values. Give one value per event.",
@@ -438,8 +446,7 @@ class Trace:
             first: The index of the first event to keep.
             last: The index after the last event to keep, or None to keep all events from ``first`` on.
         """
-        names = (*_COLUMNS, *(("duration_s",) if self.duration_s is not None else ()))
-        return dataclasses.replace(self, **{name: getattr(self, name)[first:last] for name in names})
+        return _selected(self, slice(first, last))
 
     def pieces(self, events: int) -> Iterator[Trace]:
         """Split the trace into shorter traces of consecutive events.
@@ -514,15 +521,8 @@ class Trace:
         """
         if len(self.replicas) == 1 and index == 0:
             return self
-        rows = self.replica_of_event == index
-        mine = dataclasses.replace(
-            self,
-            time_s=self.time_s[rows],
-            op=self.op[rows],
-            operands=self.operands[rows],
-            replicas=(self.replicas[index],),
-            duration_s=None if self.duration_s is None else self.duration_s[rows],
-        )
+        mine = _selected(self, self.replica_of_event == index)
+        mine = dataclasses.replace(mine, replicas=(self.replicas[index],))
         return _with_own_tables(_as_replica(mine, -index))
 
     @cached_property
@@ -643,16 +643,9 @@ class Trace:
             ],
             "banks": self.banks,
         }
-        columns = {
-            "time_s": self.time_s,
-            "op": self.op,
-            "operands": self.operands,
-            "header": np.array(json.dumps(header)),
-        }
+        columns = _event_columns(self) | {"header": np.array(json.dumps(header))}
         if len(self.groups):
             columns |= {f"group_{name}": getattr(self.groups, name) for name, _ in GROUP_COLUMNS}
-        if self.duration_s is not None:
-            columns["duration_s"] = self.duration_s
         with files.replacing(path) as file:
             np.savez(file, **columns)  # type: ignore[arg-type]
 
@@ -702,6 +695,7 @@ class Trace:
                 groups=Groups(*groups) if groups else NO_GROUPS,
                 duration_s=_column(arrays, "duration_s", "<f8") if "duration_s" in arrays else None,
                 banks=tuple((str(name), int(size)) for name, size in header.get("banks", ())),
+                lag_s=_column(arrays, "lag_s", "<f8") if "lag_s" in arrays else None,
             )
             try:
                 trace.validate()
@@ -908,8 +902,7 @@ def in_order(parts: Sequence[Trace]) -> Trace:
     """
     whole = joined(parts)
     order = np.argsort(whole.time_s if whole.one_horizon else whole.progress, kind="stable")
-    names = (*_COLUMNS, *(("duration_s",) if whole.duration_s is not None else ()))
-    return dataclasses.replace(whole, **{name: getattr(whole, name)[order] for name in names})
+    return _selected(whole, order)
 
 
 def joined(parts: Sequence[Trace]) -> Trace:
@@ -922,6 +915,9 @@ def joined(parts: Sequence[Trace]) -> Trace:
         return parts[0]
     names = (*_COLUMNS, *(("duration_s",) if all(part.duration_s is not None for part in parts) else ()))
     columns = {name: np.concatenate([getattr(part, name) for part in parts]) for name in names}
+    if any(part.lag_s is not None for part in parts):
+        lags_s = [np.zeros(len(part)) if part.lag_s is None else part.lag_s for part in parts]
+        columns["lag_s"] = np.concatenate(lags_s)
     whole = dataclasses.replace(parts[0], **{"duration_s": None} | columns)
     if not grouped:
         return whole
@@ -964,6 +960,18 @@ def _as_replica(trace: Trace, index: int) -> Trace:
 
 
 _COLUMNS = "time_s", "op", "operands"
+
+
+def _event_columns(trace: Trace) -> dict[str, np.ndarray]:
+    """Return the arrays of a trace that have one entry per event, by name."""
+    columns = {name: getattr(trace, name) for name in (*_COLUMNS, "duration_s", "lag_s")}
+    return {name: column for name, column in columns.items() if column is not None}
+
+
+def _selected(trace: Trace, events: slice | np.ndarray) -> Trace:
+    """Return a trace of the events that a slice, a mask or an array of indices selects."""
+    columns = {name: column[events] for name, column in _event_columns(trace).items()}
+    return dataclasses.replace(trace, **columns)
 
 
 def _columns(trace: Trace, bank: str) -> np.ndarray:

@@ -16,7 +16,7 @@ COMPUTE, CRASH, RECOVERY, SYNC = range(4)
 
 Within the first three phases, events are ordered by worker. In ``SYNC`` they keep the order in which they were added.
 """
-_TIME, _PRIORITY, _DURATION, _OP, _OPERANDS = range(5)
+_TIME, _PRIORITY, _DURATION, _LAG, _OP, _OPERANDS = range(6)
 """Columns of the log. The operands take all columns from ``_OPERANDS`` on."""
 
 
@@ -48,7 +48,15 @@ class RoundLog:
         """Whether the log holds enough events to yield the next part of the trace."""
         return self._size >= self._piece_size
 
-    def add(self, op: Op, time_ns: int, *operands: int, duration_ns: int = 0, phase: int = SYNC) -> None:
+    def add(
+        self,
+        op: Op,
+        time_ns: int,
+        *operands: int,
+        duration_ns: int = 0,
+        phase: int = SYNC,
+        earliest_ns: int = 0,
+    ) -> None:
         """Add one event to the log.
 
         Args:
@@ -58,12 +66,15 @@ class RoundLog:
                 the last operand is the index that :meth:`add_table` has returned for its list of participants.
             duration_ns: The duration of the event.
             phase: The sort key among simultaneous events. The order is ``COMPUTE``, ``CRASH``, ``RECOVERY``, ``SYNC``.
+            earliest_ns: An event before this time is recorded at this time, with the difference as its lag.
         """
         priority = phase * self._n + (0 if phase == SYNC else operands[0])
+        lag_ns = max(earliest_ns - time_ns, 0)
         row = (
-            time_ns,
+            time_ns + lag_ns,
             priority,
             duration_ns,
+            lag_ns,
             self._codes[op.name],
             *operands,
             *self._unused[len(operands) :],
@@ -83,6 +94,7 @@ class RoundLog:
         *,
         duration_ns: int | np.ndarray = 0,
         phase: int = SYNC,
+        earliest_ns: int = 0,
     ) -> None:
         """Add several events of the same type to the log, such as one gradient for each worker.
 
@@ -94,10 +106,13 @@ class RoundLog:
             second: A second index for each worker's event, such as its partner in an exchange, or None.
             duration_ns: The durations of the events, as one number or one per event.
             phase: The sort key among simultaneous events, as in :meth:`add`.
+            earliest_ns: The earliest time at which an event is recorded, as in :meth:`add`.
         """
         shape = time_ns.shape if isinstance(time_ns, np.ndarray) else workers.shape
         rows = np.empty((*shape, _OPERANDS + len(self._unused)), np.int64)
-        rows[..., _TIME] = time_ns
+        recorded_ns = np.maximum(time_ns, earliest_ns)
+        rows[..., _TIME] = recorded_ns
+        rows[..., _LAG] = recorded_ns - time_ns
         rows[..., _PRIORITY] = phase * self._n + (0 if phase == SYNC else workers)
         rows[..., _DURATION] = duration_ns
         rows[..., _OP] = self._codes[op.name]
@@ -196,7 +211,10 @@ class RoundLog:
             del self._tables[number], self._single_use_sizes[number]
         time_s, duration_s = rows[:, _TIME] / 1e9, rows[:, _DURATION] / 1e9
         codes = rows[:, _OP].astype(np.uint8)
-        return Trace(time_s, codes, operands, self._ops, self._n, groups=groups, duration_s=duration_s)
+        lag_s = rows[:, _LAG] / 1e9 if rows[:, _LAG].any() else None
+        return Trace(
+            time_s, codes, operands, self._ops, self._n, groups=groups, duration_s=duration_s, lag_s=lag_s
+        )
 
     def _groups(self, tables: list[tuple[np.ndarray, ...]]) -> Groups:
         if not tables:
