@@ -545,6 +545,58 @@ def edge_clocks(table: Table, quick: bool) -> None:
         )
 
 
+def realistic_links(table: Table, quick: bool) -> None:
+    """Compare whole runs of A2CiD2 on slow or lossy links with a hand-written loop that models latencies only."""
+    from by_hand import a2cid2_event_loop
+
+    import decentral
+    from decentral import Cluster, Faults, Links
+
+    table.section("A2CiD2 on a ring with unequal speeds and latencies, gradients per CPU second")
+    links = partial(Links, latency_s=0.1, latency_sigma=1.0)
+    clusters = {
+        "latency": Cluster(speed_sigma=0.3, links=links()),
+        "bandwidth": Cluster(speed_sigma=0.3, links=links(bandwidth_bytes_per_s=4e3)),
+        "NICs": Cluster(speed_sigma=0.3, links=links(nic_bytes_per_s=4e3)),
+        "1% loss": Cluster(speed_sigma=0.3, links=links(), faults=Faults(loss=0.01)),
+    }
+    algorithm = decentral.A2CiD2({"kind": "sgd", "learning_rate": 0.01})
+    record = decentral.Record(count=10)
+
+    def simulate(problem, graph, cluster: Cluster, stop_s: float) -> int:
+        result = decentral.simulate(problem, graph, algorithm, cluster=cluster, stop=stop_s, record=record)
+        return int(result.metrics["gradients"][0, -1])
+
+    def cpu_s_per_gradient(run: Callable[..., int], *arguments) -> float:
+        start_s = time.process_time()
+        gradients = run(*arguments)
+        return (time.process_time() - start_s) / gradients
+
+    for n in (64,) if quick else (64, 1024):
+        stop_s = (20_000 if quick else 100_000) / n
+        rng = np.random.default_rng(0)
+        curvatures = np.linspace(0.1, 1, n)
+        centers = rng.normal(size=(n, DIMENSION))
+        compute_s = rng.lognormal(0.0, 0.3, n).tolist()
+        latency_s = rng.lognormal(math.log(0.1), 1.0, n).tolist()
+        problem = decentral.problem.Quadratic.of(curvatures, centers, dtype="float32")
+        graph = decentral.topology.named("ring", n=n)
+        sides = {
+            name: partial(cpu_s_per_gradient, simulate, problem, graph, cluster, stop_s)
+            for name, cluster in clusters.items()
+        }
+        sides["loop"] = partial(
+            cpu_s_per_gradient, a2cid2_event_loop, curvatures, centers, compute_s, latency_s, stop_s
+        )
+        # The first round includes compilation.
+        best = best_times(sides, 2 if quick else 3)
+        table.add(f"heapq and NumPy loop, n={n:,}", 1 / best["loop"], "gradients/s")
+        for name in clusters:
+            table.add(
+                f"{name}, n={n:,}: speed / that of the loop", best["loop"] / best[name], "x", at_least=1
+            )
+
+
 def timelines(table: Table, quick: bool) -> None:
     """Measure the speed and the memory with which each protocol generates events, without running an algorithm."""
     table.section(
@@ -1179,6 +1231,7 @@ MEASUREMENTS = {
     "gossip": gossip,
     "timelines": timelines,
     "edge_clocks": edge_clocks,
+    "realistic_links": realistic_links,
     "contention": contention,
     "running": running,
     "wide": wide,

@@ -1,26 +1,28 @@
 """Poisson clocks on the edges of a cluster, where gradients and messages take time.
 
-The nodes in this module define the protocol. If nothing can queue or fail, its events do not depend on each other, and
-:func:`independent_pieces` generates the same trace with array operations.
+The nodes in this module define the protocol. Unless workers fail, the times of its ticks and gradients do not depend on any
+message, and :func:`bulk_pieces` generates the same trace with array operations. Only the transfers on links of limited
+bandwidth are then simulated one by one.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import numpy as np
 
-from decentral.engine.ops import EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT_COMMIT, GRADIENT_START, Op
+from decentral.engine.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT_COMMIT, GRADIENT_START, Op
 from decentral.engine.trace import Trace
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context
+from decentral.protocol.context import Context, ProtocolRules
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
+from decentral.timing.bulk import AFTER_ANY_RUN_NS, IndependentLosses, Transfers
 from decentral.timing.compute import LONGEST_NS, check_surprise, duration_ns
-from decentral.timing.edge_links import EdgeLinks
 from decentral.timing.faults import Faults
 from decentral.timing.links import Links
 
@@ -91,53 +93,35 @@ class EdgeClocks(ExchangeCoordinator):
             ctx.call_at(following[0], self._tick, following[1])
 
 
-def fixed_delays_ns(environment: Environment, seed: int) -> np.ndarray | None:
-    """Return the message delay of each edge and direction, or None if delays are not constant or the run has faults.
-
-    With constant delays, the run's events can be generated quickly with array operations.
-
-    Returns:
-        The delays in nanoseconds, int64 of shape ``(edges, 2)``. Column 0 is for the message to the edge's worker of lower rank,
-        and column 1 for the opposite direction. The result is None if a message or a gradient can queue or fail, because such a
-        run must be simulated event by event.
-    """
-    cluster, topology = environment.cluster_or_default, environment.undirected
-    if cluster.faults != Faults() or environment.costs.service is not None:
-        return None
-    if cluster.links == Links():
-        return np.broadcast_to(np.int64(0), topology.edges.shape)
-    table = EdgeLinks(cluster.links, topology, environment.costs.message_bytes, seed).table
-    return None if table.transmission_ns.any() else table.latency_ns.reshape(2, -1)[::-1].T.copy()
+def can_generate_in_bulk(environment: Environment) -> bool:
+    """Return whether a run has no faults other than independent losses, and no gradients that queue for a service."""
+    other_faults = dataclasses.replace(environment.cluster_or_default.faults, loss=0.0)
+    return other_faults == Faults() and environment.costs.service is None
 
 
-def independent_pieces(
-    environment: Environment,
-    seed: int,
-    clocks: Any,
-    delays_ns: np.ndarray,
-    ops: tuple[Op, ...],
-    horizon_s: float,
-    events: int,
-) -> Iterator[Trace]:
+def bulk_pieces(
+    protocol: ProtocolRules, environment: Environment, seed: int, clocks: Any, horizon_s: float, events: int
+) -> Generator[Trace, None, str | None]:
     """Generate the trace of the Poisson protocol with array operations, and yield it in consecutive parts.
 
-    This is a fast path for runs in which nothing can queue or fail. The events are the same as those of the discrete-event
-    simulator.
+    If :func:`can_generate_in_bulk` holds, the events are the same as those of the discrete-event simulator.
 
     Args:
+        protocol: The protocol, which gives the links and the event types.
         environment: The topology, the cluster and the edge rates.
-        seed: The seed of the compute times.
+        seed: The seed of the run's random streams.
         clocks: The edge clocks, which are read like :class:`~decentral.timing.PoissonClocks`.
-        delays_ns: The message delays of each edge in nanoseconds, from :func:`fixed_delays_ns`.
-        ops: The event types of the trace.
         horizon_s: The end of the run in simulated seconds.
         events: The approximate number of events in each part.
+
+    Returns:
+        The text of a warning about a saturated link or NIC, or None.
     """
-    topology, horizon_ns = environment.undirected, horizon_of(horizon_s)
-    gradients, exchanges = (
-        _Gradients(environment, seed, ops, horizon_s),
-        _Exchanges(topology.edges, delays_ns, ops),
-    )
+    topology = environment.undirected
+    horizon_ns = horizon_of(horizon_s)
+    ops = protocol.ops(environment)
+    gradients = _Gradients(environment, seed, ops, horizon_s)
+    exchanges = _Exchanges(protocol, environment, seed, horizon_ns)
     ticks_per_s = topology.total_rate / environment.time_unit_s
     events_per_s = 2 * topology.n * environment.gradients_per_s + 3 * ticks_per_s
     # Every piece reads every clock, so pieces must not be much smaller than the graph.
@@ -145,14 +129,20 @@ def independent_pieces(
     for border_ns in _borders(span_ns, horizon_ns):
         commits, starts = gradients.until(border_ns)
         ticks = _in_order(*clocks.until(border_ns, span_ns / 1e9 * ticks_per_s))
-        arrivals, begun = exchanges.until(border_ns, *ticks)
+        arrivals, begun, last_arrivals = exchanges.until(border_ns, *ticks)
         # This is the order in which the simulator handles simultaneous events, and the sort is stable.
-        rows = np.concatenate([arrivals, commits, begun, starts])
+        rows = np.concatenate([arrivals, commits, begun, starts, last_arrivals])
         rows = rows.take(np.argsort(rows["time_ns"], kind="stable"))
+        rows = exchanges.postpone_cancellations(rows)
         yield Trace(
-            rows["time_ns"] / 1e9, rows["op"].astype(np.uint8), np.ascontiguousarray(rows["operands"]), ops, topology.n,
+            rows["time_ns"] / 1e9,
+            rows["op"].astype(np.uint8),
+            np.ascontiguousarray(rows["operands"]),
+            ops,
+            topology.n,
             duration_s=rows["took_ns"] / 1e9,
-        )  # fmt: skip
+        )
+    return exchanges.saturation_warning()
 
 
 _ROW = np.dtype([("time_ns", np.int64), ("took_ns", np.int64), ("operands", np.int32, 4), ("op", np.int64)])
@@ -183,9 +173,9 @@ def _borders(span_ns: int, last_ns: int) -> Iterator[int]:
     return itertools.chain(range(span_ns, last_ns, span_ns), [last_ns])
 
 
-def _in_order(time_ns: np.ndarray, owner: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    order = np.argsort(time_ns, kind="stable")
-    return time_ns[order], owner[order]
+def _in_order(keys: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    order = np.argsort(keys, kind="stable")
+    return keys[order], values[order]
 
 
 class _Gradients:
@@ -221,7 +211,7 @@ class _Gradients:
         )
         if (too_late := end_ns > LONGEST_NS).any():  # A worker's later sums may have overflowed.
             seen = np.cumsum(too_late)
-            end_ns[seen > np.repeat(np.append(0, seen[last[:-1]]), counts)] = LONGEST_NS + 1
+            end_ns[seen > np.repeat(np.append(0, seen[last[:-1]]), counts)] = AFTER_ANY_RUN_NS
         self._drawn[workers] += counts
         self._drawn_until_ns[workers] = end_ns[last]
         check_surprise(self._compute, self._speeds, self._drawn.sum(), self._horizon_s)
@@ -261,17 +251,49 @@ class _Gradients:
 
 
 class _Exchanges:
-    """A vectorized generator of the events of pairwise exchanges, for links whose messages take a constant time."""
+    """A vectorized generator of the events of pairwise exchanges.
 
-    def __init__(self, edges: np.ndarray, delays_ns: np.ndarray, ops: tuple[Op, ...]) -> None:
-        self._edges, self._delays_ns, self._messages = edges, delays_ns, 0
-        self._start, self._commit = ops.index(EXCHANGE_START), ops.index(EXCHANGE_COMMIT)
+    Exchange k on edge e sends message 2k over link 2e to the worker of lower rank, and message 2k + 1 over link 2e + 1
+    to the other worker.
+    """
+
+    def __init__(self, protocol: ProtocolRules, environment: Environment, seed: int, horizon_ns: int) -> None:
+        ops = protocol.ops(environment)
+        self._start = ops.index(EXCHANGE_START)
+        self._commit = ops.index(EXCHANGE_COMMIT)
+        self._cancel = ops.index(CANCEL)
+        self._messages = 0
         self._in_flight = np.zeros(0, _ROW)
+        self._in_flight_numbers = np.zeros(0, np.int64)
+        self._postponed = np.zeros(0, _ROW)
 
-    def until(self, border_ns: int, ticks_ns: np.ndarray, edge: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        cluster = environment.cluster_or_default
+        topology = environment.undirected
+        source = topology.edges[:, ::-1].ravel()
+        self._target = topology.edges.ravel()
+        self._losses: IndependentLosses | None = None
+        if cluster.faults.loss:
+            self._losses = IndependentLosses(cluster.faults, source, self._target, seed)
+
+        self._transfers: Transfers | None = None
+        self._latency_ns = np.broadcast_to(np.int64(0), source.shape)
+        if cluster.links == Links():  # Instant links need no table, which is large on dense graphs.
+            return
+        table = protocol.links(environment, seed)
+        self._table_rows = np.empty(len(table), np.int64)
+        self._table_rows[np.lexsort((self._target, source))] = np.lexsort((table.target, table.source))
+        self._latency_ns = table.latency_ns[self._table_rows]
+        self._is_limited = table.transmission_ns[self._table_rows] > 0
+        if self._is_limited.any():
+            self._transfers = Transfers(table, cluster, seed, topology.n, horizon_ns)
+
+    def until(
+        self, border_ns: int, ticks_ns: np.ndarray, edge: np.ndarray
+    ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Generate the events of the next pairwise gossip exchanges, up to the time ``border_ns``.
 
-        Each exchange gives three events: its start, and the arrival of each of its two messages.
+        Each exchange gives three events: its start, and the arrival of each of its two messages. An arrival is a
+        cancellation if either message is lost, and otherwise a commit.
 
         Args:
             border_ns: The time up to which events are returned. Later arrivals are kept for the next call.
@@ -279,19 +301,74 @@ class _Exchanges:
             edge: The index of the edge of each new exchange.
 
         Returns:
-            Two arrays of events, ``(arrivals, starts)``. As an exception, the arrival of a message without delay is in
-            ``starts``, directly after the start of its exchange.
+            Three arrays of events: the arrivals that come first at their instant, the starts together with the arrivals
+            of messages without delay, and the arrivals that come last at their instant.
         """
-        ends, delays_ns = self._edges[edge], self._delays_ns[edge].ravel()
-        slots = _slots(self._messages, len(delays_ns))
-        self._messages += len(slots)
-        begun = _rows(self._start, ticks_ns, 0, ends[:, 0], ends[:, 1], slots[::2], slots[1::2])
-        sent = _rows(self._commit, np.repeat(ticks_ns, 2) + delays_ns, delays_ns, ends.ravel(), slots)
-        if not delays_ns.all():  # An instant message must be applied before the next exchange starts.
-            is_instant = delays_ns == 0
-            is_kept = np.column_stack([np.ones(len(edge), bool), is_instant.reshape(-1, 2)])
-            begun, sent = np.column_stack([begun, sent.reshape(-1, 2)])[is_kept], sent[~is_instant]
-        sent = np.concatenate([self._in_flight, sent])
-        is_due = sent["time_ns"] <= border_ns
-        self._in_flight = sent[~is_due]
-        return sent[is_due], begun
+        links = np.column_stack([2 * edge, 2 * edge + 1]).ravel()
+        numbers = self._messages + np.arange(len(links))
+        slots = _slots(self._messages, len(links))
+        self._messages += len(links)
+        sent_ns = np.repeat(ticks_ns, 2)
+        target = self._target[links]
+        latency_ns = self._latency_ns[links]
+        begun = _rows(self._start, ticks_ns, 0, target[::2], target[1::2], slots[::2], slots[1::2])
+        sent = _rows(self._commit, sent_ns + latency_ns, latency_ns, target, slots)
+        if self._losses is not None:
+            is_lost = self._losses.draw(links)
+            sent["op"][np.repeat(is_lost[::2] | is_lost[1::2], 2)] = self._cancel
+
+        first_new = len(self._in_flight)
+        arrivals = np.concatenate([self._in_flight, sent])
+        all_numbers = np.concatenate([self._in_flight_numbers, numbers])
+        substep = np.zeros(len(arrivals), np.int64)
+        if self._transfers is not None:
+            limited = np.flatnonzero(self._is_limited[links])
+            table_rows = self._table_rows[links[limited]]
+            known = self._transfers.until(border_ns, sent_ns[limited], table_rows, numbers[limited])
+            # The end of a transfer can depend on later messages, so it stays in flight until its arrival is known.
+            _reschedule(arrivals, first_new + limited, AFTER_ANY_RUN_NS)
+            positions = np.searchsorted(all_numbers, known.number)
+            _reschedule(arrivals, positions, known.time_ns)
+            substep[positions] = known.substep
+
+        is_due = arrivals["time_ns"] <= border_ns
+        self._in_flight = arrivals.compress(~is_due)
+        self._in_flight_numbers = all_numbers[~is_due]
+        is_instant = (arrivals["took_ns"] == 0) & (substep == 0)
+        if is_instant.any():  # An instant message must be applied before the next exchange starts.
+            is_kept = np.column_stack([np.ones(len(edge), bool), is_instant[first_new:].reshape(-1, 2)])
+            begun = np.column_stack([begun, arrivals[first_new:].reshape(-1, 2)]).compress(is_kept.ravel())
+        last = np.flatnonzero(substep)
+        last = last[np.argsort(substep[last], kind="stable")]
+        return arrivals.compress(is_due & ~is_instant & (substep == 0)), begun, arrivals[last]
+
+    def postpone_cancellations(self, rows: np.ndarray) -> np.ndarray:
+        """Move the first cancellation of each failed exchange directly behind the second, in events sorted by time.
+
+        The workers learn of a loss only when both messages are due, which may be in a later piece.
+        """
+        if self._losses is None:
+            return rows
+        rows = np.concatenate([self._postponed, rows])
+        canceled = np.flatnonzero(rows["op"] == self._cancel)
+        exchange, canceled = _in_order(rows["operands"][canceled, 1] // 2, canceled)
+        pairs = np.flatnonzero(np.diff(exchange) == 0)
+        first = canceled[pairs]
+        second = canceled[pairs + 1]
+        self._postponed = rows[np.delete(canceled, np.append(pairs, pairs + 1))]
+        rows["took_ns"][canceled] = 0
+        rows["time_ns"][first] = rows["time_ns"][second]
+        is_in_place = rows["op"] != self._cancel
+        is_in_place[second] = True
+        in_place = np.flatnonzero(is_in_place)
+        return rows.take(np.insert(in_place, np.searchsorted(in_place, second) + 1, first))
+
+    def saturation_warning(self) -> str | None:
+        """Return the text of a warning about a saturated link or NIC in the finished run, or None."""
+        return None if self._transfers is None else self._transfers.saturation.warning()
+
+
+def _reschedule(rows: np.ndarray, positions: np.ndarray, time_ns: np.ndarray | int) -> None:
+    """Change the arrival times of some messages in place, and keep their send times."""
+    rows["took_ns"][positions] += time_ns - rows["time_ns"][positions]
+    rows["time_ns"][positions] = time_ns

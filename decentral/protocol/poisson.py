@@ -20,7 +20,7 @@ from decentral.errors import Conflict, InvalidInput, Needs, check_number, sugges
 from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.context import COORDINATOR, Context
-from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, fixed_delays_ns, independent_pieces
+from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, bulk_pieces, can_generate_in_bulk
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
@@ -293,15 +293,12 @@ class Poisson(NodeProtocol):
             horizon_s: The simulated time in seconds at which the run ends.
             events: The approximate number of events in each yielded part of the trace.
         """
-        # If no message or gradient can queue or fail, array operations generate the events instead of the simulator.
-        delays_ns = fixed_delays_ns(environment, seed)
-        if delays_ns is None:
-            if warning := (yield from super().run(environment, seed, horizon_s, events)):
-                return warning
+        if can_generate_in_bulk(environment):
+            clocks = self.edge_clocks(environment, seed)
+            warning = yield from bulk_pieces(self, environment, seed, clocks, horizon_s, events)
         else:
-            clocks, ops = self.edge_clocks(environment, seed), self.ops(environment)
-            yield from independent_pieces(environment, seed, clocks, delays_ns, ops, horizon_s, events)
-        return _warning_of_long_delays(environment.for_seed(seed), horizon_s)
+            warning = yield from super().run(environment, seed, horizon_s, events)
+        return warning or _warning_of_long_delays(environment.for_seed(seed), horizon_s)
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the constructors of the protocol's nodes, keyed by rank: one for each worker, and one for a coordinator.

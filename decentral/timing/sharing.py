@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from heapq import heapify, heappop, heappush
 from math import inf
@@ -319,6 +319,38 @@ class FairSharing:
                 if not members or members[0][0] > reached:
                     break
         return finished
+
+    def advance(
+        self, messages: Iterable[tuple[int, float, Any, int]], until_ns: int = NEVER - 1
+    ) -> Iterator[tuple[Any, int, int]]:
+        """Send messages whose send times are known in advance, and yield the transmissions that end.
+
+        Args:
+            messages: The arguments of :meth:`send` for each message, in order of time and not after ``until_ns``.
+            until_ns: The time up to which to advance, inclusive. By default, all transmissions are completed.
+
+        Yields:
+            Tuples ``(item, finish_ns, substep)`` in order of time. Times are rounded, so an update of the rates can end
+            further transmissions at the same instant. ``substep`` counts the earlier updates at that instant.
+        """
+        messages = iter(messages)
+        end_marker = (-1, 0.0, None, NEVER)
+        link, size_bytes, item, send_ns = next(messages, end_marker)
+        previous_ns = -1
+        substep = 0
+        while True:
+            finish_ns = self.next_finish_ns()
+            now_ns = finish_ns if finish_ns < send_ns else send_ns
+            if now_ns > until_ns:
+                return
+            substep = substep + 1 if now_ns == previous_ns else 0
+            previous_ns = now_ns
+            if finish_ns == now_ns:
+                for finished, _ in self.finish(now_ns):
+                    yield finished, now_ns, substep
+            while send_ns == now_ns:
+                self.send(link, size_bytes, item, now_ns)
+                link, size_bytes, item, send_ns = next(messages, end_marker)
 
     def queue_length(self, link: int) -> int:
         """Return the number of messages that a link has not transmitted completely."""

@@ -6,7 +6,6 @@ The simulator and live runs both take the delay and the loss of each message fro
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -17,7 +16,7 @@ from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.links import LinkModel
 from decentral.timing.random_streams import Purpose, four_uniforms
-from decentral.timing.sharing import NEVER, NO_RESOURCE, FairSharing, uncontended_bytes_per_s
+from decentral.timing.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
 from decentral.topology import DirectedTopology, Topology, neighbors
 
 _LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
@@ -157,13 +156,15 @@ class Link:
         is_limited: Whether the bandwidth is finite, either on the link itself or at a network interface at one of its ends.
         can_contend: Whether messages on other links can slow this link down. If so, :attr:`Transport.sharing` simulates its
             transmissions. Otherwise, its messages only wait for each other (see :meth:`enqueue`).
+        steady_transmission_ns: The transmission time without jitter and contention, in whole nanoseconds.
         fixed_draw: The constant result of :meth:`draw` if the link has neither jitter nor losses, and otherwise None.
         transmissions: The number of nonempty messages sent so far. It is counted only if ``is_limited`` is true.
     """
 
     __slots__ = (
         "_cluster", "_free_ns", "_in_burst", "_messages", "_seed", "can_contend", "empty_latency_ns", "fixed_draw",
-        "is_limited", "latency_ns", "message_bytes", "row", "source", "target", "transmission_ns", "transmissions",
+        "is_limited", "latency_ns", "message_bytes", "row", "source", "steady_transmission_ns", "target",
+        "transmission_ns", "transmissions",
     )  # fmt: skip
 
     def __init__(
@@ -179,7 +180,8 @@ class Link:
         self.transmissions = self._free_ns = 0
         self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), 0, False
         random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
-        self.fixed_draw = None if random else (round(min(self.transmission_ns, LONGEST_NS)), False)
+        self.steady_transmission_ns = round(min(self.transmission_ns, LONGEST_NS))
+        self.fixed_draw = None if random else (self.steady_transmission_ns, False)
 
     def draw(self) -> tuple[int, bool]:
         """Draw the transmission time of the link's next message, and whether that message is lost.
@@ -254,7 +256,10 @@ class Transport:
         place = int(self._keys.searchsorted(key)) + channel
         if place >= len(self._keys) or self._keys[place] != key:
             return None
-        row = int(self._rows[place])
+        return self.link_at(int(self._rows[place]))
+
+    def link_at(self, row: int) -> Link:
+        """Return the :class:`Link` of one row of the link table."""
         if row in self._limited:
             return self._limited[row]
         link = Link(self.table, row, self._cluster, self._seed, bool(self.sharing.can_contend[row]))
@@ -306,13 +311,7 @@ def finish_times_ns(
     sharing = FairSharing(resources, capacities)
     interacting = np.flatnonzero((sharing.can_contend | (repeats > 1))[flows])
     order = interacting[np.argsort(start_ns[interacting], kind="stable")]
-    waiting = deque(
-        zip(*(x.tolist() for x in (flows[order], sizes[order], order, start_ns[order])), strict=True)
-    )
-    while waiting or sharing.unfinished:
-        now_ns = min(sharing.next_finish_ns(), waiting[0][-1] if waiting else NEVER)
-        for message, _ in sharing.finish(now_ns):
-            finish_ns[message] = min(now_ns, LONGEST_NS)
-        while waiting and waiting[0][-1] == now_ns:
-            sharing.send(*waiting.popleft())
+    columns = (flows[order], sizes[order], order, start_ns[order])
+    for message, end_ns, _ in sharing.advance(zip(*(column.tolist() for column in columns), strict=True)):
+        finish_ns[message] = min(end_ns, LONGEST_NS)
     return np.minimum(finish_ns, LONGEST_NS)

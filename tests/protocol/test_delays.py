@@ -22,6 +22,7 @@ from tests.helpers.errors import raises_invalid, warns_with
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}
 STEADY = LogNormal(1.0, 0.1)
+LOSSY = d.Faults(loss=0.2)
 slow = pytest.mark.slow
 
 
@@ -94,6 +95,17 @@ def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
         # Most events share their nanosecond with others, which checks the order of ties.
         (d.Poisson(), d.Cluster(Constant(3e-9), NodeLinks(2, inter_latency_s=4e-9), speeds=(1.0, 3.0))),
         (d.Poisson(0.0), d.Cluster(links=d.Links(0.25))),
+        (d.Poisson(), d.Cluster(faults=LOSSY)),
+        (
+            d.Poisson(),
+            d.Cluster(STEADY, d.Links(0.3, bandwidth_bytes_per_s=8.0, jitter="exponential"), faults=LOSSY),
+        ),
+        (d.Poisson(), d.Cluster(STEADY, d.Links(0.3, latency_sigma=1.0, nic_bytes_per_s=16.0), faults=LOSSY)),
+        # Only some links are limited, and many transfers end in the nanosecond in which they begin.
+        (
+            d.Poisson(),
+            d.Cluster(Constant(3e-9), NodeLinks(2, nic_bytes_per_s=8e9, jitter="exponential"), faults=LOSSY),
+        ),
     ],
 )
 def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph):
@@ -106,6 +118,34 @@ def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph):
         bulk = joined(list(protocol.stream(environment, d.StopAtTime(stop_s), 3).pieces(size)))
         for column in ("time_s", "op", "operands", "duration_s"):
             np.testing.assert_array_equal(getattr(bulk, column), getattr(looped, column))
+
+
+@pytest.mark.parametrize("limit", ["bandwidth_bytes_per_s", "nic_bytes_per_s"])
+def test_events_in_bulk_warn_of_saturation_like_the_event_loop(limit):
+    class EventLoop(d.Poisson):
+        run = d.NodeProtocol.run
+
+    # The links are replaced afterward, because the protocol would lower its rates to fit them.
+    environment = environment_of(topology.named("ring", n=4), message_bytes=8)
+    environment = dataclasses.replace(environment, cluster=d.Cluster(links=d.Links(**{limit: 1.0})))
+    with pytest.warns(UserWarning, match="is saturated") as expected:
+        looped = EventLoop().timeline(environment, d.StopAtTime(80.0), 0)
+    for size in (50, 100_000):
+        with pytest.warns(UserWarning, match="is saturated") as actual:
+            bulk = joined(list(d.Poisson().stream(environment, d.StopAtTime(80.0), 0).pieces(size)))
+        assert str(actual[0].message) == str(expected[0].message)
+        np.testing.assert_array_equal(bulk.time_s, looped.time_s)
+
+
+def test_a_later_stop_only_appends_events_so_that_runs_can_be_resumed():
+    cluster = d.Cluster(STEADY, d.Links(0.3, nic_bytes_per_s=16.0), faults=LOSSY)
+    environment = environment_of(topology.named("ring", n=6), cluster, message_bytes=8)
+    whole = d.Poisson().timeline(environment, d.StopAtTime(40.0), 0)
+    beginning = d.Poisson().timeline(environment, d.StopAtTime(17.0), 0)
+    for column in ("time_s", "op", "operands", "duration_s"):
+        np.testing.assert_array_equal(
+            getattr(beginning, column), getattr(whole, column)[whole.time_s <= 17.0]
+        )
 
 
 @pytest.mark.slow
