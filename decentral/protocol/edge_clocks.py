@@ -265,6 +265,7 @@ class _Exchanges:
         self._messages = 0
         self._in_flight = np.zeros(0, _ROW)
         self._in_flight_numbers = np.zeros(0, np.int64)
+        self._in_flight_latency_ns = np.zeros(0, np.int64)
         self._postponed = np.zeros(0, _ROW)
 
         cluster = environment.cluster_or_default
@@ -320,20 +321,23 @@ class _Exchanges:
         first_new = len(self._in_flight)
         arrivals = np.concatenate([self._in_flight, sent])
         all_numbers = np.concatenate([self._in_flight_numbers, numbers])
+        all_latency_ns = np.concatenate([self._in_flight_latency_ns, latency_ns])
         substep = np.zeros(len(arrivals), np.int64)
         if self._transfers is not None:
             limited = np.flatnonzero(self._is_limited[links])
             table_rows = self._table_rows[links[limited]]
-            known = self._transfers.until(border_ns, sent_ns[limited], table_rows, numbers[limited])
+            ends = self._transfers.until(border_ns, sent_ns[limited], table_rows, numbers[limited])
             # The end of a transfer can depend on later messages, so it stays in flight until its arrival is known.
             _reschedule(arrivals, first_new + limited, AFTER_ANY_RUN_NS)
-            positions = np.searchsorted(all_numbers, known.number)
-            _reschedule(arrivals, positions, known.time_ns)
-            substep[positions] = known.substep
+            positions = np.searchsorted(all_numbers, ends.number)
+            remaining_ns = np.minimum(all_latency_ns[positions], AFTER_ANY_RUN_NS - ends.time_ns)
+            _reschedule(arrivals, positions, ends.time_ns + remaining_ns)
+            substep[positions] = np.where(remaining_ns == 0, ends.substep, 0)
 
         is_due = arrivals["time_ns"] <= border_ns
         self._in_flight = arrivals.compress(~is_due)
         self._in_flight_numbers = all_numbers[~is_due]
+        self._in_flight_latency_ns = all_latency_ns[~is_due]
         is_instant = (arrivals["took_ns"] == 0) & (substep == 0)
         if is_instant.any():  # An instant message must be applied before the next exchange starts.
             is_kept = np.column_stack([np.ones(len(edge), bool), is_instant[first_new:].reshape(-1, 2)])

@@ -1,10 +1,11 @@
-"""Losses and arrival times of many messages at once, for protocols whose send times do not depend on arrivals.
+"""Losses and transfer times of many messages at once, for protocols whose send times do not depend on arrivals.
 
 The results equal those of the discrete-event simulator, which uses the same random streams, queues and sharing model.
 """
 
 from __future__ import annotations
 
+import itertools
 from typing import NamedTuple
 
 import numpy as np
@@ -14,7 +15,7 @@ from decentral.timing.compute import LONGEST_NS
 from decentral.timing.faults import Faults
 from decentral.timing.random_streams import Purpose, uniform_runs
 from decentral.timing.saturation import SaturationMonitor
-from decentral.timing.transport import LinkTable, Transport
+from decentral.timing.transport import Link, LinkTable, Transport
 
 AFTER_ANY_RUN_NS = LONGEST_NS + 1
 """A time that no run reaches, and that fits in 64 bits."""
@@ -43,13 +44,13 @@ class IndependentLosses:
         return is_lost
 
 
-class Arrivals(NamedTuple):
-    """Messages whose arrival times have become known, as int64 arrays of shape ``(messages,)``.
+class TransferEnds(NamedTuple):
+    """Transfers whose end times have become known, as int64 arrays of shape ``(messages,)``.
 
     Attributes:
         number: The serial number of each message.
-        time_ns: The time of its arrival.
-        substep: The substep of that instant in which it arrives, as defined by ``FairSharing.advance``.
+        time_ns: The time at which its last byte is sent, at most ``AFTER_ANY_RUN_NS``.
+        substep: The substep of that instant in which the transfer ends, as defined by ``FairSharing.advance``.
     """
 
     number: np.ndarray
@@ -71,7 +72,9 @@ class Transfers:
         self._has_jitter = cluster.links.jitter != "none"
         self.saturation = SaturationMonitor(self._transport, n_workers, horizon_ns, pushes=False)
 
-    def until(self, border_ns: int, sent_ns: np.ndarray, rows: np.ndarray, numbers: np.ndarray) -> Arrivals:
+    def until(
+        self, border_ns: int, sent_ns: np.ndarray, rows: np.ndarray, numbers: np.ndarray
+    ) -> TransferEnds:
         """Send messages and advance to ``border_ns``.
 
         Args:
@@ -81,34 +84,47 @@ class Transfers:
             numbers: The serial number of each message.
 
         Returns:
-            The arrivals that have become known, including all up to ``border_ns`` that no earlier call returned.
+            The ends that have become known, including all up to ``border_ns`` that no earlier call returned.
         """
         messages = np.stack([sent_ns, rows, numbers])
-        arrivals: list[int] = []
+        ends: list[int] = []
         first = 0
         while (sample_ns := self.saturation.next_sample_ns) <= border_ns:
             last = np.searchsorted(sent_ns, sample_ns, side="right")
-            arrivals += self._advance(messages[:, first:last], sample_ns)
+            ends += self._advance(messages[:, first:last], sample_ns)
             first = last
             if self.saturation.sample():
                 break
-        arrivals += self._advance(messages[:, first:], border_ns)
-        return Arrivals(*np.array(arrivals, np.int64).reshape(-1, len(Arrivals._fields)).T)
+        ends += self._advance(messages[:, first:], border_ns)
+        return TransferEnds(*np.array(ends, np.int64).reshape(-1, len(TransferEnds._fields)).T)
 
     def _advance(self, messages: np.ndarray, until_ns: int) -> list[int]:
-        """Send messages, and return the fields of each new arrival in one flat list, which NumPy converts fastest."""
-        links = {row: self._transport.link_at(row) for row in np.unique(messages[1]).tolist()}
-        arrivals: list[int] = []
-        contending = []
+        """Send messages, and return the fields of each new end in one flat list, which NumPy converts fastest."""
+        rows = messages[1]
+        used_rows, counts = np.unique(rows, return_counts=True)
+        links = {row: self._transport.link_at(row) for row in used_rows.tolist()}
+        for link, count in zip(links.values(), counts.tolist(), strict=True):
+            link.transmissions += count
+        can_contend = self._transport.sharing.can_contend[rows]
+        queued_ends = self._enqueue(links, messages[:, ~can_contend])
+        return queued_ends + self._share(links, messages[:, can_contend], until_ns)
+
+    def _enqueue(self, links: dict[int, Link], messages: np.ndarray) -> list[int]:
+        """Send messages that wait only for earlier ones on their own link, so that their ends are known at once."""
+        ends: list[int] = []
         for sent_ns, row, number in zip(*messages.tolist(), strict=True):
             link = links[row]
-            link.transmissions += 1
             transmission_ns = link.draw()[0] if self._has_jitter else link.steady_transmission_ns
-            if link.can_contend:
-                contending.append((row, link.size_bytes(transmission_ns), (number, link.latency_ns), sent_ns))
-            else:
-                arrival_ns = link.enqueue(sent_ns, transmission_ns) + transmission_ns + link.latency_ns
-                arrivals += number, min(arrival_ns, AFTER_ANY_RUN_NS), 0
-        for (number, latency_ns), finish_ns, substep in self._transport.sharing.advance(contending, until_ns):
-            arrivals += number, min(finish_ns + latency_ns, AFTER_ANY_RUN_NS), 0 if latency_ns else substep
-        return arrivals
+            end_ns = link.enqueue(sent_ns, transmission_ns) + transmission_ns
+            ends += number, min(end_ns, AFTER_ANY_RUN_NS), 0
+        return ends
+
+    def _share(self, links: dict[int, Link], messages: np.ndarray, until_ns: int) -> list[int]:
+        """Send messages that compete for NICs, and return the ends up to ``until_ns``."""
+        sent_ns, rows, numbers = messages.tolist()
+        if self._has_jitter:
+            sizes_bytes = [links[row].size_bytes(links[row].draw()[0]) for row in rows]
+        else:
+            sizes_bytes = self._transport.table.message_bytes[messages[1]].tolist()
+        sends = zip(rows, sizes_bytes, numbers, sent_ns, strict=True)
+        return list(itertools.chain.from_iterable(self._transport.sharing.advance(sends, until_ns)))

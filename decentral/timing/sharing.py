@@ -253,14 +253,23 @@ class FairSharing:
             flow.waiting.append((size_bytes, item))
             return False
         flow.item = item
+        is_alone = True
         for nic in flow.nics:
             nic.n_flows += 1
+            if nic.n_flows == 1:
+                nic.lone = flow
+                continue
+            is_alone = False
             if nic.lone is not None:
                 other, nic.lone = nic.lone, None
                 remaining = self._remaining_bytes(other)
                 self._detach(other)
                 self._attach(other, remaining)
-        self._attach(flow, size_bytes)
+        if is_alone:  # This is the common case at low load, and it changes no other rate.
+            flow.competes_at = ()
+            self._run_at(flow, flow.limit, size_bytes)
+        else:
+            self._attach(flow, size_bytes)
         return True
 
     def next_finish_ns(self) -> int:
@@ -383,7 +392,8 @@ class FairSharing:
                 self._run_at(flow, flow.rate, size_bytes)
         else:
             flow.item = None
-            self._detach(flow)
+            if flow.competes_at:
+                self._detach(flow)
             for nic in flow.nics:
                 nic.n_flows -= 1
                 nic.lone = None
