@@ -576,7 +576,7 @@ def realistic_links(table: Table, quick: bool) -> None:
         stop_s = (20_000 if quick else 100_000) / n
         rng = np.random.default_rng(0)
         curvatures = np.linspace(0.1, 1, n)
-        centers = rng.normal(size=(n, DIMENSION))
+        centers = rng.normal(1.0, size=(n, DIMENSION))  # With mean 0, the run would start at the optimum.
         compute_s = rng.lognormal(0.0, 0.3, n).tolist()
         latency_s = rng.lognormal(math.log(0.1), 1.0, n).tolist()
         problem = decentral.problem.Quadratic.of(curvatures, centers, dtype="float32")
