@@ -68,6 +68,8 @@ class A2CiD2(WithOptimizer):
     - We apply the updates of a worker one at a time, so there are no race conditions.
     - We support zero momentum and the complete graph, on which the authors' code fails.
 
+    The timing of the authors' code is a property of the protocol. ``Rendezvous(pairing="released")`` selects it.
+
     Args:
         optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
             transformation. The learning rate defaults to :math:`\gamma = 1 / (16 L (1 + \sqrt{\chi_1 \chi_2}))`, where L is the

@@ -12,6 +12,7 @@ from decentral.analysis.events import members, slots_of, where
 from decentral.engine.ops import EXCHANGE, MIX, RELAY, SERVER, UNKNOWN
 from decentral.engine.trace import Trace
 from decentral.protocol import Environment, NodeProtocol
+from decentral.protocol.synchronous.collectives import collective_order
 from decentral.timing.sharing import NO_RESOURCE
 from decentral.timing.transport import LinkTable
 from decentral.topology import neighbors
@@ -117,12 +118,10 @@ def traffic_routes(trace: Trace, protocol: Any, environment: Environment) -> tup
     n, links = trace.n_workers, environment.cluster_or_default.links
     used = [op for op in trace.ops if trace.counts[op.name]]
     if any(op.is_group and op.pattern != MIX.pattern for op in used) and not any(op.sends for op in used):
-        order, child = np.argsort(links.site_of(np.arange(n)), kind="stable"), np.arange(1, n)
-        if (
-            n > 1
-            and getattr(protocol, "collective", "ring") == "tree"
-            and not environment.requirements.gathered
-        ):
+        kind = "gather" if environment.requirements.gathered else getattr(protocol, "collective", "ring")
+        order = collective_order(links, np.arange(n), kind)
+        if n > 1 and kind == "tree":
+            child = np.arange(1, n)
             ends = order[child], order[child & (child - 1)]
             return np.concatenate(ends), np.concatenate(ends[::-1]), np.ones(2 * (n - 1))
         return order, np.roll(order, -1), np.ones(n)

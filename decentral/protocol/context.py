@@ -487,8 +487,8 @@ class Context(ABC):
         """
 
     @abstractmethod
-    def offer(self, link: Link, outbound: int, inbound: int, tag: Any) -> Message:
-        """Compute and send this worker's message of a pairwise exchange.
+    def offer(self, link: Link, outbound: int, inbound: int) -> None:
+        """Compute this worker's message of a pairwise exchange, which :meth:`transmit` can then send.
 
         In a pairwise exchange, both workers compute their messages at the start. Later, when the partner's message has arrived,
         each worker updates its state with the difference between the two messages. The partner must call this method too, with
@@ -500,10 +500,6 @@ class Context(ABC):
             inbound: The identifier of the buffer that stores the partner's message. The buffer stays in use until the protocol
                 ends the exchange with :meth:`execute`. The event type ``exchange_commit`` applies the exchange, and the event
                 type ``cancel`` drops it.
-            tag: Plain Python data that the partner reads as ``message.tag``.
-
-        Returns:
-            The message to the partner.
         """
 
     @abstractmethod

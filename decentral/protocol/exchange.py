@@ -9,6 +9,7 @@ from __future__ import annotations
 from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, RECEIVE
 from decentral.protocol.context import COORDINATOR, Context, Message
 from decentral.protocol.node import Node
+from decentral.timing.transport import Link
 
 
 class ExchangeWorker(Node):
@@ -19,13 +20,15 @@ class ExchangeWorker(Node):
     Attributes:
         semantics: The rule that determines when messages are computed and applied: ``"paired"``, ``"atomic"`` or ``"stale"``.
             :class:`~decentral.Rendezvous` defines these.
+        takes_turns: Whether the worker of lower rank sends only after its partner's message has arrived.
         awaited: A dictionary of the exchanges whose incoming message has not arrived. The key is the exchange's serial number,
             and the value is ``(partner, whether this worker's own message was lost)``.
     """
 
-    def __init__(self, ctx: Context, semantics: str = "paired") -> None:
+    def __init__(self, ctx: Context, semantics: str = "paired", takes_turns: bool = False) -> None:
         super().__init__(ctx)
         self.semantics = semantics
+        self.takes_turns = takes_turns
         self.awaited: dict[int, tuple[int, bool]] = {}
         self._open_slots: dict[int, int] = {}
         self._last_announced = -1
@@ -36,7 +39,7 @@ class ExchangeWorker(Node):
         self.ctx.notify(COORDINATOR, "set_up", self.ctx.rank, self.ctx.is_up)
 
     def begin_exchange(self, partner: int, number: int, announced: bool = True) -> None:
-        """Start this worker's side of a pairwise exchange, by sending its message to the partner.
+        """Start this worker's side of a pairwise exchange, and send its message unless the partner sends first.
 
         The coordinator (the node that assigns partners) calls this method on both workers. With real processes, the partner's
         message can arrive before that call. The worker then starts the exchange itself, and ignores the coordinator's late call.
@@ -53,15 +56,24 @@ class ExchangeWorker(Node):
             if number in self._unannounced:
                 self._unannounced.remove(number)
                 return
-        ctx, own_lost = self.ctx, False
-        link, inbound = ctx.link(partner), 2 * number + (ctx.rank > partner)
+        ctx = self.ctx
+        link = ctx.link(partner)
         if self.semantics == "paired":
-            self._open_slots[number], own_lost = inbound, ctx.offer(link, inbound ^ 1, inbound, number).lost
-        elif self.semantics == "stale":
-            ctx.push(link, inbound ^ 1, number)
+            inbound = 2 * number + (ctx.rank > partner)
+            self._open_slots[number] = inbound
+            ctx.offer(link, inbound ^ 1, inbound)
+        if self.takes_turns and ctx.rank < partner:
+            self.awaited[number] = partner, False
         else:
-            ctx.transmit(link, None, number)
-        self.awaited[number] = partner, own_lost
+            self.awaited[number] = partner, self._send(link, number).lost
+
+    def _send(self, link: Link, number: int) -> Message:
+        """Transmit this worker's message of the exchange with the serial number ``number``."""
+        ctx = self.ctx
+        if self.semantics == "stale":
+            return ctx.push(link, ctx.new_slot("message"), number)
+        outbound = 2 * number + (link.source < link.target)
+        return ctx.transmit(link, outbound if self.semantics == "paired" else None, number)
 
     def on_arrival(self, message: Message) -> None:
         """Apply the message of an exchange partner, and report its arrival to the node that coordinates the exchanges."""
@@ -71,11 +83,14 @@ class ExchangeWorker(Node):
         awaited = self.awaited.pop(number, None)
         if awaited is None:  # The sender's process has died since.
             return
+        partner, own_lost = awaited
+        if self.takes_turns and ctx.rank < partner:
+            own_lost = self._send(ctx.link(partner), number).lost
         took_ns = ctx.now_ns - message.sent_ns
         if self.semantics == "stale":
             op = RECEIVE if ctx.is_up and not message.lost else DROP
             ctx.execute(op, ctx.rank, message.slot, took_ns=took_ns)
-        elif self.semantics == "paired" and not (message.lost or awaited[1]):
+        elif self.semantics == "paired" and not (message.lost or own_lost):
             ctx.execute(EXCHANGE_COMMIT, ctx.rank, self._open_slots.pop(number), took_ns=took_ns)
         ctx.notify(COORDINATOR, "report", ctx.rank, number, message.lost, took_ns)
 

@@ -563,6 +563,11 @@ class Federated(NodeProtocol):
         return True
 
     @property
+    def has_independent_clients(self) -> bool:
+        """Whether workers wait for a server's reply but not for each other, which excludes ``overlap`` and quorums."""
+        return not (self.overlap or self._holds)
+
+    @property
     def _holds(self) -> bool:
         return self.quorum > 1 or self.grace_s > 0
 

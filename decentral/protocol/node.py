@@ -195,6 +195,11 @@ class NodeProtocol(ClusterProtocol):
                     "Move it into the nested class Worker(decentral.Node)."
                 )
 
+    @property
+    def has_independent_clients(self) -> bool:
+        """Whether workers wait for a server's reply but not for each other. If so, a run warns when they stay in lockstep."""
+        return False
+
     def environment(
         self,
         topology: Topology | DirectedTopology,
@@ -347,7 +352,9 @@ class NodeProtocol(ClusterProtocol):
         if is_spent and not simulator.ended_early and simulator.has_pending_work:
             raise RoundIncomplete
         diagnosis = None if simulator.ended_early or is_spent else self.diagnose(simulator)
-        warnings = diagnosis, simulator.saturation.warning()
+        warnings = [diagnosis, simulator.saturation.warning()]
+        if self.has_independent_clients:
+            warnings.append(simulator.lockstep.warning(simulator.last_activity_ns))
         return " ".join(filter(None, warnings)) or None
 
 

@@ -22,7 +22,7 @@ from decentral.timing import Cluster, Links, Purpose
 from decentral.topology import DirectedTopology, Topology
 
 COUNTS = ("poisson", "fixed")
-PAIRINGS = ("fair", "released")
+PAIRINGS = ("fair", "greedy", "released")
 MESSAGES = {
     "paired": (EXCHANGE_START, EXCHANGE_COMMIT, CANCEL),
     "atomic": (EXCHANGE,),
@@ -61,21 +61,38 @@ def poisson_counts(mean: float, uniforms: Iterator[float]) -> Iterator[int]:
         yield count
 
 
+def _at_least_one(counts: Iterator[int]) -> Iterator[int]:
+    """Raise each count to at least 1, and deduct the surplus from later counts."""
+    surplus = 0
+    for count in counts:
+        raised = max(count - surplus, 1)
+        surplus += raised - count
+        yield raised
+
+
+def _spaced_by(gaps: Iterator[int]) -> Iterator[int]:
+    """Yield ones at the given distances from each other, with zeros in between."""
+    for gap in gaps:
+        yield 1
+        yield from itertools.repeat(0, gap - 1)
+
+
 class RendezvousWorker(ExchangeWorker):
     """A worker of :class:`Rendezvous`. It computes gradients and requests exchanges from the :class:`Matchmaker`."""
 
     def __init__(self, ctx: Context) -> None:
         protocol: Any = ctx.protocol
-        super().__init__(ctx, protocol.messages)
+        super().__init__(ctx, protocol.messages, takes_turns=protocol.pairing == "released")
         rate = protocol.exchange_rate(ctx.environment.requirements)
-        if ctx.n_workers == 1:
-            self.counts = itertools.repeat(0)
-        elif protocol.count == "poisson":
+        self.counts = itertools.repeat(0) if ctx.n_workers == 1 else self._counts(rate)
+
+    def _counts(self, rate: float) -> Iterator[int]:
+        """Return the numbers of exchanges to request after successive gradients, whose mean is ``rate``."""
+        if self.protocol.count == "poisson":
             # Each number uses the first of a block of four draws. Another choice would change every trace.
-            draws = itertools.islice(ctx.uniforms(Purpose.EXCHANGE_COUNT), 0, None, 4)
-            self.counts = poisson_counts(rate, draws)
-        else:
-            self.counts = map(partial(accumulated, rate), itertools.count(1))
+            draws = itertools.islice(self.ctx.uniforms(Purpose.EXCHANGE_COUNT), 0, None, 4)
+            return poisson_counts(rate, draws)
+        return map(partial(accumulated, rate), itertools.count(1))
 
     def on_start(self) -> None:
         """Request the worker's first exchange, and start its first gradient unless gossip is blocking."""
@@ -106,6 +123,36 @@ class RendezvousWorker(ExchangeWorker):
     def on_recovery(self) -> None:
         """Notify the matchmaker (the node that pairs workers) that this worker can be paired again."""
         self.announce()
+
+
+class ReleasedWorker(RendezvousWorker):
+    """A worker that follows A2CiD2's released code, in which a gradient process and a gossip process meet at a barrier."""
+
+    def __init__(self, ctx: Context) -> None:
+        super().__init__(ctx)
+        self._is_exchanging = False
+        self._postponed_exchanges = 0
+
+    def _counts(self, rate: float) -> Iterator[int]:
+        # Each process takes at least one step between two barriers. The busier one draws its number of steps.
+        if 0 < rate < 1:
+            return _spaced_by(_at_least_one(super()._counts(1 / rate)))
+        return _at_least_one(super()._counts(rate))
+
+    def _request(self, exchanges: int) -> None:
+        if exchanges and self._is_exchanging:
+            self._postponed_exchanges = exchanges
+            return
+        self._is_exchanging |= exchanges > 0
+        super()._request(exchanges)
+
+    def resume(self) -> None:
+        """Record that the requested exchanges have ended, and pass the barrier if the gradient has ended too."""
+        self._is_exchanging = False
+        exchanges = self._postponed_exchanges
+        self._postponed_exchanges = 0
+        if exchanges:
+            self._request(exchanges)
 
 
 class Matchmaker(ExchangeCoordinator):
@@ -166,13 +213,13 @@ class Matchmaker(ExchangeCoordinator):
     def release(self, worker: int) -> None:
         """Mark a worker as free, because its gossip exchange has ended.
 
-        If the worker has requested more exchanges, it can now be paired again. Otherwise, with blocking gossip (``wait=True``),
-        it is told to start its next gradient.
+        If the worker has requested more exchanges, it can now be paired again. Otherwise, if workers wait for their
+        exchanges, it is told that they have ended.
         """
         self.is_busy[worker] = False
         if self.pending[worker]:
             self._make_available(worker)
-        elif self.protocol.wait:
+        elif self.protocol.waits_for_exchanges:
             self.ctx.notify(worker, "resume")
         if self._is_fair:
             partner, start_ns = self._latest[worker]
@@ -311,7 +358,7 @@ class Matchmaker(ExchangeCoordinator):
 
 @dataclass(frozen=True)
 class Rendezvous(NodeProtocol):
-    """Pairwise gossip that runs concurrently with the gradients, as in the released code of A2CiD2.
+    """Pairwise gossip that runs concurrently with the gradients, between neighbors that are both available.
 
     In an *exchange*, two neighbors send each other one message. The algorithm defines its content, which in plain gossip is the
     sender's parameters.
@@ -332,6 +379,20 @@ class Rendezvous(NodeProtocol):
     * A has only one pending exchange left, the workers' speeds are unequal, and ``wait`` is False. Without this rule, fast
       workers would take all exchanges of slow ones, and two slow neighbors would never be paired.
 
+    *The released code of A2CiD2.* By default, a worker never waits for its exchanges, so slow links cost exchanges but no
+    gradients. The released code does wait, and ``pairing="released"`` selects its timing:
+
+    * A gradient overlaps with the exchanges that were requested before it. The worker waits for both before it requests further
+      exchanges and starts the next gradient.
+    * The worker of higher rank sends first, and its partner replies when that message has arrived. With one exchange per
+      gradient, a step therefore takes ``max(compute, 2 * transfer)``.
+    * At a rate of 1 or more, a worker requests at least one exchange per gradient, and deducts any surplus from later counts.
+      At a lower rate, one exchange overlaps with several gradients, and ``count`` is the distribution of their number.
+    * Pairing is greedy, without the rules of fair pairing.
+
+    Two details differ. The released code picks a random neighbor if several are available, and its messages to and from the
+    coordinator take time. Its arithmetic corresponds to ``messages="stale"`` with ``A2CiD2(order="released")``.
+
     A worker reaches the requested rate, ``exchanges_per_gradient``, only if its neighbors request enough exchanges and the links
     are fast enough. On a star, for example, the leaves have to wait for the hub. ``trace.realized_rates()`` reports the actual
     rates.
@@ -344,7 +405,8 @@ class Rendezvous(NodeProtocol):
     * ``atomic``: Both workers average the parameters that they hold when the exchange is complete. The sum is conserved. This
       option is not available in live runs (real processes).
     * ``stale``: Both workers send their parameters at the start. On arrival, each worker averages the received value with its
-      current parameters. The sum is not conserved.
+      current parameters. The sum is not conserved. With ``pairing="released"``, the reply holds the parameters at the time
+      when it is sent.
 
     *Network.* A message takes the link's latency plus its transmission time. A worker has one exchange at a time, so messages
     compete only at network interfaces (NICs) that are half duplex or used by several workers. Such a NIC divides its bandwidth
@@ -361,11 +423,11 @@ class Rendezvous(NodeProtocol):
             ``"fixed"``. With ``"fixed"``, fractions accumulate, so a mean of 0.5 gives one exchange after every second gradient.
         messages: ``"paired"``, ``"atomic"`` or ``"stale"``.
         wait: If True, a gradient starts only when no exchange is pending (blocking gossip).
-        pairing: ``"fair"`` adds the two rules of fair pairing, so that no edge stays unused. ``"released"`` omits them, like the
-            released code of A2CiD2.
+        pairing: ``"fair"`` adds the two rules of fair pairing, so that no edge stays unused. ``"greedy"`` omits them.
+            ``"released"`` is greedy, and also has the timing of A2CiD2's released code. It cannot be combined with ``wait``.
 
     Raises:
-        InvalidInput: An argument is out of range or has the wrong type.
+        InvalidInput: An argument is out of range or has the wrong type, or two arguments cannot be combined.
         RunFailed: During a run, the workers are deadlocked or all wait for workers that stay down.
 
     Example:
@@ -381,7 +443,7 @@ class Rendezvous(NodeProtocol):
         (40, 40)
 
     References:
-        Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023) and its released code.
+        Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023), and its released code, https://github.com/AdelNabli/ACiD.
     """
 
     gossips_asynchronously: ClassVar = True
@@ -405,6 +467,18 @@ class Rendezvous(NodeProtocol):
                     suggest(str(value), allowed),
                 )
         check_flag("protocol.wait", self.wait)
+        if self.wait and self.pairing == "released":
+            raise Conflict(
+                "protocol.wait",
+                "wait = true runs gradients and exchanges one after the other, but pairing = 'released' overlaps them and "
+                "waits for both. Remove protocol.wait, or use pairing = 'greedy'.",
+                got=self.wait,
+            )
+
+    @property
+    def waits_for_exchanges(self) -> bool:
+        """Whether unfinished exchanges can delay a worker's next gradient."""
+        return self.wait or self.pairing == "released"
 
     def exchange_rate(self, requirements: Requirements) -> float:
         """Return the number of exchanges that a worker makes per gradient.
@@ -471,7 +545,8 @@ class Rendezvous(NodeProtocol):
 
         The matchmaker pairs available neighbors for exchanges.
         """
-        return {**dict.fromkeys(range(environment.topology.n), RendezvousWorker), COORDINATOR: Matchmaker}
+        worker = ReleasedWorker if self.pairing == "released" else RendezvousWorker
+        return {**dict.fromkeys(range(environment.topology.n), worker), COORDINATOR: Matchmaker}
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that the run's trace can contain: those of gradients and of exchanges.
@@ -487,7 +562,7 @@ class Rendezvous(NodeProtocol):
             run: The simulator after it has reached the end of the run.
 
         Returns:
-            The text of a warning if blocking gossip (``wait=True``) has kept workers waiting for more than half of the run, and
+            The text of a warning if pending exchanges have kept workers from computing for more than half of the run, and
             otherwise None.
 
         Raises:
@@ -504,7 +579,7 @@ class Rendezvous(NodeProtocol):
             )
         late_ns = min(horizon_ns // 2, horizon_ns - round(_STARVED * 1e9 * environment.time_unit_s))
         starved = sorted((since_ns, worker) for worker, since_ns in waiting.items() if since_ns < late_ns)
-        if not (self.wait and starved):
+        if not (self.waits_for_exchanges and starved):
             return None
         return (
             f"rendezvous: {len(starved)} of {environment.topology.n} workers have waited for an exchange for more than half of "

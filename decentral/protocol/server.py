@@ -282,7 +282,8 @@ class Server(NodeProtocol):
 
     *Network.* The server is a separate node, located at the site ``Cluster.server_site``. Whenever it has received a worker's
     gradient, it sends the parameters back to that worker. The message holds the parameters as they are when its transmission
-    begins. The messages of all workers share the server's network interface (NIC) with max-min fairness.
+    begins. The messages of all workers share the server's network interface (NIC) with max-min fairness. Identical workers
+    therefore stay in lockstep, unlike real ones. The run warns if this may cost more than a tenth of its time.
 
     *Learned optimizers.* The update of a learned optimizer takes time. The server computes it at the workers' mean speed, and
     gradients that arrive meanwhile wait.
@@ -344,6 +345,11 @@ class Server(NodeProtocol):
                 "Remove one of the two.",
                 got=self.max_delay,
             )
+
+    @property
+    def has_independent_clients(self) -> bool:
+        """Whether workers wait for the server's reply but not for each other. It is always True."""
+        return True
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, which is used to estimate memory.

@@ -46,7 +46,7 @@ from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
 from decentral.protocol.service import Service, request_cost
 from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.timing.durations import ComputeTimes
-from decentral.timing.saturation import SaturationMonitor
+from decentral.timing.saturation import LockstepMonitor, SaturationMonitor
 from decentral.timing.transport import Link
 from decentral.topology import OpticalUnitNode
 
@@ -81,6 +81,7 @@ class Simulator(SharedContext):
         last_activity_ns: The time of the latest gradient or message in the trace so far.
         horizon_ns: The time after which no event is simulated.
         saturation: The monitor that watches the queues of the links and NICs.
+        lockstep: The monitor that watches for transmissions that end together.
         ended_early: Whether the run has ended before ``horizon_ns``, because the observer (the object that computes the workers'
             states during the simulation) needs no further events.
     """
@@ -108,6 +109,7 @@ class Simulator(SharedContext):
         self.saturation = SaturationMonitor(
             self.transport, self.n_workers, self.horizon_ns, protocol.pattern == "push"
         )
+        self.lockstep = LockstepMonitor(self.transport, self.n_workers)
 
         service = environment.costs.service
         self.ops = (*protocol.ops(environment), *((REQUEST, SERVE) if service else ()))
@@ -356,7 +358,10 @@ class Simulator(SharedContext):
 
     def _finish_transmissions(self) -> None:
         now_ns, self._pause_ns = self.now_ns, -1
-        for (link, message, number, _), successor in self._sharing.finish(now_ns):
+        finished = self._sharing.finish(now_ns)
+        for (link, message, number, _), successor in finished:
+            if len(finished) > 1:
+                self.lockstep.record(link, now_ns - message.sent_ns)
             on_arrival = self.nodes[link.target].on_arrival
             heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
             if successor is not None and successor[3] is not None:
@@ -473,11 +478,10 @@ class SimulatedContext(Context):
         )
         return message
 
-    def offer(self, link: Link, outbound: int, inbound: int, tag: Any) -> Message:
+    def offer(self, link: Link, outbound: int, inbound: int) -> None:
         # Both halves start at the same instant here, so the trace has one event for them.
         if self.rank < link.target:
             self.execute(EXCHANGE_START, self.rank, link.target, inbound, outbound)
-        return self.transmit(link, outbound, tag)
 
     def return_to_sender(self, message: Message) -> None:
         self.notify(message.sender, "on_returned", message)

@@ -216,9 +216,10 @@ def _slow_parts(environment: Environment, protocol: Any, seed: int) -> list[str]
     )
     delay_s = (links.latency_ns + links.transmission_ns) / 1e9
     if delay_s.max() > environment.time_unit_s / 2:
-        if getattr(protocol, "pairing", None) == "released" and delay_s.max() > 2 * delay_s.min():
+        pairing = getattr(protocol, "pairing", None)
+        if pairing in ("greedy", "released") and delay_s.max() > 2 * delay_s.min():
             causes.append(
-                'pairing="released", which locks workers into pairs across slow links (use the default pairing)'
+                f'pairing="{pairing}", which locks workers into pairs across slow links (use the default pairing)'
             )
         causes.append(
             f"slow links, on which a message takes up to {delay_s.max():.3g} s while a gradient takes "

@@ -15,7 +15,15 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, check_number
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    Needs,
+    check_choice,
+    check_flag,
+    check_integer,
+    check_number,
+)
 from decentral.timing.compute import WIDEST_SIGMA, log_normal
 from decentral.timing.random_streams import Purpose, uniform_runs
 from decentral.topology.optical_units import link_numbers
@@ -91,6 +99,8 @@ class LinkModel:
         host_s_per_message: The processing time of each message in seconds, summed over the sending and the receiving host. This
             time delays the message, but occupies neither the network nor the workers.
         host_s_per_byte: Further processing time in seconds for each byte of a message, for example to serialize and copy it.
+        handshake: Whether a sender waits for the receiver's notice that it is ready, as in gloo. Each message then also takes
+            the latency of the opposite direction. Leave it False for programs that post their receives in advance.
 
     Raises:
         InvalidInput: A setting is out of range.
@@ -108,6 +118,7 @@ class LinkModel:
             lambda self, _: self.jitter == "log_normal",
         ),
         "tcp_window_bytes": ("it applies only if latency_s is above 0", _is_set("latency_s", 0.0)),
+        "handshake": ("it applies only if latency_s is above 0", _is_set("latency_s", 0.0)),
         "tcp_streams": ("it applies only if tcp_window_bytes is finite", _is_set("window_bytes", math.inf)),
     }
     _: KW_ONLY
@@ -119,6 +130,7 @@ class LinkModel:
     tcp_streams: int = 1
     host_s_per_message: float = 0.0
     host_s_per_byte: float = 0.0
+    handshake: bool = False
 
     def __post_init__(self) -> None:
         for name in ("latency_sigma", "jitter_sigma"):
@@ -128,6 +140,7 @@ class LinkModel:
         if self.tcp_window_bytes != math.inf:
             check_number("cluster.links.tcp_window_bytes", self.tcp_window_bytes, 1)
         check_integer("cluster.links.tcp_streams", self.tcp_streams, 1)
+        check_flag("cluster.links.handshake", self.handshake)
         for name in ("host_s_per_message", "host_s_per_byte"):
             check_number(f"cluster.links.{name}", getattr(self, name), 0)
         for setting in fields(self):
@@ -252,16 +265,17 @@ class LinkModel:
             seed: The seed of the run, from which the latencies are drawn if ``latency_sigma`` is positive.
 
         Returns:
-            The latencies in seconds and the capacities in bytes per second, as two arrays of shape ``(links,)``. A latency does
-            not include the time in which the sender and the receiver process a message. A capacity is the link's bandwidth,
+            The latencies in seconds and the capacities in bytes per second, as two arrays of shape ``(links,)``. A latency
+            includes any handshake, but not the time in which the hosts process a message. A capacity is the link's bandwidth,
             lowered to the rate that the TCP window allows. It ignores the limits of the network interfaces (NICs).
         """
         latency_s, bytes_per_s = self._draw(sources, targets, seed)
-        if self.tcp_window_bytes < math.inf:
-            round_trip_s = latency_s + self._draw(targets, sources, seed)[0]
-            with np.errstate(divide="ignore"):
-                bytes_per_s = np.minimum(bytes_per_s, self.tcp_streams * self.tcp_window_bytes / round_trip_s)
-        return latency_s, bytes_per_s
+        if self.tcp_window_bytes == math.inf and not self.handshake:
+            return latency_s, bytes_per_s
+        round_trip_s = latency_s + self._draw(targets, sources, seed)[0]
+        with np.errstate(divide="ignore"):
+            bytes_per_s = np.minimum(bytes_per_s, self.tcp_streams * self.tcp_window_bytes / round_trip_s)
+        return (round_trip_s if self.handshake else latency_s), bytes_per_s
 
     def _draw(self, sources: np.ndarray, targets: np.ndarray, seed: int) -> tuple[np.ndarray, np.ndarray]:
         latency_s, bytes_per_s = self.base(sources, targets)

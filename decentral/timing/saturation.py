@@ -1,15 +1,18 @@
-"""Detection of links and NICs whose queues keep growing during a simulation."""
+"""Detection of links and NICs whose queues keep growing during a simulation, and of clients that stay in lockstep."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from decentral.timing.sharing import NO_RESOURCE
-from decentral.timing.transport import Transport
+from decentral.timing.transport import Link, Transport
 
 _SAMPLES = 16
 _NEW_HIGHS = 5
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
+_LOCKSTEP_CYCLES = 4
+"""The number of cycles (a download and an upload) after which lockstep is reported. Real clients also start in lockstep."""
+_LOCKSTEP_TOLERANCE = 0.1
+"""The fraction of a run's time that lockstep may cost without a warning."""
 
 
 class SaturationMonitor:
@@ -70,7 +73,7 @@ class SaturationMonitor:
         self._taken += 1
         if len(self._backlog):
             self._sent, self._queued = self._transport.message_counts(self.next_sample_ns)
-            backlog = self._by_resource(self._queued)
+            backlog = self._transport.table.sum_by_resource(self._queued)
             self._always_grew &= backlog > self._backlog
             self._backlog = backlog
             if self._pushes:
@@ -99,13 +102,15 @@ class SaturationMonitor:
         grows = is_new_high & (self._new_highs >= _NEW_HIGHS)
         if not grows.any():
             return
-        offered = self._by_resource(self._sent * table.message_bytes) / (max(self.next_sample_ns, 1) / 1e9)
+        offered = table.sum_by_resource(self._sent * table.message_bytes) / (
+            max(self.next_sample_ns, 1) / 1e9
+        )
         sends_ahead = np.bincount(table.source, self._queued)[table.source] > 1
         saturated = (
             grows
             & (offered > table.capacity_bytes_per_s)
-            & (self._backlog > 3 * np.sqrt(self._by_resource(self._sent)))
-            & (self._by_resource(self._queued * sends_ahead) > 0)
+            & (self._backlog > 3 * np.sqrt(table.sum_by_resource(self._sent)))
+            & (table.sum_by_resource(self._queued * sends_ahead) > 0)
         )
         self._peak_offered[saturated], self._peak_backlog[saturated] = (
             offered[saturated],
@@ -121,13 +126,13 @@ class SaturationMonitor:
             return None
         table = self._transport.table
         seconds = max(self._times_ns[-1] - self._times_ns[_SAMPLES // 2 - 1], 1) / 1e9
-        offered = self._by_resource((self._sent - self._sent_at_half) * table.message_bytes) / seconds
+        offered = table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes) / seconds
         load = offered / table.capacity_bytes_per_s
         saturated = (
             (load > 1)
             & (self._late_minimum > self._early_maximum)
-            & (self._always_grew | (self._backlog > 3 * np.sqrt(self._by_resource(self._sent))))
-            & (self._by_resource(self._queued > 1) > 0)
+            & (self._always_grew | (self._backlog > 3 * np.sqrt(table.sum_by_resource(self._sent))))
+            & (table.sum_by_resource(self._queued > 1) > 0)
         )
         backlog = self._backlog
         if not saturated.any():
@@ -146,16 +151,6 @@ class SaturationMonitor:
             + f"Send fewer messages, compress them, or raise {remedy}."
         )
 
-    def _by_resource(self, per_link: np.ndarray) -> np.ndarray:
-        """Sum a quantity per link, such as the number of queued messages, over the links that use each network resource.
-
-        A resource is anything with a finite bandwidth: a network interface, which several links may share, or a single link.
-        ``per_link`` has the shape ``(links,)``, and the result has the shape ``(resources,)``.
-        """
-        resources = self._transport.table.resources
-        rows, columns = np.nonzero(resources != NO_RESOURCE)
-        return np.bincount(resources[rows, columns], per_link[rows], len(self._backlog))
-
     def _describe(self, resource: int) -> tuple[str, str]:
         """Return two phrases for a warning: the name of an overloaded link or NIC, and the setting that raises its capacity."""
         table = self._transport.table
@@ -173,3 +168,45 @@ class SaturationMonitor:
 
     def _name(self, rank: int) -> str:
         return f"worker {rank}" if rank < self._n_workers else f"server {rank - self._n_workers}"
+
+
+class LockstepMonitor:
+    """A monitor that detects clients that slow each other down only because they are exactly alike.
+
+    Under fair sharing, equal messages that start together end together. Identical clients of a server therefore all download,
+    then all compute, and then all upload, and each direction of the server's NIC is idle for much of the time.
+
+    Args:
+        transport: The links of the run.
+        n_workers: The number of workers.
+    """
+
+    def __init__(self, transport: Transport, n_workers: int) -> None:
+        self._transport = transport
+        self._n_workers = n_workers
+        self._messages = 0
+        self._delay_ns = 0.0
+
+    def record(self, link: Link, took_ns: int) -> None:
+        """Record a transmission that took ``took_ns`` and ended at the same instant as another one."""
+        self._messages += 1
+        self._delay_ns += took_ns - link.transmission_ns
+
+    def warning(self, end_ns: int) -> str | None:
+        """Return the text of a warning if lockstep has slowed a run that ended at ``end_ns``, and otherwise None."""
+        if self._messages < 2 * _LOCKSTEP_CYCLES * self._n_workers or end_ns == 0:
+            return None
+        table = self._transport.table
+        sent, queued = self._transport.message_counts(end_ns)
+        busy_s = table.sum_by_resource((sent - queued) * table.message_bytes) / table.capacity_bytes_per_s
+        idle_fraction = 1 - busy_s.max() / (end_ns / 1e9)
+        delayed_fraction = self._delay_ns / (self._n_workers * end_ns)
+        # Clients that drift apart can gain neither more than they lose now, nor more than the bottleneck has left.
+        gain = min(idle_fraction, delayed_fraction)
+        if gain <= _LOCKSTEP_TOLERANCE:
+            return None
+        return (
+            "Identical clients stay in lockstep: they all download at once and all upload at once, and the server's NIC is idle "
+            f"in between. Real clients drift apart, and may need up to {gain:.0%} less time. "
+            "Set cluster.links.jitter = 'log_normal', or use random compute times (cluster.compute)."
+        )

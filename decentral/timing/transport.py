@@ -42,7 +42,7 @@ class LinkTable:
             random streams for the link's latency, jitter and losses.
         target: The index of the receiving worker or server, shape ``(links,)``.
         message_bytes: The size of a message, float64 of shape ``(links,)``.
-        latency_ns: The time from the last byte sent to the arrival, including the processing time at the sender and the receiver,
+        latency_ns: The time from the last byte sent to the arrival, including the hosts' processing time and any handshake,
             int64 of shape ``(links,)``.
         empty_latency_ns: The latency of an empty message. It is ``latency_ns`` without the processing time that grows with the
             size of a message.
@@ -64,6 +64,11 @@ class LinkTable:
 
     def __len__(self) -> int:
         return len(self.source)
+
+    def sum_by_resource(self, per_link: np.ndarray) -> np.ndarray:
+        """Sum a quantity of shape ``(links,)`` over the links that use each resource, giving the shape ``(resources,)``."""
+        rows, columns = np.nonzero(self.resources != NO_RESOURCE)
+        return np.bincount(self.resources[rows, columns], per_link[rows], len(self.capacity_bytes_per_s))
 
     @classmethod
     def between(

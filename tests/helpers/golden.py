@@ -184,7 +184,7 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "poisson, rates": (Poisson(exchanges_per_time_unit=2.3, schedule="random_geometric", switch_s=1.7,
         rounds=4, radius=0.8), "exchange"),
     "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
-    "rendezvous, released pairing": (Rendezvous(pairing="released"), "exchange"),
+    "rendezvous, greedy pairing": (Rendezvous(pairing="greedy"), "exchange"),
     "poisson, optical": (Poisson(max_utilization=0.2), "exchange"),
     "rendezvous, rarely": (Rendezvous(0.4, count="fixed", messages="atomic"), "exchange"),
     "rendezvous, optical": (Rendezvous(0.7), "exchange"),

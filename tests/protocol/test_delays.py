@@ -520,11 +520,11 @@ def rendezvous_counts(graph, pairing, cluster=None):
     ],
     ids=["ring", "equal ring", "grid", "complete"],
 )
-def test_fair_pairing_starves_no_edge_where_the_released_one_does(graph):
-    fair, released = rendezvous_counts(graph, "fair"), rendezvous_counts(graph, "released")
-    assert released.min() < released.mean() / 3
+def test_fair_pairing_starves_no_edge_where_the_greedy_one_does(graph):
+    fair, greedy = rendezvous_counts(graph, "fair"), rendezvous_counts(graph, "greedy")
+    assert greedy.min() < greedy.mean() / 3
     assert fair.min() > fair.mean() / 3
-    assert fair.sum() > 0.9 * released.sum()
+    assert fair.sum() > 0.9 * greedy.sum()
 
 
 @pytest.mark.parametrize(
@@ -543,12 +543,12 @@ def test_fair_pairing_does_not_make_everyone_wait_for_one(latencies_s, cluster):
     ring = with_edges(nx.cycle_graph(16), latency_s=latencies_s)
     assert (
         rendezvous_counts(ring, "fair", cluster).sum()
-        > 0.85 * rendezvous_counts(ring, "released", cluster).sum()
+        > 0.85 * rendezvous_counts(ring, "greedy", cluster).sum()
     )
 
 
 def test_fair_pairing_pairs_two_slow_neighbors():
     path, cluster = topology.named("path", n=4), d.Cluster(STEADY, speeds=(1.0, 0.25, 0.25, 1.0))
-    fair, released = (rendezvous_counts(path, pairing, cluster) for pairing in ("fair", "released"))
-    assert released[1] < 5
+    fair, greedy = (rendezvous_counts(path, pairing, cluster) for pairing in ("fair", "greedy"))
+    assert greedy[1] < 5
     assert fair.min() > fair.mean() / 4

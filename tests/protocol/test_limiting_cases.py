@@ -284,7 +284,7 @@ def test_step_sizes_from_the_rates_that_happened():
             task,
             ring,
             A2CiD2(optimizer=RATE, step_sizes=step_sizes),
-            Rendezvous(pairing="released"),
+            Rendezvous(pairing="greedy"),
             cluster=HALF_SLOW,
             stop=2000.0,
             constants=constants,

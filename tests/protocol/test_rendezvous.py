@@ -52,6 +52,41 @@ def test_two_workers_of_unequal_speed():
     assert trace.duration_s.tolist() == took
 
 
+@pytest.mark.parametrize("messages", ["paired", "atomic", "stale"])
+@pytest.mark.parametrize(
+    ("rate", "transfer_s"), [(1.0, 0.25), (1.0, 2.0), (2.0, 0.5), (0.5, 0.75), (0.5, 2.0)]
+)
+def test_a_released_step_takes_the_longer_of_its_gradient_and_its_exchanges(messages, rate, transfer_s):
+    protocol = Rendezvous(rate, "fixed", messages, pairing="released")
+    trace = timeline(protocol, named("ring", n=4), Cluster(links=Links(latency_s=transfer_s)), 40)
+    ends_s = [row[0] for row in rows(trace, "gradient_commit") if row[2] == 0]
+    assert (ends_s[8] - ends_s[2]) / 6 == max(1.0, rate * 2 * transfer_s)
+
+
+@pytest.mark.parametrize("rate", [0.3, 1.0, 3.0])
+def test_released_workers_keep_their_exchange_rate_beside_a_straggler(rate):
+    """The tolerance is at least 4 standard errors of 1,000 Poisson counts: false alarms below 1e-4."""
+    cluster = Cluster(speeds=(4.0, 1.0))
+    trace = timeline(Rendezvous(rate, pairing="released"), named("path", n=2), cluster, StopAtGradients(2000))
+    np.testing.assert_allclose(trace.counts["exchange_start"] / trace.gradients_of_workers, rate, rtol=0.13)
+
+
+@pytest.mark.parametrize("messages", ["paired", "atomic", "stale"])
+def test_released_workers_continue_after_faults(messages):
+    faults = Faults(loss=0.3, down=((0, 1.5, 4.0), (2, 0.0, 3.0)), partitions=((6.0, 9.0, 1),))
+    cluster = Cluster(compute=LogNormal(), links=Links(latency_s=0.75, latency_sigma=0.5), faults=faults)
+    trace = timeline(Rendezvous(messages=messages, pairing="released"), named("ring", n=5), cluster, 40)
+    check(trace, 40.0)
+    assert {row[2] for row in rows(trace, "gradient_commit") if row[0] > 20} == set(range(5))
+    finished = [row[3] // 2 for row in rows(trace, "exchange_commit")]
+    assert not {row[3] // 2 for row in rows(trace, "cancel")}.intersection(finished)
+
+
+def test_the_released_timing_cannot_block():
+    with raises_invalid("protocol.wait", "greedy"):
+        Rendezvous(wait=True, pairing="released")
+
+
 def test_three_workers_on_a_triangle():
     trace = timeline(Rendezvous(count="fixed"), named("ring", n=3), Cluster(links=QUARTER), 1.5)
     who = [row[0:1] + row[2:4] for row in rows(trace, "exchange_start")]
@@ -193,7 +228,7 @@ def test_the_algorithm_may_ask_for_its_rate():
 @pytest.mark.parametrize(("kind", "at_once"), [("star", 1), ("ring", 5), ("complete", 5)])
 def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
     """An exchange occupies two workers for T = 0.1 s. The rate is 1/T in a star, and n/2/T if all can exchange at once."""
-    protocol = Rendezvous(100.0, "fixed", "atomic", pairing="released")
+    protocol = Rendezvous(100.0, "fixed", "atomic", pairing="greedy")
     cluster = Cluster(links=Links(latency_s=0.06, nic_bytes_per_s=1e4))
     trace = timeline(protocol, named(kind, n=10), cluster, 20, message_bytes=400)
     # One exchange is pending at the start. After 1 s, there are always more pending exchanges than can be made.
@@ -430,7 +465,7 @@ def test_first_come_first_served(kind, n, requested):
     log = tuple(tuple(float((3 * k * k + 5 * w) % 7 + 1) / 4 for w in range(n)) for k in range(11))
     cluster = Cluster(compute=RecordedTimes(values=log), links=QUARTER)
     topology = named(kind, n=n)
-    trace = timeline(Rendezvous(float(requested), "fixed", pairing="released"), topology, cluster, 30)
+    trace = timeline(Rendezvous(float(requested), "fixed", pairing="greedy"), topology, cluster, 30)
     starts = [(4 * row[0], *row[2:4]) for row in rows(trace, "exchange_start")]
     expected = in_quarters(topology, lambda w, k: round(4 * log[k % 11][w]), 1, requested, 120)
     assert starts == expected

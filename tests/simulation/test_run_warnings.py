@@ -25,7 +25,7 @@ from decentral.timing.compute import LogNormal
 from paper_figures._lib.runs import Experiment
 from tests.helpers.errors import mentions, raises_with
 
-RELEASED_PAIRING = Rendezvous(pairing="released")
+GREEDY_PAIRING = Rendezvous(pairing="greedy")
 """The pairing of the A2CiD2 authors' code, which starves fast edges."""
 RING = topology.named("ring", n=8)
 NOISY_COMPUTE = LogNormal(mean_s=1.0, sigma=0.1)
@@ -176,7 +176,7 @@ def ring_with_slow_links():
 
 
 def test_starved_edges_are_named(monkeypatch):
-    arguments = ring_with_slow_links(), RELEASED_PAIRING, Cluster(compute=NOISY_COMPUTE), 600.0
+    arguments = ring_with_slow_links(), GREEDY_PAIRING, Cluster(compute=NOISY_COMPUTE), 600.0
     run, message = warning_of(lambda: events(*arguments))
     realized, assumed = map(float, re.findall(r"chi_1 is (\S+) instead of ([\d.]+)", message)[0])
     assert assumed == pytest.approx(1 / (1 - np.cos(2 * np.pi / 16)), rel=0.01)
@@ -186,7 +186,7 @@ def test_starved_edges_are_named(monkeypatch):
     assert all(i % 2 == 0 and j == i + 1 for i, j in named)
     assert "and 4 more" in message
     assert mentions(message, "links", "2 s")
-    assert 'pairing="released"' in message
+    assert 'pairing="greedy"' in message
     events(arguments[0], Rendezvous(), *arguments[2:])  # The remedy works.
 
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 1000)

@@ -173,12 +173,11 @@ class LiveContext(Context):
         self._execute(SEND, (self.rank, slot), to=link.target)
         return self.transmit(link, slot, tag)
 
-    def offer(self, link: Link, outbound: int, inbound: int, tag: Any) -> Message:
+    def offer(self, link: Link, outbound: int, inbound: int) -> None:
         ends = sorted([(self.rank, str(inbound)), (link.target, str(outbound))])
         match = [*(end for end, _ in ends), *(slot for _, slot in ends)]
         (twice,) = self._process.do(OFFER, [self.rank, str(inbound)], match=match)
         self.slots[outbound] = self._offered[inbound] = twice[: len(twice) // 2]
-        return self.transmit(link, outbound, tag)
 
     def transmit(
         self,

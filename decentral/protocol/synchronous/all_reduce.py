@@ -100,7 +100,8 @@ class AllReduce(ClusterProtocol):
             divided according to the workers' speeds (see :func:`shares`), so that no worker waits long.
         per_round: The total number of gradients per round with ``batches="speed"``. The default is the number of workers. A
             larger number can be divided more evenly.
-        collective: The all-reduce algorithm, ``"ring"`` or ``"tree"``.
+        collective: The all-reduce algorithm, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``. The first ring is ordered by site,
+            and the second by rank, as in gloo.
         accumulate: The number of micro-batches that each worker computes per round. With ``batches="speed"``, use ``per_round``
             instead.
         no_sync: Whether the micro-batches of a round share a single all-reduce, as with DDP's ``no_sync()``. If false, all

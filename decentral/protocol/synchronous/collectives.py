@@ -12,7 +12,7 @@ from decentral.timing.compute import LONGEST_NS
 from decentral.timing.sharing import NO_RESOURCE
 from decentral.timing.transport import LinkTable, finish_times_ns
 
-COLLECTIVES = ("ring", "tree")
+COLLECTIVES = ("ring", "ring_by_rank", "tree")
 _CACHED_RANKS = 2**18
 """The size limit of a :class:`Collective`'s cache of durations, as the number of entries times the number of workers."""
 JITTER_NEEDS: Needs = {
@@ -76,6 +76,13 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     return float((finish_times_ns(table, links) + latency_ns).max())
 
 
+def collective_order(links: LinkModel, members: np.ndarray, kind: str) -> np.ndarray:
+    """Return the ranks ``members`` in the order in which a collective of the given kind connects them."""
+    if kind == "ring_by_rank":
+        return np.sort(members)
+    return members[np.argsort(links.site_of(members), kind="stable")]
+
+
 def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: int, kind: str) -> float:
     """Return the duration in nanoseconds of a collective among k workers, without losses and jitter.
 
@@ -84,6 +91,7 @@ def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, s
 
     * ``ring`` is a reduce-scatter and an all-gather. In each of 2 (k - 1) steps, every member sends 1/k of the bytes to the
       next one.
+    * ``ring_by_rank`` is the same ring in the order of the ranks, as in gloo. It may enter a site several times.
     * ``tree`` reduces along a binomial tree and broadcasts back. In each of 2 ceil(log2 k) steps, the links of one level carry
       all the bytes. Every step is charged the largest latency in the tree.
     * ``gather`` is an all-gather of messages that cannot be summed in transit. In each of k - 1 steps, every member passes one
@@ -94,7 +102,7 @@ def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, s
         members: The ranks of the workers, shape ``(k,)``.
         message_bytes: The size of each member's vector.
         seed: The seed of the links' latencies.
-        kind: ``"ring"``, ``"tree"`` or ``"gather"``.
+        kind: ``"ring"``, ``"ring_by_rank"``, ``"tree"`` or ``"gather"``.
 
     References:
         Thakur, Rabenseifner, Gropp: Optimization of collective communication operations in MPICH (2005). The step counts are
@@ -103,9 +111,10 @@ def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, s
     k = len(members)
     if k < 2:
         return 0.0
-    members = members[np.argsort(links.site_of(members), kind="stable")]
+    members = collective_order(links, members, kind)
     if kind != "tree":
-        steps, size_bytes = (2 * (k - 1), message_bytes / k) if kind == "ring" else (k - 1, message_bytes)
+        steps = k - 1 if kind == "gather" else 2 * (k - 1)
+        size_bytes = message_bytes if kind == "gather" else message_bytes / k
         table = LinkTable.between(links, members, np.roll(members, -1), size_bytes, seed)
         return steps * step_ns(table, np.arange(k))
     child = np.arange(1, k)
@@ -173,7 +182,7 @@ class Collective:
     Args:
         cluster: Link and loss models.
         n: The number of workers.
-        kind: The algorithm of the collective, which is ``"ring"``, ``"tree"`` or ``"gather"`` (see :func:`all_reduce_ns`).
+        kind: The algorithm of the collective (see :func:`all_reduce_ns`).
         message_bytes: The size of each member's vector.
         seed: The seed of the links' latencies.
         collective_s: Fixed duration of every all-reduce in seconds, or None to compute it from the links.

@@ -71,7 +71,8 @@ class Overlapped(ClusterProtocol):
         warm_up: The number of initial rounds that are synchronous. In such a round each worker computes one group and then waits
             for the result of the collective. The warm-up is meant for DPU (delayed parameter update). The ZeRO-Offload paper runs
             DPU with 40 such rounds.
-        collective: The all-reduce algorithm, ``"ring"`` or ``"tree"``. An all-reduce consists of a reduce-scatter and an
+        collective: The all-reduce algorithm, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``.
+            An all-reduce consists of a reduce-scatter and an
             all-gather.
         collective_s: Fixed duration of an all-reduce in seconds, or None to compute it from the links.
         optimizer_s: The duration in seconds of the (sharded) optimizer, which runs between the reduce-scatter and the all-gather

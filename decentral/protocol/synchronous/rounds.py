@@ -117,7 +117,7 @@ class Rounds(ClusterProtocol):
             the participants, which stands for one upload and one download. Sampling cannot be combined with crashes.
         overlap: Whether the messages of a ``mix`` are sent while the gradient is computed at the same parameters (Lian et
             al., 2017). A round then takes the longer of the two times, and each gradient is applied after the mix.
-        collective: The all-reduce algorithm of an ``average``, ``"ring"`` or ``"tree"``.
+        collective: The all-reduce algorithm of an ``average``, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``.
         directed: Whether the schedule ``"one_peer_exponential"`` sends in one direction only. This argument and all following
             ones are options of particular schedules. For each of them, None selects the schedule's default (see ``SCHEDULES``).
         k: The largest number of peers per round in the schedule ``"base_k"``.

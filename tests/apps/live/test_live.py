@@ -52,6 +52,7 @@ WAYS = {
 }
 MORE_WAYS = {
     "blocking": (d.Gossip, d.Rendezvous(wait=True, count="fixed")),
+    "released": (d.A2CiD2, d.Rendezvous(pairing="released")),
     "stale": (d.Gossip, d.Rendezvous(messages="stale")),
     "push_sum": (d.SGP, d.Mailbox(peer="cyclic")),
     "rennala": (d.SGD, d.Server(batch=4)),
