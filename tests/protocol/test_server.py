@@ -116,6 +116,7 @@ def test_ringmaster_discards_stale_gradients():
 
 
 @pytest.mark.parametrize("duplex", ["full", "half"])
+@pytest.mark.filterwarnings("ignore:Identical clients")
 def test_equal_workers_share_the_servers_nic_in_lockstep(duplex):
     """Eight messages of 1 s each take 8 s together. The workers download, compute for 0.01 s and upload simultaneously."""
     trace = run(Server(), Cluster(Constant(0.01), Links(nic_bytes_per_s=1000.0, duplex=duplex)), 8, 200.0)
