@@ -121,6 +121,7 @@ def step_ends_s(trace: decentral.Trace, program: str) -> np.ndarray:
         return trace.time_s[names == "push"]
     if program == "acid":
         return trace.time_s[names == "gradient_commit"]
+    # In the synchronous programs, all workers took equally many steps, so the last worker to end a round sets the time.
     return trace.time_s[np.isin(names, ["step", "mix", "average"])].repeat(trace.n_workers)
 
 
