@@ -423,6 +423,17 @@ class Algorithm:
         """
         return {}
 
+    def recovery_state(self, state) -> Any:
+        """Return the parts of a state that a worker must download to copy that state after an outage.
+
+        The result is any pytree, and only its size is used. The default is the whole state. Leave out parts that
+        follow from the others.
+
+        Args:
+            state: A worker's state, with shapes in place of arrays.
+        """
+        return state
+
     def conserved(self, state) -> Any:
         """Return the parts of a worker's state that a pairwise exchange conserves.
 

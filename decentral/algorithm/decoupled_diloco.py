@@ -127,6 +127,8 @@ class DecoupledDiLoCo(PseudoGradients):
     - Our waiting time ``grace_s`` is fixed.
     - We measure a pseudo-gradient from the last reply that its worker got.
     - We average embeddings like all other tensors.
+    - After an outage, a worker downloads the server's model. With several fragments, it instead keeps its own model, which the
+      replies then overwrite one fragment at a time.
     - By default, our workers wait for the server's reply. With the protocol's option ``overlap``, they continue to train as in
       the paper. The reply then overwrites their recent progress on that fragment.
 
@@ -178,8 +180,13 @@ class DecoupledDiLoCo(PseudoGradients):
             environment: The run's communication graph, rates and delays. The result does not depend on them.
         """
         steps = self.local_steps // self.fragments
+        on_return = "copy" if self.fragments == 1 else "keep"  # A reply holds only one fragment.
         return dataclasses.replace(
-            super().requirements(environment), local_steps=steps, restarts=True, one_server=True
+            super().requirements(environment),
+            local_steps=steps,
+            restarts=True,
+            one_server=True,
+            on_return=on_return,
         )
 
     def _layout(self, params: Any) -> Fragments:
@@ -233,6 +240,9 @@ class DecoupledDiLoCo(PseudoGradients):
         # The first reply of a quorum makes the outer step.
         server = choose(server.is_due, self._outer_step(server), server)
         return server, (self._layout(server.x).split(server.x)[message[1] % self.fragments], server.requested)
+
+    def without_pending(self, server):
+        return server._replace(is_due=jnp.asarray(False))
 
     def _outer_step(self, server: SyncerState) -> SyncerState:
         """Return the server's state after an outer Nesterov step on one fragment (part of the model).

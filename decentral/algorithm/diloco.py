@@ -58,8 +58,8 @@ class DiLoCo(Averaging):
     additional error that a real all-reduce makes by quantizing its partial sums.
 
     *Crashes.* All workers must hold the same global parameters and outer momentum. A worker that crashes may miss an outer step.
-    Before such a worker rejoins, it therefore copies the whole state of an up-to-date worker, including the error-feedback
-    buffer.
+    Before such a worker rejoins, it therefore downloads the whole state of an up-to-date worker, including the error-feedback
+    buffer. The others wait for the download, as in torchft.
 
     Args:
         optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation.
@@ -179,6 +179,10 @@ class DiLoCo(Averaging):
     def receive(self, state, message, mine, weight) -> DiLoCoState:
         anchor, outer = self._outer.descend(state.anchor, message.x, state.outer)
         return self._next_round(state._replace(x=anchor, anchor=anchor, outer=outer), message.accumulators)
+
+    def recovery_state(self, state):
+        # Between two rounds, x equals the global parameters.
+        return state._replace(x=(), outer=() if self.outer_momentum == 0 else state.outer)
 
     def conserved(self, state):
         """Return an empty tuple, which declares that communication conserves no sum over the workers.

@@ -20,6 +20,8 @@ class LocalSGD(Averaging):
     By default, all workers have the same weight in the average. If the problem has ``weights="samples"``, each worker is weighted
     by its share of the samples, as it is in the objective.
 
+    By default, a worker that has missed an average downloads the state of another worker, as in torchft.
+
     Args:
         optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
             transformation. Its learning rate must be given.
@@ -70,7 +72,7 @@ class LocalSGD(Averaging):
         Args:
             environment: The run's communication graph, rates and delays. The result does not depend on them.
         """
-        return Requirements(patterns=("average",), local_steps=self.local_steps)
+        return Requirements(patterns=("average",), local_steps=self.local_steps, on_return="copy")
 
     def message(self, state, local, key):
         sent, state = super().message(state, local, key)

@@ -112,7 +112,7 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that the algorithm needs, which is a round trip to a server every ``local_steps`` steps."""
-        return Requirements(patterns=("sync", "quorum"), local_steps=self.local_steps)
+        return Requirements(patterns=("sync", "quorum"), local_steps=self.local_steps, on_return="copy")
 
     def init(self, params, key) -> LocalState:
         none = jnp.zeros((), jnp.int32)

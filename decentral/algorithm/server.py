@@ -94,3 +94,13 @@ class QuorumAlgorithm(ServerAlgorithm):
             A pair ``(server, reply)``.
         """
         raise self._lacks("respond(server, message)")
+
+    def without_pending(self, server) -> Any:
+        """Return a state from which :meth:`respond` sends the current model to a worker that only downloads it.
+
+        Override this method if :meth:`respond` would otherwise apply the messages of an incomplete quorum.
+
+        Args:
+            server: The server's state, which the download does not change.
+        """
+        return server

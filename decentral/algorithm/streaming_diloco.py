@@ -140,6 +140,11 @@ class StreamingDiLoCo(LocalOptimizers):
         inner = self.optimizer.transformation().init(params)
         return StreamingState(params, anchor, jnp.zeros_like(anchor), in_flight, zero, zero, inner)
 
+    def recovery_state(self, state):
+        if self.fragments == 1 and self.keep == 0:  # Between two rounds, x then equals the global parameters.
+            state = state._replace(x=())
+        return state._replace(momentum=()) if self.outer_momentum == 0 else state
+
     def _pseudo_gradient(self, state: StreamingState) -> jax.Array:
         """Return the pseudo-gradient of the fragment (part of the model) that is sent in this round.
 

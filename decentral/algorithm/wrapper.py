@@ -123,5 +123,8 @@ class Wrapper(Algorithm):
     def metrics(self, state) -> dict[str, Any]:
         return self.inner.metrics(state.inner)
 
+    def recovery_state(self, state):
+        return self.inner.recovery_state(state.inner), state.own
+
     def conserved(self, state):
         return self.inner.conserved(state.inner)

@@ -9,7 +9,7 @@ import numpy as np
 
 from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.events import members, slots_of, where
-from decentral.engine.ops import EXCHANGE, MIX, RELAY, SERVER, UNKNOWN
+from decentral.engine.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN
 from decentral.engine.trace import Trace
 from decentral.protocol import Environment, NodeProtocol
 from decentral.protocol.synchronous.collectives import collective_order
@@ -37,7 +37,7 @@ class LinkLoad(NamedTuple):
         nic_utilization: The utilization of each node's network interface (NIC), shape ``(nodes,)``. It is the larger of the
             values for sending and for receiving.
         omitted_messages: The number of messages that are not included because the trace does not give their route or size.
-            These are the messages of collectives, and the exchanges between pipelines.
+            These are the messages of collectives, the exchanges between pipelines, and downloads after outages.
     """
 
     source: np.ndarray
@@ -66,6 +66,7 @@ def link_load(trace: Trace, protocol: Any, environment: Environment) -> LinkLoad
     n, seed = trace.n_workers, trace.replicas[0].seed or 0
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
     omitted = int(trace.messages_of_events[where(trace, lambda op: op.is_group) & ~is_mix].sum())
+    omitted += trace.counts.get(FETCH.name, 0)
     sent = activity(trace).messages
     sent = sent.where(
         (sent.outcome != Outcome.IN_PROGRESS) & (sent.receiver != UNKNOWN) & ~is_mix[sent.event]

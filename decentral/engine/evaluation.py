@@ -42,12 +42,14 @@ class Models(NamedTuple):
     """The parameters on which the losses are evaluated, for each seed.
 
     Attributes:
-        mean: The average of all workers' parameters.
+        mean: The average of the parameters of the workers that are up.
         recorded: The stacked parameters of the workers that were selected for individual evaluation.
+        is_up: A mask of the selected workers that are up, or None if no worker can fail.
     """
 
     mean: Any
     recorded: Any
+    is_up: Any = None
 
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
@@ -131,6 +133,7 @@ def measures(program: Program, bank: str, per_problem: bool, evaluate: bool):
 
     Let x_i be the parameters of worker i at the evaluation time. They include the algorithm's continuous dynamics
     (``Algorithm.flow``) since the worker's last event. Metrics that end in ``_stored`` leave out these dynamics.
+    Means and maxima over workers include only those in ``targets.members``.
 
     The function returns a dictionary with the following metrics, each with one value per replica (seed):
 
@@ -207,7 +210,7 @@ def _of_models(problem: Any, per_problem: bool, norm: bool = False):
         every = jax.lax.map if problem.is_deep else lambda function, models: jax.vmap(function)(models)
         any_recorded = len(jax.tree.leaves(models.recorded)[0]) > 0
         of_workers = every(lambda model: measured(model, True), models.recorded) if any_recorded else {}
-        metrics = with_worker_metrics(measured(models.mean, False), of_workers)
+        metrics = with_worker_metrics(measured(models.mean, False), of_workers, models.is_up)
         if optimal_value is not None:
             metrics["suboptimality"] = metrics["loss"] - optimal_value
         if norm:
@@ -225,34 +228,47 @@ def _of_models(problem: Any, per_problem: bool, norm: bool = False):
     return losses
 
 
-def with_worker_metrics(of_mean: dict[str, Any], of_workers: dict[str, Any]) -> dict[str, Any]:
+def with_worker_metrics(
+    of_mean: dict[str, Any], of_workers: dict[str, Any], is_up: Any = None
+) -> dict[str, Any]:
     """Combine the metrics of the average model with summaries of the same metrics over individual workers.
 
     For each metric in ``of_workers``, the result also has ``NAME_workers``, the mean over the workers. If the metric's name shows
     whether higher or lower is better, the result also has ``NAME_worst``, the value of the worst worker.
+    If the mask ``is_up`` is given, only the workers in it count.
     """
     metrics = {}
     for name, value in of_mean.items():
         metrics[name] = value
         if name not in of_workers:
             continue
-        metrics[f"{name}_workers"] = of_workers[name].mean()
+        values = of_workers[name]
+        metrics[f"{name}_workers"] = values.mean() if is_up is None else values.mean(where=is_up)
         if side := better_direction(name):
-            metrics[f"{name}_worst"] = of_workers[name].min() if side == "above" else of_workers[name].max()
+            sign = -1 if side == "above" else 1
+            metrics[f"{name}_worst"] = sign * _largest(sign * values, is_up)
     return metrics
+
+
+def _largest(values: Any, mask: Any) -> Any:
+    """Return the maximum along the last axis, over the entries in ``mask`` unless it is None."""
+    return values.max(-1) if mask is None else values.max(-1, where=mask, initial=-np.inf)
 
 
 class _Stacked:
     """The models of all workers of one seed, stacked along the first axis.
 
-    The class provides their mean and their squared distances to a given point.
+    The class provides their mean and their squared distances to a given point, over the workers in the mask
+    ``members`` unless it is None.
     """
 
-    def __init__(self, models: Any) -> None:
-        self.models, self.mean = models, _mean(models)
+    def __init__(self, models: Any, members: jax.Array | None) -> None:
+        self.models = models
+        self.members = members
+        self.mean = _mean(models, members)
 
     def distance_to(self, center: Any) -> Any:
-        return _spread(self.models, center)
+        return _spread(self.models, center, self.members)
 
     def mean_distance_to(self, center: Any) -> Any:
         return _spread(jax.tree.map(lambda leaf: leaf[None], self.mean), center)
@@ -330,7 +346,7 @@ def model_view(algorithm: Any, state: Any, elapsed: jax.Array) -> tuple[Any, Any
     return algorithm.eval_params(state), flowed, algorithm.messages_sent(state), algorithm.metrics(state)
 
 
-def algorithm_metrics(sent: Any, own: dict[str, Any]) -> dict[str, Any]:
+def algorithm_metrics(sent: Any, own: dict[str, Any], members: Any) -> dict[str, Any]:
     """Aggregate the metrics that an algorithm reports for each worker, and return the aggregates by name.
 
     Args:
@@ -338,10 +354,12 @@ def algorithm_metrics(sent: Any, own: dict[str, Any]) -> dict[str, Any]:
             returned as ``messages_sent``.
         own: The algorithm's other metrics by name, each of shape ``(seeds, workers)``. For a metric ``NAME``, the mean over the
             workers is returned as ``NAME`` and the maximum as ``NAME_worst``.
+        members: A mask of the same shape that selects the workers for the mean and the maximum, or None for all.
     """
     metrics = {} if sent is None else {"messages_sent": sent.sum(1)}
     for name, values in own.items():
-        metrics |= {name: values.mean(1), f"{name}_worst": values.max(1)}
+        metrics[name] = values.mean(1) if members is None else values.mean(1, where=members)
+        metrics[f"{name}_worst"] = _largest(values, members)
     return metrics
 
 
@@ -353,10 +371,14 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
     """
     problem = program.problem
 
-    def of_replica(stored, flowed, recorded, optimum, weighted_optimum):
-        stored, flowed = _Stacked(stored), _Stacked(flowed)
+    def of_replica(stored, flowed, recorded, optimum, weighted_optimum, members):
+        stored = _Stacked(stored, members)
+        flowed = _Stacked(flowed, members)
+        is_up = None if members is None else members[recorded]
         models: Any = (
-            Models(flowed.mean, jax.tree.map(lambda x: x[recorded], flowed.models)) if evaluate else None
+            Models(flowed.mean, jax.tree.map(lambda x: x[recorded], flowed.models), is_up)
+            if evaluate
+            else None
         )
         return distance_metrics(stored, flowed, optimum, weighted_optimum), models
 
@@ -371,14 +393,16 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         stored, flowed, sent, own = jax.vmap(estimates)(states, elapsed, replica)
         by_replica = lambda leaf: _split(leaf, replicas)  # noqa: E731
         stored, flowed = jax.tree.map(by_replica, stored), jax.tree.map(by_replica, flowed)
-        metrics, models = jax.vmap(of_replica, (0, 0, 0, 0 if per_problem else None, 0))(
-            stored, flowed, targets.recorded, targets.optimum, targets.weighted_optimum
+        metrics, models = jax.vmap(of_replica, (0, 0, 0, 0 if per_problem else None, 0, 0))(
+            stored, flowed, targets.recorded, targets.optimum, targets.weighted_optimum, targets.members
         )
         if evaluate and bank != "stage":
             metrics |= alignments(problem, per_problem, models.mean, context, targets)
         own = {name: values.astype(elapsed.dtype) for name, values in own.items()}
         metrics |= algorithm_metrics(
-            None if sent is None else by_replica(sent), {k: by_replica(v) for k, v in own.items()}
+            None if sent is None else by_replica(sent),
+            {k: by_replica(v) for k, v in own.items()},
+            targets.members,
         )
         finite = jnp.stack(
             [
@@ -450,13 +474,17 @@ def _weighed(parts, weights):
     return {name: mean(*part) for name, part in parts.items()}
 
 
-def _mean(x):
-    return jax.tree.map(lambda leaf: leaf.mean(0), x)
+def _mean(x, members):
+    def mean(leaf):
+        mask = None if members is None else members.reshape(-1, *(1,) * (leaf.ndim - 1))
+        return leaf.mean(0, where=mask)
+
+    return jax.tree.map(mean, x)
 
 
-def _spread(x, center):
+def _spread(x, center, members=None):
     """Return the mean squared distance mean_i ||x_i - center||^2 of stacked pytrees from a center, summed over all leaves."""
     parts = jax.tree.map(
-        lambda leaf, c: ((leaf - c) ** 2).reshape(leaf.shape[0], -1).sum(1).mean(), x, center
+        lambda leaf, c: ((leaf - c) ** 2).reshape(leaf.shape[0], -1).sum(1).mean(where=members), x, center
     )
     return sum(jax.tree.leaves(parts))

@@ -398,7 +398,8 @@ def download(worker: Actor, server: Actor, slot: None) -> tuple[None, None, Pair
         A tuple ``(None, None, Pair(reply, message))``. The two Nones mean that neither the worker nor the server changes yet.
     """
     algorithm, (message, _) = server.algorithm, _send(worker)
-    _, reply = algorithm.respond(algorithm.flow(server.state, server.elapsed), algorithm.decode(message))
+    state = algorithm.without_pending(algorithm.flow(server.state, server.elapsed))
+    _, reply = algorithm.respond(state, algorithm.decode(message))
     return None, None, Pair(reply, message)
 
 

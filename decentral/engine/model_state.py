@@ -241,6 +241,10 @@ class WithModelState:
     def respond(self, server, message):  # noqa: D102
         return self._replied(server, *self.inner.respond(server.algorithm, message.payload))
 
+    def without_pending(self, server):  # noqa: D102
+        algorithm = self.inner.without_pending(server.algorithm)
+        return server._replace(algorithm=algorithm, count=jnp.zeros_like(server.count))
+
     def _collected(self, server: AggregatorState, message: StateMessage) -> AggregatorState:
         collected = jax.tree.map(jnp.add, server.collected, message.model_state)
         return server._replace(collected=collected, count=server.count + 1)

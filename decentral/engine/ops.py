@@ -354,6 +354,12 @@ ANSWER_AGAIN = Op(
 """The op that marks the retransmission of a lost reply from a server to a worker."""
 COPY = Op("copy", (Operand("worker", reads=False), Operand("worker", writes=False)), computes="")
 RESET = Op("reset", (Operand("worker", reads=False),), computes="")
+LEAVE = Op("leave", (_OWNER,))
+"""The op that marks when a worker goes down, and so stops being part of the evaluated model."""
+JOIN = Op("join", (_OWNER,))
+"""The op that marks when a worker takes part again after an outage, which is after any download of a state."""
+FETCH = Op("fetch", (_OWNER, _OWNER))
+"""The op that marks the arrival of a state, which a returning worker (the first) has downloaded from the second."""
 SUBMIT = Op(
     "submit", (_OWNER,), messages=2, computes="before", sends=(OpMessage(SERVER, 0), OpMessage(0, SERVER))
 )
@@ -381,7 +387,7 @@ OPS = {
         *(GRADIENT, EXCHANGE, GRADIENT_START, GRADIENT_COMMIT, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL, SEND, RECEIVE),
         *(DROP, PULL, EVALUATE, PUSH, ABANDON, STEP, LOAD, REDUCE, AVERAGE, MIX, COPY, RESET, SUBMIT, WORK),
         *(REQUEST, SERVE, SYNC, UPLOAD, ANSWER, ACCEPT, RELAY, ADOPT, UPLOAD_AGAIN, ANSWER_AGAIN),
-        *(COLLECT, RESPOND, GATHER, HOP, OFFER, MATCH, DELIVER, DOWNLOAD, DISCARD),
+        *(COLLECT, RESPOND, GATHER, HOP, OFFER, MATCH, DELIVER, DOWNLOAD, DISCARD, LEAVE, JOIN, FETCH),
     )
 }  # fmt: skip
 """All event types (ops) that the executors implement, by name, except those that :func:`pipeline_ops` creates for pipelines."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.analysis.link_load import traffic_routes
-from decentral.engine.ops import SERVER, Op
+from decentral.engine.ops import FETCH, SERVER, Op
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
 from decentral.protocol import Environment, Federated, Rounds, StepCosts, StopAtTime
@@ -147,10 +147,14 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
         horizon_s = (
             fault_free.horizon_s if fault_free.horizon_s >= 0.7 * rounds * round_s else rounds * round_s
         )
-        faults, span_s, notes = _fitted_faults(
+        faults, factor, span_s, notes = _fitted_faults(
             faults, n, horizon_s, round_s, getattr(protocol, "waits", False)
         )
-        environment = with_faults(environment, faults)
+        # Downloads shrink with the outages, so that they take the same share of the time and of the traffic.
+        costs = dataclasses.replace(
+            environment.costs, state_bytes=round(environment.costs.state_bytes / factor)
+        )
+        environment = dataclasses.replace(with_faults(environment, faults), costs=costs)
         horizon_s = max(span_s, FEWEST_ROUNDS * round_s) if span_s else horizon_s
 
     is_extended = False
@@ -202,6 +206,9 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
         )
     messages = trace.messages_of_events
     message_bytes = np.array([_message_bytes(op, environment.costs) for op in trace.ops])[trace.op]
+    state_bytes = np.array([environment.costs.state_bytes * (op == FETCH) for op in trace.ops], float)[
+        trace.op
+    ]
     is_update = np.array([op.is_reduction for op in trace.ops])[trace.op]
     cluster = environment.cluster_or_default
     has_sites = cluster.links.n_sites > 1 or getattr(cluster, "prices", None) is not None
@@ -209,7 +216,7 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
     return Rates(
         gradients=merged * float(weights @ trace.gradients_of_events),
         messages=float(weights @ messages),
-        sent_bytes=float(weights @ (messages * message_bytes)),
+        sent_bytes=float(weights @ (messages * message_bytes + state_bytes)),
         updates=n * float(weights @ is_update),
         between_sites=_share_between_sites(routes, environment),
         routes=routes,
@@ -312,7 +319,7 @@ def _mean_up_s(faults: Faults, n: int) -> float:
 
 def _fitted_faults(
     faults: Faults, n: int, horizon_s: float, round_s: float, has_barriers: bool
-) -> tuple[Faults, float, list[str]]:
+) -> tuple[Faults, float, float, list[str]]:
     """Compress a cluster's faults in time, so that a short simulation can measure their effect on throughput.
 
     A simulation of ``horizon_s`` seconds could miss rare, long outages entirely. This function therefore makes all outages
@@ -320,7 +327,8 @@ def _fitted_faults(
     barely changes as long as an outage lasts much longer than a communication round (``round_s``).
 
     Returns:
-        A tuple ``(faults, span_s, notes)``. ``faults`` is the compressed fault model. ``span_s`` is the last time at which one of
+        A tuple ``(faults, factor, span_s, notes)``. ``faults`` is the fault model, compressed by ``factor``.
+        ``span_s`` is the last time at which one of
         its scheduled (not random) faults starts or ends, or 0 if it has none. ``notes`` holds sentences for the cost report.
     """
     span_s = _span_s(faults)
@@ -337,7 +345,7 @@ def _fitted_faults(
         else []
     )
     if factor <= 1:
-        return faults, span_s, notes
+        return faults, 1.0, span_s, notes
     faster = dataclasses.replace(
         faults,
         crash_every_s=faults.crash_every_s / factor,
@@ -348,7 +356,7 @@ def _fitted_faults(
     notes.append(
         f"Outages were simulated {factor:.3g} times as short and as frequent, which adds at most about 1%."
     )
-    return faster, span_s / factor, notes
+    return faster, factor, span_s / factor, notes
 
 
 def _availability_correction(

@@ -20,7 +20,15 @@ import numpy as np
 
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Replica, Trace
-from decentral.errors import Conflict, InvalidInput, RunFailed, check_integer, check_number, made
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    RunFailed,
+    check_choice,
+    check_integer,
+    check_number,
+    made,
+)
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.observer import Observer
 from decentral.protocol.service import Service
@@ -119,6 +127,9 @@ class Requirements:
             override it.
         mixings: The number of consecutive mixing steps in each round of ``mix``.
         reply: Whether the receiver of a ``push`` message replies with its own message.
+        on_return: What a worker does after an outage, unless ``Faults.on_return`` overrides it. With ``"keep"``, it continues
+            from its own state. With ``"copy"``, it downloads the state of another worker, or the model of a server that supports
+            the pattern ``quorum``.
         algorithm_name: The name of the algorithm, with which error messages begin. It is ignored in comparisons.
 
     Raises:
@@ -143,9 +154,11 @@ class Requirements:
     mixings: int = 1
     reply: bool = False
     may_stay_silent: bool = False
+    on_return: str = "keep"
     algorithm_name: str = dataclasses.field(default="The algorithm", compare=False, repr=False)
 
     def __post_init__(self) -> None:
+        check_choice("requirements.on_return", self.on_return, ("keep", "copy"))
         if self.may_stay_silent and not (self.fixed_weights and self.patterns == ("mix",)):
             raise Conflict(
                 "requirements.may_stay_silent",
@@ -232,12 +245,13 @@ class Requirements:
                 got=one_sided,
             )
         faults = cluster.faults
-        if self.conserved_sum and faults.outage and faults.on_return != "keep":
+        on_return = faults.on_return or self.on_return
+        if self.conserved_sum and faults.outage and on_return != "keep":
             raise Conflict(
                 "cluster.faults.on_return",
-                f"{reason}, but on_return = {faults.on_return!r} replaces the state of a worker after a crash. "
+                f"{reason}, but on_return = {on_return!r} replaces the state of a worker after a crash. "
                 "Set it to 'keep'.",
-                got=faults.on_return,
+                got=on_return,
             )
 
 
@@ -260,6 +274,7 @@ class StepCosts:
             backpropagation. This time is added to the compute time of each gradient, or of each backward pass in a pipeline.
         optimizer_s: The duration in seconds of a learned optimizer's step, if the step runs after communication (after an
             all-reduce, or when a gradient reaches a server).
+        state_bytes: The size in bytes of the state that a worker downloads from another one after an outage.
     """
 
     message_bytes: int = 0
@@ -271,6 +286,7 @@ class StepCosts:
     service: Service | None = None
     optimizer_share: float = 0.0
     optimizer_s: float = 0.0
+    state_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -367,6 +383,18 @@ class Environment:
         """
         return self.cluster or Cluster()
 
+    @property
+    def on_return(self) -> str:
+        """What a worker does after an outage: ``"keep"``, ``"reset"`` or ``"copy"`` (see :class:`~decentral.Faults`)."""
+        if self.requirements.common_state:
+            return "copy"
+        return self.cluster_or_default.faults.on_return or self.requirements.on_return
+
+    @property
+    def shares_state(self) -> bool:
+        """Whether a worker that has missed an ``average`` must download the result before it takes part again."""
+        return self.on_return == "copy" and self.requirements.patterns[0] == "average"
+
     def marked(self, replica: Replica) -> Replica:
         """Return a copy of ``replica``, the metadata of one seed's run, with the workers' names and the time unit filled in.
 
@@ -401,8 +429,13 @@ class Environment:
             self.requirements, exchanges_per_time_unit=0.0, conserved_sum=False, independent_clocks=False
         )
         if self.cluster is None or self.cluster.faults == Faults():
-            requirements = dataclasses.replace(requirements, common_state=False)
+            requirements = dataclasses.replace(requirements, common_state=False, on_return="keep")
         costs = self.costs
+        keeps_own_model = self.on_return != "copy" and not {"gradient", "batches"} & set(
+            requirements.patterns
+        )
+        if keeps_own_model or not self.cluster_or_default.faults.outage:
+            costs = dataclasses.replace(costs, state_bytes=0)
         if self.cluster is None:  # Messages take no time, so their sizes do not matter.
             costs = dataclasses.replace(
                 costs,

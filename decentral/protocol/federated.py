@@ -194,10 +194,21 @@ class FederatedWorker(Client):
             self.retransmit(message, self.server, UPLOAD_AGAIN)
 
     def on_recovery(self) -> None:
-        """Ask the server to resend its reply, if the reply arrived while this worker was down."""
-        if self._missed is not None and not self.is_budget_spent:
-            self.ctx.return_to_sender(self._missed)
-            self._missed = None
+        """Download the server's model, or else ask again for a reply that arrived while this worker was down."""
+        if self.is_budget_spent:
+            return
+        ctx = self.ctx
+        awaits_reply = self.slot is not None and self._missed is None
+        if self.protocol.downloads_on_return(ctx.environment) and not ctx.is_live and not awaits_reply:
+            if self._missed is not None:
+                self.record(DISCARD)
+            ctx.stay_idle_after_outage()
+            self.done = 0
+            self.slot = ctx.new_slot("message")  # Replies are numbered like the uploads that they answer.
+            ctx.notify(self.server, "send_model", ctx.rank, self.slot)
+        elif self._missed is not None:
+            ctx.return_to_sender(self._missed)
+        self._missed = None
 
 
 class FederatedServer(Endpoint):
@@ -218,6 +229,11 @@ class FederatedServer(Endpoint):
         ctx = self.ctx
         ctx.execute(ANSWER, self.place_of(client), ctx.rank - ctx.n_workers, slot, slot, took_ns=took_ns)
         self.send_reliably(client, slot, client)
+
+    def send_model(self, worker: int, slot: Slot) -> None:
+        """Send the current model to a worker that has uploaded nothing."""
+        self.ctx.execute(DOWNLOAD, worker, self.ctx.rank - self.ctx.n_workers, slot)
+        self.send_reliably(worker, slot, worker)
 
     def on_returned(self, message: Message) -> None:
         """Send the server's reply again, because it was lost or its receiver was down."""
@@ -379,9 +395,7 @@ class SamplingServer(FederatedServer):
     def fill_places(self) -> None:
         """Select idle workers until ``protocol.concurrency`` workers are busy, and send the current model to each of them."""
         for worker in self._sample():
-            slot = self.ctx.new_slot("reply")
-            self.ctx.execute(DOWNLOAD, worker, 0, slot)
-            self.send_reliably(worker, slot, worker)
+            self.send_model(worker, self.ctx.new_slot("reply"))
 
     def _sample(self) -> list[int]:
         """Select random idle workers to train next, and return their ranks.
@@ -419,8 +433,9 @@ class Federated(NodeProtocol):
     *Faults.* The cluster's faults have these effects:
 
     * A lost upload or reply is sent again at the time when it would have arrived.
-    * A crash loses the gradient in progress, but the worker keeps its model. If a reply arrives while the worker is down, it is
-      sent again when the worker recovers.
+    * A crash loses the gradient in progress. A worker that recovers downloads the server's model and begins its local steps
+      anew, unless a reply is still to come. With ``Faults(on_return="keep")``, it continues from its own model, and a reply that
+      it has missed is sent again. So it does in live runs, and if the algorithm's ``Requirements.on_return`` is ``"keep"``.
     * A message across a network partition waits until the partition ends. The global server is on the same side as the first
       worker at its site, or as worker 0 if the site has no worker. A regional server is on the side of its region's first worker.
 
@@ -495,8 +510,10 @@ class Federated(NodeProtocol):
     has_server: ClassVar = True
     needs: ClassVar[Needs] = {
         "cluster.faults.on_return": (
-            "under the protocol 'federated', a worker always keeps its parameters after a crash",
-            lambda self, environment: False,
+            "under the protocol 'federated', a worker is never reset, and downloads the model only if the algorithm can",
+            lambda self, environment: (
+                environment.on_return == ("copy" if self.downloads_on_return(environment) else "keep")
+            ),
         ),
         "steps": (
             "all workers of the cluster have the same speed",
@@ -571,6 +588,16 @@ class Federated(NodeProtocol):
     def _holds(self) -> bool:
         return self.quorum > 1 or self.grace_s > 0
 
+    def downloads_on_return(self, environment: Environment) -> bool:
+        """Return whether a worker starts from the server's model after an outage.
+
+        Args:
+            environment: The run's cluster and the algorithm's requirements.
+        """
+        requirements = environment.requirements
+        can_download = requirements.on_return == "copy" and "quorum" in requirements.patterns
+        return self.concurrency is not None or (can_download and environment.on_return != "keep")
+
     def _steps(self, requirements: Requirements) -> int:
         return requirements.local_steps if self.local_steps is None else self.local_steps
 
@@ -633,7 +660,10 @@ class Federated(NodeProtocol):
         """Return the event types (ops) that the run's trace can contain: local gradients, and messages to and from servers."""
         if self.concurrency is not None:
             return (*_OPS, DELIVER, DOWNLOAD, DISCARD)
-        return (*_OPS, COLLECT, RESPOND) if self._holds else _OPS
+        ops = (*_OPS, COLLECT, RESPOND) if self._holds else _OPS
+        if environment.cluster_or_default.faults.outage and self.downloads_on_return(environment):
+            return (*ops, DOWNLOAD, DISCARD)
+        return ops
 
     def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
         """Return the name and length of the array in which the run stores the states of the servers.

@@ -20,7 +20,7 @@ import struct
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop, heappush
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -29,8 +29,11 @@ from decentral.engine.ops import (
     ABANDON,
     COPY,
     EXCHANGE_START,
+    FETCH,
     GRADIENT_COMMIT,
     GRADIENT_START,
+    JOIN,
+    LEAVE,
     REQUEST,
     RESET,
     SERVE,
@@ -43,6 +46,7 @@ from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Timer
 from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
+from decentral.protocol.recovery import StateDownloads
 from decentral.protocol.service import Service, request_cost
 from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.timing.durations import ComputeTimes
@@ -70,6 +74,15 @@ An allowance that grows with the number of workers and links is added to it.
 """
 _MOST_PENDING = 8_000_000
 """The largest number of pending messages and timers, which take about 3 GB. An allowance for workers and links is added to it."""
+
+
+class _Download(NamedTuple):
+    """A state on its way to a worker that has returned from an outage."""
+
+    worker: int
+    source: int
+    start_ns: int
+    latency_ns: int
 
 
 class Simulator(SharedContext):
@@ -113,6 +126,12 @@ class Simulator(SharedContext):
 
         service = environment.costs.service
         self.ops = (*protocol.ops(environment), *((REQUEST, SERVE) if service else ()))
+        restores = RESET in self.ops and not environment.requirements.common_state
+        self.on_return = environment.on_return if restores else "keep"
+        self.downloads = StateDownloads(environment, seed)
+        self.marks_membership = self.cluster.faults.outage and any(op.is_of_workers for op in self.ops)
+        if self.marks_membership:
+            self.ops += (LEAVE, JOIN, FETCH) if self.on_return == "copy" else (LEAVE, JOIN)
         self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
         self.codes |= {op.name: code for code, op in enumerate(self.ops)}
         self.log, self.tables, self.table_entries = bytearray(), [], 0
@@ -127,8 +146,6 @@ class Simulator(SharedContext):
             for k, unit in enumerate(environment.topology.optical_units)
             if service
         ]
-        restores = RESET in self.ops and not environment.requirements.common_state
-        self.on_return = self.cluster.faults.on_return if restores else "keep"
         self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
 
     @property
@@ -305,7 +322,7 @@ class Simulator(SharedContext):
     def _take_piece(self) -> Trace:
         """Return the events that were logged since the previous call as the next part of the trace, and clear the log."""
         rows = self._rows_of(bytes(self.log))
-        restoring = [self.codes[op.name] for op in (COPY, RESET) if op.name in self.codes]
+        restoring = [self.codes[op.name] for op in (COPY, RESET, LEAVE, JOIN, FETCH) if op.name in self.codes]
         active_ns = rows["time_ns"][~np.isin(rows["op"], restoring)]
         self.last_activity_ns = int(active_ns.max(initial=self.last_activity_ns))
         groups, self.tables, self.table_entries = Groups.of(self.tables), [], 0
@@ -356,14 +373,42 @@ class Simulator(SharedContext):
         if on_departure is not None:
             on_departure(message)
 
+    def send_state(self, source: int, worker: int) -> _Download | None:
+        """Start a download, which shares the network with the protocol's messages. Return None if it takes no time."""
+        size_bytes = self.downloads.wire_bytes
+        table = self.downloads.links([source], [worker])
+        transmission_ns = round(min(table.transmission_ns[0], LONGEST_NS))
+        download = _Download(worker, source, self.now_ns, int(table.latency_ns[0]))
+        if not size_bytes or transmission_ns + download.latency_ns == 0:
+            return None
+        number = next(self.serials)
+        link = self.transport.open(source, worker)
+        if link is None or not link.is_limited:
+            self._deliver_state(download, number, self.now_ns + transmission_ns)
+        elif link.can_contend:
+            self._sharing.send(link.row, size_bytes, (link, download, number, None), self.now_ns)
+            self._pause_ns = -1
+        else:
+            self._deliver_state(
+                download, number, link.enqueue(self.now_ns, transmission_ns) + transmission_ns
+            )
+        return download
+
+    def _deliver_state(self, download: _Download, number: int, sent_ns: int) -> None:
+        on_arrival = self.contexts[download.worker].finish_download
+        heappush(self.heap, (sent_ns + download.latency_ns, _ARRIVAL + number, on_arrival, download))
+
     def _finish_transmissions(self) -> None:
         now_ns, self._pause_ns = self.now_ns, -1
         finished = self._sharing.finish(now_ns)
         for (link, message, number, _), successor in finished:
-            if len(finished) > 1:
-                self.lockstep.record(link, now_ns - message.sent_ns)
-            on_arrival = self.nodes[link.target].on_arrival
-            heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
+            if type(message) is _Download:
+                self._deliver_state(message, number, now_ns)
+            else:
+                if len(finished) > 1:
+                    self.lockstep.record(link, now_ns - message.sent_ns)
+                on_arrival = self.nodes[link.target].on_arrival
+                heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
             if successor is not None and successor[3] is not None:
                 successor[3](successor[1])
 
@@ -385,6 +430,7 @@ class SimulatedContext(Context):
         self.started_ns = 0
         self._slot, self._on_done = -1, None
         self._up_ns = 0
+        self._download: _Download | None = None
         if 0 <= rank < self.n_workers:
             self._durations_ns = simulator.compute_times.durations_ns(rank)
 
@@ -560,6 +606,11 @@ class SimulatedContext(Context):
     def _go_down(self, entry: tuple[int, Iterator[tuple[int, int]]]) -> None:
         self._up_ns, outages = entry
         heappush(self._simulator.heap, (self._up_ns, _RECOVERY + self._key, self._come_up, outages))
+        if self._download is not None:  # It has been down since its previous outage.
+            self._download = None
+            return
+        if self._simulator.marks_membership:
+            self.execute(LEAVE, self.rank)
         interrupted = self.is_computing and self._on_done is None
         if interrupted and self.stop_gradient() is not None:
             self.execute(ABANDON, self.rank, self._slot)
@@ -571,10 +622,31 @@ class SimulatedContext(Context):
         if simulator.on_return == "reset":
             self.execute(RESET, self.rank)
         elif simulator.on_return == "copy":
-            for neighbor in self.neighbors:
-                if simulator.contexts[neighbor].is_up and self.can_reach(neighbor):
-                    self.execute(COPY, self.rank, neighbor)
-                    break
+            self._start_download()
+        if self._download is None:
+            self._join()
+
+    def _start_download(self) -> None:
+        """Copy the present state of the first neighbor that is up. This worker stays down until that state arrives."""
+        simulator = self._simulator
+        for source in simulator.downloads.neighbors_of(self.rank).tolist():
+            if simulator.contexts[source].is_up and self.can_reach(source):
+                self.execute(COPY, self.rank, source)
+                self._download = simulator.send_state(source, self.rank)
+                if self._download is None:
+                    self.execute(FETCH, self.rank, source)
+                return
+
+    def finish_download(self, download: _Download) -> None:
+        """Join the run with a state that has arrived, unless this worker has crashed since it asked for it."""
+        if download is self._download:
+            self._download = None
+            self.execute(FETCH, self.rank, download.source, took_ns=self.now_ns - download.start_ns)
+            self._join()
+
+    def _join(self) -> None:
+        if self._simulator.marks_membership:
+            self.execute(JOIN, self.rank)
         self._recover()
 
 

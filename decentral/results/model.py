@@ -36,6 +36,7 @@ class FinalModels:
         layout: The structure of the pytree as nested JSON data, with each leaf replaced by its index. It can be saved to a file.
         structure: The same structure as a JAX ``PyTreeDef``, or None if the models were read from a file.
         state: A second ``FinalModels`` that holds the models' non-trainable variables, or None if they have none.
+        members: A mask ``(seeds, workers)`` of the workers that count in the average, or None for all.
     """
 
     names: Sequence[str]
@@ -43,6 +44,7 @@ class FinalModels:
     layout: Any
     structure: Any = None
     state: FinalModels | None = None
+    members: np.ndarray | None = None
 
     @classmethod
     def of(cls, parameters: Sequence[Any]) -> FinalModels:
@@ -65,7 +67,7 @@ class FinalModels:
         return replace(cls.of(parameters[0][:1]), leaves=leaves)
 
     def select(self, replica: int, worker: int | None, like: Any = None) -> Any:
-        """Return a copy of the trained parameters of one worker, or their average over all workers, as a pytree.
+        """Return a copy of the trained parameters of one worker, or the average of the workers that are up, as a pytree.
 
         Args:
             replica: The index of the seed in the run's list of seeds.
@@ -75,7 +77,9 @@ class FinalModels:
         stacked = self.leaves[replica]
         if worker is not None:
             check_integer("worker", worker, 0, len(stacked[0]) - 1)
-        leaves = [average(leaf) if worker is None else np.array(leaf[worker]) for leaf in stacked]
+        leaves = [
+            self._average(replica, leaf) if worker is None else np.array(leaf[worker]) for leaf in stacked
+        ]
         if like is None:
             return (
                 _nested(self.layout, leaves) if self.structure is None else self.structure.unflatten(leaves)
@@ -91,6 +95,9 @@ class FinalModels:
                 f"a pytree whose leaves have the shapes of the saved arrays, {shapes}",
             )
         return jax.tree.unflatten(structure, leaves)
+
+    def _average(self, replica: int, leaf: Any) -> np.ndarray:
+        return average(leaf, None if self.members is None else self.members[replica])
 
     def save(self, path: Path, seeds: Sequence[int]) -> None:
         """Write the models of all seeds and workers, and each seed's average model, to a safetensors file atomically."""
@@ -108,18 +115,22 @@ class FinalModels:
         for prefix, models in (("", self), ("state/", self.state)):
             if models is not None:
                 header |= {f"{prefix}names": models.names, f"{prefix}layout": models.layout}
+                if models.members is not None:
+                    header[f"{prefix}members"] = dict(
+                        zip(map(str, seeds), models.members.tolist(), strict=True)
+                    )
                 tensors |= {prefix + name: tensor for name, tensor in models._tensors(seeds)}
         return tensors, json.dumps(header)
 
     def _tensors(self, seeds: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
-        for seed, leaves in zip(seeds, self.leaves, strict=True):
+        for replica, (seed, leaves) in enumerate(zip(seeds, self.leaves, strict=True)):
             for name, leaf in zip(self.names, leaves, strict=True):
                 parts = (
                     {f"worker_{k}": own for k, own in enumerate(leaf)}
                     if isinstance(leaf, list)
                     else {"workers": leaf}
                 )
-                for part, tensor in (parts | {"average": average(leaf)}).items():
+                for part, tensor in (parts | {"average": self._average(replica, leaf)}).items():
                     yield f"seed_{seed}/{part}/{name}", np.asarray(tensor, order="C")
 
     @classmethod
@@ -141,7 +152,12 @@ class FinalModels:
             names, layout = header[f"{prefix}names"], header[f"{prefix}layout"]
             leaves = [[leaf(seed, name) for name in names] for seed in seeds]
             _nested(layout, leaves[0])
-            return cls(names, leaves, layout)
+            if f"{prefix}members" not in header:
+                return cls(names, leaves, layout)
+            members = np.array([header[f"{prefix}members"][str(seed)] for seed in seeds], bool)
+            if members.shape != (len(seeds), len(leaves[0][0])) or not members.any(axis=1).all():
+                raise ValueError("the list of the workers that are up is invalid")
+            return cls(names, leaves, layout, members=members)
 
         try:
             with safe_open(path, framework="numpy") as file:
@@ -152,11 +168,14 @@ class FinalModels:
             raise InvalidInput("model", str(path), "an intact file written by decentral", advice) from None
 
 
-def average(leaf: np.ndarray | list[np.ndarray]) -> np.ndarray:
+def average(leaf: np.ndarray | list[np.ndarray], members: np.ndarray | None = None) -> np.ndarray:
     """Average one parameter array over the workers, summing in double precision and returning the original dtype.
 
     Integer and boolean arrays are not averaged. The value of the first worker is returned for them.
+    If the mask ``members`` is given, only the workers in it count.
     """
+    if members is not None and not members.all():
+        leaf = [leaf[worker] for worker in np.flatnonzero(members)]
     first = np.asarray(leaf[0])
     if first.dtype.kind in "iub" or (isinstance(leaf, list) and all(own is leaf[0] for own in leaf)):
         return np.array(first, order="C")

@@ -339,8 +339,9 @@ class Result:
         """Return the trained parameters at the end of the run, as a pytree of NumPy arrays.
 
         Args:
-            worker: The index of the worker whose parameters are returned. The default is the average over all workers, which is
-                the model on which the metric ``loss`` is measured. An algorithm with a server has a single model, with index 0.
+            worker: The index of the worker whose parameters are returned. The default is the average of the workers that
+                are up, which is the model on which the metric ``loss`` is measured.
+                An algorithm with a server has a single model, with index 0.
                 All stages of a pipeline together count as one worker.
             seed: One of :attr:`seeds`. The default is the first.
             like: A template pytree. The parameters are returned with its structure and classes. Use it after
@@ -367,8 +368,8 @@ class Result:
         This method complements :meth:`model`, which returns the trained parameters, and raises the same errors.
 
         Args:
-            worker: The index of the worker whose state is returned. The default is the average of all workers' states, which is
-                also used to evaluate the average model.
+            worker: The index of the worker whose state is returned. The default is the average over the workers that
+                are up, which is also used to evaluate the average model.
             seed: One of :attr:`seeds`. The default is the first.
             like: A template pytree. The state is returned with the structure and classes of this template.
 

@@ -240,6 +240,20 @@ class Targets(NamedTuple):
     optimum: Any
     optimal_value: Any
     weighted_optimum: Any
+    members: Any = None
+
+    def among(self, members: np.ndarray | None) -> Targets:
+        """Restrict the metrics to the workers in the mask ``members``, of shape ``(seeds, workers)``.
+
+        A worker that was to be evaluated individually but is down is replaced by one that is up, if there are enough.
+        """
+        if members is None:
+            return self
+        recorded = np.asarray(self.recorded)
+        is_recorded = np.zeros_like(members)
+        np.put_along_axis(is_recorded, recorded, True, axis=1)
+        preferred = np.lexsort((~is_recorded, ~members))[:, : recorded.shape[1]]
+        return self._replace(recorded=np.sort(preferred).astype(recorded.dtype), members=members)
 
 
 def targets_of(

@@ -19,7 +19,7 @@ from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.cost.simulated_cluster import CostModelCluster, DescribedCluster
 from decentral.engine.batching import assign_slots
 from decentral.engine.metrics import DECIDING, require_direction
-from decentral.engine.ops import EXCHANGE
+from decentral.engine.ops import EXCHANGE, FETCH
 from decentral.engine.stream import Stream, count_events
 from decentral.engine.trace import Trace
 from decentral.errors import DivergenceWarning, RunWarning
@@ -208,6 +208,7 @@ class RunOutcome:
         if "messages_sent" in metrics:  # The trace also counts messages that the algorithm chose not to send.
             metrics["messages"] = metrics.pop("messages_sent")
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
+        metrics["bytes"] += metrics.pop("state_bytes", 0)
         return metrics
 
     def result(self) -> Result:
@@ -218,9 +219,14 @@ class RunOutcome:
         run, setup = self.run, self.setup
         own = slice(self.mine.start * run.models, self.mine.stop * run.models)
         final, models = run.executor.final(own, self.algorithms, run.elapsed_at_end())
+        layout = run.executor.layout
+        members = None if run.members is None else run.members[self.mine]
+        models = partial(_with_members, models, layout.among_models(members))
         if run.program.model_state is not None:
             states = jax.tree.map(lambda leaf: leaf[self.mine], run.executor.model_states())
-            models = partial(_with_model_states, models, states, len(self.algorithms))
+            models = partial(
+                _with_model_states, models, states, len(self.algorithms), layout.among_model_states(members)
+            )
         trace = self.trace if run.record.trace and run.stream is None else None
         # The trace does not record which workers stayed silent.
         has_link_load = (
@@ -312,6 +318,8 @@ class RunOutcome:
         updates = done["updates"] // self.algorithms[0].events_per_update
         done["updates"] = updates.reshape(len(trace.replicas), -1, records).sum(1)
         ops = done.pop("ops")
+        if FETCH in trace.ops:
+            done["state_bytes"] = ops[trace.ops.index(FETCH)] * self.run.state_bytes
         if self.run.holder == "stage" or self.run.served:
             done["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), ops, 1)
         return done
@@ -537,15 +545,23 @@ def _with_fingerprint(arrays: dict[str, np.ndarray], fingerprint: Fingerprint) -
     return arrays | fingerprint.arrays()
 
 
-def _with_model_states(models: Callable[[], FinalModels], states: Any, seeds: int) -> FinalModels:
+def _with_members(models: Callable[[], FinalModels], members: np.ndarray | None) -> FinalModels:
+    return dataclasses.replace(models(), members=members)
+
+
+def _with_model_states(
+    models: Callable[[], FinalModels], states: Any, seeds: int, members: np.ndarray | None
+) -> FinalModels:
     """Return a run's final parameters together with the models' non-trainable state, such as BatchNorm statistics.
 
     Args:
         models: A function without arguments that returns the final parameters.
         states: The non-trainable state, as a pytree whose leaves have the leading axes ``(seeds, workers)``.
         seeds: The number of seeds.
+        members: A mask of the states that count in the average, or None for all.
     """
     if not jax.tree.leaves(states):
         return models()
     of_seeds = [jax.tree.map(lambda leaf, k=k: leaf[k], states) for k in range(seeds)]
-    return dataclasses.replace(models(), state=FinalModels.of(of_seeds))
+    state = dataclasses.replace(FinalModels.of(of_seeds), members=members)
+    return dataclasses.replace(models(), state=state)

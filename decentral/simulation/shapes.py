@@ -30,6 +30,7 @@ class Shapes(NamedTuple):
         model: The payload that carries a whole model or gradient. It consists of the parameters, plus the non-trainable state if
             the workers average that state.
         state: The state of one worker, or of the single global model.
+        recovery: The parts of a state that a worker downloads when it returns after an outage.
         message: The message that a worker sends.
         server: The state of a server, for algorithms in which both the servers and the workers have states.
         reply: The server's reply to a message.
@@ -39,6 +40,7 @@ class Shapes(NamedTuple):
     point: Any
     model: Any
     state: Any
+    recovery: Any
     message: Any
     server: Any = None
     reply: Any = None
@@ -91,6 +93,13 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     state = jax.eval_shape(own.init, params, key)
     if rule is not None:
         point, model = jax.eval_shape(own.query_point, state), (params, own.sent_state(state.model_state))
+        downloaded = algorithm.recovery_state(state.algorithm), state.model_state
+    else:
+        downloaded = algorithm.recovery_state(state)
+    # Step counters are left out, so that methods which store the same vectors download the same bytes.
+    recovery = [
+        leaf for leaf in jax.tree.leaves(downloaded) if leaf.ndim or jnp.issubdtype(leaf.dtype, jnp.inexact)
+    ]
 
     def message(state, key, shards):
         def oracle(params, key, count):
@@ -103,7 +112,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
         return own.message(state, Local(actor), key)[0]
 
     if kind.message is Algorithm.message:
-        return Shapes(params, point, model, state, None)
+        return Shapes(params, point, model, state, recovery, None)
     sent = jax.eval_shape(message, state, key, problem.shards)
     if rule is not None and sent.payload is None:  # The wrapped algorithm has a single global model.
         sent = None
@@ -114,19 +123,21 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
                 f"{kind.__name__} defines serve, so it must derive from decentral.algorithm.ServerAlgorithm.",
                 kind.__name__,
             )
-        return Shapes(params, point, model, state, sent)
+        return Shapes(params, point, model, state, recovery, sent)
     server = jax.eval_shape(own.init_server, params, key)
 
     def reply(server, sent, key):
         return own.serve(server, own.decode(sent), key)[1]
 
-    return Shapes(params, point, model, state, sent, server, jax.eval_shape(reply, server, sent, key))
+    return Shapes(
+        params, point, model, state, recovery, sent, server, jax.eval_shape(reply, server, sent, key)
+    )
 
 
 def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, Any]:
-    """Return the sizes in bytes of a worker's message, a server's reply and a whole model.
+    """Return the sizes in bytes of a worker's message, a server's reply, a whole model and a downloaded state.
 
-    The result has the keys ``"message_bytes"``, ``"reply_bytes"`` and ``"model_bytes"``. ``size`` is a function that returns the
+    The keys of the result are the corresponding fields of ``StepCosts``. ``size`` is a function that returns the
     bytes of a pytree of shapes.
     """
     message = shapes.model if shapes.message is None else shapes.message
@@ -134,6 +145,7 @@ def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, Any]:
         "message_bytes": size(message),
         "reply_bytes": size(shapes.reply),
         "model_bytes": size(shapes.model),
+        "state_bytes": size(shapes.recovery),
     }
 
 
@@ -156,8 +168,8 @@ def state_vectors(algorithm: Algorithm) -> float:
 def bytes_per_parameter(algorithm: Algorithm, bits: float) -> dict[str, float]:
     """Return how many bytes per model parameter an algorithm sends, if a float takes ``bits`` bits.
 
-    The result is a dictionary with the keys ``"message_bytes"`` (a worker's message), ``"reply_bytes"`` (a server's reply) and
-    ``"model_bytes"`` (a whole model). The values are computed for a large model, so that overhead of a fixed size is negligible.
+    The result has the keys of :func:`wire_bytes`.
+    The values are computed for a large model, so that overhead of a fixed size is negligible.
     """
 
     def size(tree: Any) -> float:

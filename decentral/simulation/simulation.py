@@ -18,7 +18,8 @@ from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.engine.batching import persistent_banks
 from decentral.engine.execute import BLOCKS, EVERYWHERE, ExecutionContext, Program
 from decentral.engine.instructions import FromWorker, Pair
-from decentral.engine.ops import SERVER, SYNC, Op
+from decentral.engine.membership import Membership
+from decentral.engine.ops import LEAVE, SERVER, SYNC, Op
 from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import ColumnHash, Trace
 from decentral.errors import Conflict
@@ -125,6 +126,7 @@ class Simulation:
         self.models = {"worker": n, "server": 1, "stage": n // per_model}[self.holder]
 
         self.message_bytes = size_of(shapes.model if shapes.message is None else shapes.message)
+        self.state_bytes = size_of(shapes.recovery)
         self.elements = slot_shapes(self.problems[0], self.algorithms[0], shapes)
         exchange_weights, update_weights = step_weights(self.algorithms, self.environments, self.dtype)
         if exchange_weights is not None:
@@ -136,6 +138,7 @@ class Simulation:
         if self.environments[0] is not None and isinstance(self.environments[0].cluster, CostModelCluster):
             costs = self.environments[0].costs
             self.message_bytes = costs.message_bytes
+            self.state_bytes = costs.state_bytes
             wire = {
                 "pair": costs.message_bytes,
                 "message": costs.message_bytes,
@@ -194,6 +197,7 @@ class Simulation:
         self.times_s, self.events = self.record.schedule(trace)
         self._weights = worker_weights(self.problems, trace.n_workers)
         self.window_number, self._past_windows = -1, ColumnHash()
+        self._membership: Membership | None = None
         if stream is None:
             self._windows, self.last_window = iter([Window(trace, 0, self.events, 0)]), 0
         else:
@@ -209,6 +213,8 @@ class Simulation:
         with self._timed("timeline"), warnings.catch_warnings(action="ignore", category=UserWarning):
             self.window = next(self._windows)
         self.window_number, self.position = self.window_number + 1, 0
+        if LEAVE in self.trace.ops:
+            self._membership = Membership(self.window.trace, self._membership)
         with self._timed("plan"):
             trace = with_objective_weights(self.window.trace, self._weights)
             self.pieces = self.executor.plan_window(self.window, trace, self.events, self.window_number == 0)
@@ -252,11 +258,24 @@ class Simulation:
             self.bad |= np.isfinite(self.setup.diverged_s)
             self.bad |= ~np.isfinite(self.executor.magnitudes()).reshape(len(self.bad), -1).all(1)
             with self._timed("record"):
-                self.unrecorded["final"] = self.executor.measure(self._no_time)
+                self.unrecorded["final"] = self.executor.measure(self._no_time, self.members)
 
     @property
     def _no_time(self) -> np.ndarray:
         return np.zeros(self.models * len(self.trace.replicas), self.dtype)
+
+    def members_after(self, events: int) -> np.ndarray | None:
+        """Return a mask ``(seeds, workers)`` of the workers that count in the model, or None if none can fail.
+
+        ``events`` is a number of events since the start of the run. It is clipped to the current window.
+        """
+        return None if self._membership is None else self._membership.after(events - self.window.first)
+
+    @property
+    def members(self) -> np.ndarray | None:
+        """The mask of :meth:`members_after` at the end of the run, or at the evaluation at which it stopped."""
+        records = len(self.recorded)
+        return self.members_after(self.events[records] if records < len(self.events) else len(self.trace))
 
     def elapsed_at(self, barrier: int) -> np.ndarray:
         """Return how long each model has gone without an update at the time of one evaluation of the metrics.
@@ -289,7 +308,7 @@ class Simulation:
         ).astype(self.dtype)
 
     def _record(self, barrier: int) -> None:
-        metrics = self.executor.measure(self.elapsed_at(barrier))
+        metrics = self.executor.measure(self.elapsed_at(barrier), self.members_after(self.events[barrier]))
         # A finite state can still have an infinite loss. The problem's other scores do not indicate divergence.
         numbers = [
             value
@@ -318,7 +337,7 @@ class Simulation:
             is_large = self.executor.name == SequentialExecutor.name or self.program.model_state is not None
             if is_large and not (is_start and self.times_s[0, 0] > 0):
                 return
-            metrics = self.executor.measure(self._no_time)
+            metrics = self.executor.measure(self._no_time, self.members_after(0))
         if is_start and self.events[0] > 0:
             self.unrecorded["initial"] = metrics
 

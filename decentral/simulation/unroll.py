@@ -52,11 +52,15 @@ class Chunk(NamedTuple):
         rows: The batches of events, with the leading axes ``(pieces, frames, batches)``.
         groups: The collective operations, with the leading axes ``(pieces, frames)``.
         elapsed: The time from each model's last event to the evaluation, of shape ``(models,)``, in the algorithm's time unit.
+        members: A mask ``(seeds, workers)`` of the workers that are up at the evaluation, or None if none can fail.
+        recorded: The workers that are evaluated individually, of shape ``(seeds, recorded workers)``.
     """
 
     rows: Any
     groups: Any
     elapsed: jax.Array
+    members: jax.Array | None
+    recorded: jax.Array
 
 
 class Unroll:
@@ -121,10 +125,13 @@ class Unroll:
         sections, dtype = len(plan.section_rows) - 1, simulation.dtype
         rows = plan.rows(0, plan.n_rows, plan.n_rows + 1, dtype)
         groups = plan.group_rows(0, sections, sections + 1, dtype) if self.program.active_groups() else {}
+        members = [self._executor.layout.among_models(simulation.members_after(events[end])) for end in ends]
         self.chunks = Chunk(
             jax.tree.map(lambda column: jnp.asarray(column[frames]), rows),
             jax.tree.map(lambda column: jnp.asarray(column[groups_of]), groups),
             jnp.asarray(elapsed),
+            jax.tree.map(lambda *masks: jnp.asarray(np.stack(masks)), *members),
+            jnp.asarray(np.stack([simulation.targets.among(mask).recorded for mask in members])),
         )
 
     @property
@@ -211,13 +218,14 @@ class Unroll:
         record = measures(self.program, simulation.holder, simulation.per_problem, simulation.record.evaluate)
 
         @jax.checkpoint
-        def measured(banks: Banks, elapsed: jax.Array) -> jax.Array:
-            metrics = record(banks, elapsed, context, simulation.targets)
+        def measured(banks: Banks, chunk: Chunk) -> jax.Array:
+            targets = simulation.targets._replace(members=chunk.members, recorded=chunk.recorded)
+            metrics = record(banks, chunk.elapsed, context, targets)
             return metrics[require_recorded("metric", metric, metrics)]
 
         def one(moment: Moment, chunk: Chunk) -> tuple[Moment, jax.Array]:
             moment = self.advance(algorithm, moment, chunk)
-            return moment, measured(moment.banks, chunk.elapsed)
+            return moment, measured(moment.banks, chunk)
 
         return lax.scan(one, moment, self.chunks)[1]
 

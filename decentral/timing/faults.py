@@ -59,7 +59,8 @@ class Faults:
     """The faults of a cluster: lost messages, workers that crash or drop out, and network partitions. All are off by default.
 
     During an outage, a worker is *down*. Messages that are already in flight still arrive. All workers may be down at once, even
-    at the end of the run. Parameter servers never fail.
+    at the end of the run. Parameter servers never fail. The model that is evaluated and saved is the average of the workers
+    that are up, or of those that left last if all are down. A worker counts as down until its download has arrived.
 
     Message loss follows the Gilbert-Elliott model (Gilbert 1960, Elliott 1963). Each directed link switches at random between
     normal periods and *bursts*, which have their own loss probability. The switches follow a two-state Markov chain that takes
@@ -79,8 +80,9 @@ class Faults:
         partitions: Network partitions, as tuples ``(from_s, until_s, k)``. During that interval, workers 0 to ``k - 1``
             cannot communicate with the other workers.
         on_return: The state with which a worker rejoins after an outage. ``"keep"`` is the worker's state from before the outage,
-            ``"reset"`` is the initial state, and ``"copy"`` is a copy of a neighbor's state. The setting is ignored if the
-            algorithm has a global state that all workers share, as DiLoCo does. The worker then receives that global state.
+            ``"reset"`` is the initial state, and ``"copy"`` downloads the state of another worker or the server's model,
+            which takes time and bytes. The default is the algorithm's choice: gossip keeps its state, and methods with a global
+            model download it. If all workers must share one state, as in DiLoCo and all-reduce SGD, they always download it.
 
     Raises:
         InvalidInput: A probability or a time is out of range, or an entry of ``down`` or ``partitions`` is malformed.
@@ -116,7 +118,7 @@ class Faults:
     down_s: float = 0.0
     down: tuple[tuple[int, float, float], ...] = ()
     partitions: tuple[tuple[float, float, int], ...] = ()
-    on_return: str = "keep"
+    on_return: str | None = None
 
     def __post_init__(self) -> None:
         for name in ("loss", "burst_start", "burst_end", "burst_loss"):
@@ -161,7 +163,8 @@ class Faults:
                     raise InvalidInput(
                         name, one, "an interval whose end (until_s) is later than its start (from_s)"
                     )
-        check_choice("cluster.faults.on_return", self.on_return, ON_RETURN)
+        if self.on_return is not None:
+            check_choice("cluster.faults.on_return", self.on_return, ON_RETURN)
 
     def step_losses(self, draws, is_first, in_burst):
         """Decide whether the next message on a link is lost, and update whether the link is in a burst of losses.

@@ -705,7 +705,7 @@ def test_rescaled_gradients_undo_unequal_rates(cls):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("on_return", ["keep", "reset", "copy"])
+@pytest.mark.parametrize("on_return", [None, "reset"])
 def test_diloco_restores_workers_that_missed_outer_steps(on_return):
     """Worker 2 returns in the fifth round of 2 s.
 
@@ -721,7 +721,7 @@ def test_diloco_restores_workers_that_missed_outer_steps(on_return):
         momentum = 0.9 * momentum + change
         anchor -= 0.7 * (change + 0.9 * momentum)
     no_effect = warns_with(UserWarning, "on_return")
-    with contextlib.nullcontext() if on_return == "keep" else no_effect:
+    with contextlib.nullcontext() if on_return is None else no_effect:
         result = simulate(
             Quadratic.of(np.ones(3), center[:, None]), named("complete", n=3), DiLoCo(sgd(rate), local_steps=2), Rounds(),
             cluster=Cluster(faults=Faults(down=((2, 3.0, 7.0), (0, 9.0, 9.5)), on_return=on_return)),

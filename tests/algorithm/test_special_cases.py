@@ -23,6 +23,9 @@ ADAM = {"kind": "adam", "learning_rate": RATE}
 UNEQUAL = d.Cluster(LogNormal(1.0, 0.3), speeds=(2.0, 1.0, 0.7))
 DELAYED = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), speeds=(2.0, 1.0, 0.7))
 CRASHES = d.Cluster(links=d.Links(latency_s=0.05), faults=d.Faults(down=((1, 1.5, 5.0),)))
+OUTAGES = d.Faults(down=((1, 1.5, 4.2), (2, 2.5, 4.6), (3, 10.3, np.inf)))
+CHURN = d.Cluster(links=d.Links(latency_s=0.01, nic_bytes_per_s=800.0), faults=OUTAGES)
+INSTANT_CHURN = d.Cluster(LogNormal(1.0, 0.3), faults=OUTAGES)
 EVERYTHING = {"kind": "block_top_k", "fraction": 1.0, "side": 4}
 NESTEROV = {"local_steps": H, "outer_learning_rate": 0.6, "outer_momentum": 0.35}
 NO_MOMENTUM = NESTEROV | {"outer_momentum": 0.0}
@@ -42,19 +45,22 @@ class Run(NamedTuple):
     graph: str = "ring"
     n: int = N
 
+    def simulate(self) -> d.Result:
+        optimizer = {"optimizer": self.optimizer} if self.optimizer else {}
+        return d.simulate(
+            _problem(self.n),
+            d.topology.named(self.graph, n=self.n),
+            ALGORITHMS[self.kind](**optimizer | self.arguments),
+            self.protocol,
+            cluster=self.cluster,
+            stop=STEPS + 0.5,
+            record=d.Record(count=1),
+        )
+
     def parameters(self) -> np.ndarray:
         """Return the final parameters of every worker, or of the global model, shape ``(models, 6)``."""
         if (key := repr(self)) not in _FINAL:
-            optimizer = {"optimizer": self.optimizer} if self.optimizer else {}
-            result = d.simulate(
-                _problem(self.n),
-                d.topology.named(self.graph, n=self.n),
-                ALGORITHMS[self.kind](**optimizer | self.arguments),
-                self.protocol,
-                cluster=self.cluster,
-                stop=STEPS + 0.5,
-                record=d.Record(count=1),
-            )
+            result = self.simulate()
             _FINAL[key] = np.asarray(
                 jax.vmap(result.algorithm.eval_params)(jax.tree.map(jnp.asarray, result.final))
             )
@@ -239,6 +245,26 @@ def test_a_special_case_equals_its_base_method(name):
     assert special.dtype == np.float64
     assert np.abs(base).max() > 0.1
     np.testing.assert_allclose(*np.broadcast_arrays(special, base), rtol=1e-10, atol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "cluster"),
+    [
+        ("diloco, plain outer step", CHURN),
+        ("streaming, one fragment", CHURN),
+        ("local sgd, one step", CHURN),
+        ("gasloc, no momentum", CHURN),
+        ("fedbuff, buffer of one, one step", INSTANT_CHURN),
+        ("decoupled, quorum of one", INSTANT_CHURN),
+        ("halos, one region", INSTANT_CHURN),
+    ],
+)
+def test_a_special_case_holds_while_workers_leave_and_return(name, cluster):
+    special, base = (run._replace(cluster=cluster).simulate() for run in CASES[name])
+    np.testing.assert_allclose(special.model(), base.model(), rtol=1e-10)
+    if cluster is CHURN:
+        assert special.metrics["bytes"][0, -1] == base.metrics["bytes"][0, -1]
 
 
 def test_every_algorithm_has_a_special_case():

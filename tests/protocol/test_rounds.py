@@ -298,7 +298,7 @@ def test_a_returning_workers_state(way):
     faults = Faults(down=((0, 1.5, 3.5), (1, 2.5, 3.25)), on_return=way)
     trace = run(Rounds(), cluster=Cluster(faults=faults), stop=5.0, n=4)
     if way == "keep":
-        assert {op.name for op in trace.ops} == {"gradient", "mix"}
+        assert {op.name for op in trace.ops} == {"gradient", "mix", "leave", "join"}
     else:
         times, operands = ticks(trace, way)
         assert times.tolist() == [3.25, 3.5]

@@ -37,7 +37,16 @@ from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, ch
 from decentral.host_memory import available_bytes
 from decentral.problem import ModelProblem, Problem
 from decentral.progress import bar
-from decentral.protocol import Environment, Poisson, Protocol, Rendezvous, Stop, StopAtGradients, StopAtTime
+from decentral.protocol import (
+    Environment,
+    Federated,
+    Poisson,
+    Protocol,
+    Rendezvous,
+    Stop,
+    StopAtGradients,
+    StopAtTime,
+)
 from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.runner.launchers import Launcher, launcher_from, submit
@@ -378,6 +387,13 @@ def _run_seeds(
 
 def _check(run: Setup) -> None:
     name, problem, algorithm, environment = run.name, run.problems[0], run.algorithms[0], run.environments[0]
+    has_outages = environment.cluster_or_default.faults.outage
+    if has_outages and isinstance(run.protocol, Federated) and run.protocol.downloads_on_return(environment):
+        warnings.warn(
+            f"live: a worker of {name} keeps its model after an outage, whereas a simulated one downloads the server's. "
+            "To make the two agree, set cluster.faults.on_return = 'keep'.",
+            stacklevel=2,
+        )
     if isinstance(problem, ModelProblem):
         advice = (
             "A live run sends the gradient function and its data to the worker processes as compiled code, which is not "

@@ -17,6 +17,7 @@ from decentral.apps.live.log import GONE, read_lines
 from decentral.apps.live.process import BEAT_S, SILENT_S, Over, Peer, Process
 from decentral.apps.live.watchdog import Watchdog
 from decentral.apps.live.wire import Wire
+from decentral.engine.ops import JOIN, LEAVE
 from decentral.errors import RunFailed
 from decentral.protocol import StopAtTime
 from decentral.protocol.context import COORDINATOR
@@ -61,6 +62,7 @@ class Coordinator(Process):
     def __init__(self, job: Job, wire: Wire, caller: Caller) -> None:
         super().__init__(job, COORDINATOR, wire)
         self.caller, self.up, self.gradients = caller, set[int](), 0
+        self._absent: set[int] = set()
         self._futures: dict[int, Any] = {}
         self._final: dict[int, Tensors] = {}
         self._last_message_s: dict[int, float] = {}
@@ -265,7 +267,17 @@ class Coordinator(Process):
     def on_up(self, worker: int) -> None:
         """Add a worker to the set of active workers, after it reports that it has started or recovered from an outage."""
         self.up.add(worker)
+        self.admit({worker})
+
+    def admit(self, workers: set[int]) -> None:
+        """Log that those of ``workers`` that had left count in the run's model again."""
+        for worker in sorted(workers & self._absent):
+            self.log(self.stamp(), JOIN.name, worker)
+        self._absent -= workers
 
     def on_down(self, worker: int) -> None:
         """Remove a worker from the set of active workers, after it reports that its outage has begun."""
         self.up.discard(worker)
+        if worker not in self._absent:
+            self._absent.add(worker)
+            self.log(self.stamp(), LEAVE.name, worker)

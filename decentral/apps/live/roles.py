@@ -66,6 +66,9 @@ def check_protocol(protocol: Any) -> None:
         raise InvalidInput("protocol.messages", "atomic", "'paired' or 'stale' in a live run", advice)
 
 
+_MEMBERSHIP_OPS = (ops.LEAVE, ops.JOIN, ops.FETCH)
+
+
 def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
     """Return the types of events that a protocol logs on real processes, given those that it uses in the simulator.
 
@@ -76,9 +79,11 @@ def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
     * A real process can die, and its replacement needs a model. Events that copy or reset a model are added for this purpose.
     """
     replaced = {ops.EXCHANGE_START: (ops.OFFER, ops.MATCH), ops.SYNC: (), ops.RELAY: (), ops.ADOPT: ()}
+    replaced |= {ops.DOWNLOAD: (), ops.DISCARD: ()}
     own = [each for op in simulated for each in replaced.get(op, (op,))]
     if any(op.is_of_workers for op in own):  # A process that replaces a dead one needs a model.
         own += [ops.COPY, ops.RESET]
+    own += _MEMBERSHIP_OPS
     return tuple(sorted(dict.fromkeys(own), key=lambda op: op.is_mark))
 
 
@@ -101,13 +106,13 @@ def roles_of(protocol: Any, environment: Environment) -> Roles:
         server = host.ServerHost if n in ranks else None
         return Roles(_live_ops(protocol.ops(environment)), host.WorkerHost, coordinator, server)
     if isinstance(protocol, AllReduce):
-        return Roles((ops.STEP, ops.WORK), rounds.AllReduceWorker, rounds.AllReduceLeader)
+        return Roles((ops.STEP, ops.WORK, *_MEMBERSHIP_OPS), rounds.AllReduceWorker, rounds.AllReduceLeader)
     pattern = environment.requirements.patterns[0]
     if pattern in ("exchange", "pairs"):
         own = _live_ops(rounds.PairwiseExchanges().ops(environment))
     else:
         mean = ops.GATHER if environment.requirements.gathered else ops.AVERAGE
-        own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS)
+        own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS, *_MEMBERSHIP_OPS)
     return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
 
 

@@ -360,6 +360,7 @@ class Leader(Coordinator):
             self.serve(lambda: self.up)
             self.members = set(self.up)
             self._restore()
+            self.admit(self.members)
             if self.members:
                 self.round(number)
             else:  # A network partition separates these workers from all that hold the state.
@@ -386,7 +387,7 @@ class Leader(Coordinator):
 
     def on_up(self, worker: int) -> None:
         """Note that a worker is up, so that it joins the next round."""
-        super().on_up(worker)
+        self.up.add(worker)
         self.seen.add(worker)
 
     def on_down(self, worker: int) -> None:
@@ -395,7 +396,7 @@ class Leader(Coordinator):
         self.seen.add(worker)
         self.members.discard(worker)
         self.reports.pop(worker, None)
-        self.returned.setdefault(worker, self.job.cluster.faults.on_return)
+        self.returned.setdefault(worker, self.job.environment.on_return)
 
     def gone(self, worker: int) -> None:
         """Note that a worker's process has died, so that its replacement must copy the state of another worker."""
@@ -490,7 +491,7 @@ class RoundsLeader(Host, Leader):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         job, requirements = self.job, self.requirements
-        self.common_state = requirements.common_state
+        self.common_state = job.environment.shares_state
         self.schedule: Any = self.protocol.schedule(job.environment.topology, requirements.mixing)
         kind = "gather" if requirements.gathered else self.protocol.collective
         self.collective = Collective(job.cluster, job.n, kind, job.environment.costs.message_bytes, job.seed)

@@ -17,7 +17,7 @@ from decentral.apps.live.links import EmulatedLinks
 from decentral.apps.live.log import checksums, read_lines
 from decentral.apps.live.process import SILENT_S, Over, Peer, Process
 from decentral.apps.live.wire import Wire
-from decentral.engine.ops import ABANDON, COPY, EVALUATE, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
+from decentral.engine.ops import ABANDON, COPY, EVALUATE, FETCH, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
 from decentral.errors import RunFailed
 from decentral.protocol.context import COORDINATOR
 from decentral.timing.durations import ComputeTimes
@@ -295,7 +295,7 @@ class Worker(Holder):
 
     def _end_outage(self) -> None:
         self.in_outage = False
-        self.come_back("copy" if self.stateless else self.job.cluster.faults.on_return)
+        self.come_back("copy" if self.stateless else self.job.environment.on_return)
 
     def come_back(self, how: str) -> None:
         """Restore the worker's state after an outage, and then resume work.
@@ -378,6 +378,7 @@ class Worker(Holder):
             self._ask_source()
             return
         self.take(tensors, time_ns, source)
+        self.log(time_ns, FETCH.name, self.number, source)
         self._sources, self.stateless, self.cause_ns = [], False, self.clock.now_ns()
         self._then(True)
 

@@ -174,7 +174,8 @@ class TraceTask:
 
         first = slice(None, None, workers // simulation.models)
         losses = jax.vmap(evaluate)(models, moment.keys[first], context.replica_of[first])
-        return (moment, step + 1), losses.mean()
+        is_up = None if chunk.members is None else chunk.members.ravel()
+        return (moment, step + 1), losses.mean(where=is_up)
 
     def _algorithm(self, meta: MetaParameters) -> Any:
         """Return the run's algorithm with the given meta-parameters in all its learned optimizers."""

@@ -10,7 +10,7 @@ from typing import ClassVar, NamedTuple
 
 import numpy as np
 
-from decentral.engine.ops import STEP, WORK
+from decentral.engine.ops import FETCH, STEP, WORK
 from decentral.engine.trace import Trace
 from decentral.errors import (
     Conflict,
@@ -85,7 +85,8 @@ class AllReduce(ClusterProtocol):
 
     *Faults.* A worker that is down when a round begins does not take part in it. A worker that crashes before the all-reduce
     starts is left out, and the others stop waiting for it. The update then takes the mean of the other workers' gradients. If all
-    workers are down, the next round begins when the first one recovers. A recovered worker has no state to restore. Lost messages
+    workers are down, the next round begins when the first one recovers. A worker that has missed an update downloads
+    the parameters and the optimizer's state from another worker before the next round, and the others wait for it. Lost messages
     are retransmitted (see :class:`~decentral.protocol.synchronous.collectives.Collective`), and an all-reduce across a partition
     waits until the partition ends.
 
@@ -269,6 +270,8 @@ class _AllReduceRun(SynchronousRun):
         self.all_reduces_per_step = parts = 1 if protocol.no_sync else protocol.accumulate
         self.step_op = dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
         ops = (WORK, self.step_op) if self.quorum < n else (self.step_op,)
+        if environment.cluster_or_default.faults.outage:
+            ops = (FETCH, *ops)
         super().__init__(environment, seed, horizon_s, ops, events)
         self.steps = protocol.steps(environment, seed)
         self.most_steps, self.equal_steps = int(self.steps.max()), protocol.batches == "equal"
@@ -280,13 +283,14 @@ class _AllReduceRun(SynchronousRun):
     def rounds(self) -> Iterator[int]:
         """Simulate the updates of the global model one after the other, see :meth:`SynchronousRun.rounds`."""
         now_ns = 0
+        is_current = np.ones(self.n, bool)  # workers that received the latest all-reduce
         while True:
             batches, communication_ns = [], 0
             for _ in range(self.all_reduces_per_step):
                 yield now_ns
-                while len(workers := self._available_workers()) == 0:
-                    now_ns = self.outages.next_change_ns
-                    yield now_ns
+                if self.cluster.faults.outage:
+                    now_ns = yield from self._wait_for_workers(now_ns)
+                workers = self._available_workers()
                 batch = self._compute(workers, now_ns)
                 collective_ns = self.collective.ns_among(batch.members)
                 start_ns = self.connected_ns(batch.members, batch.barrier_ns)
@@ -294,13 +298,31 @@ class _AllReduceRun(SynchronousRun):
                 communication_ns += collective_ns
                 if len(batch.members):
                     batches.append(batch)
+                    if self.cluster.faults.outage:
+                        is_current = ~self.outdated & (self.outages.crash_ns > batch.barrier_ns)
+                        is_current[batch.members] = True
             if batches:
                 now_ns += self.optimizer_ns
                 self._log_step(batches, now_ns, communication_ns + self.optimizer_ns)
+                self.outdated = ~is_current
+
+    def _wait_for_workers(self, now_ns: int) -> Generator[int, None, int]:
+        """Wait until returning workers have downloaded the state and some worker can compute, and return that time."""
+        while True:
+            ends_ns = self.download_shared_state(now_ns)
+            if ends_ns:
+                now_ns = max(ends_ns.values())
+                yield now_ns
+            if len(self._available_workers()):
+                return now_ns
+            if not ends_ns:
+                now_ns = self.next_change_ns(now_ns)
+                yield now_ns
 
     def _available_workers(self) -> np.ndarray:
-        """Return the ranks of the workers that are up and are assigned at least one gradient per round."""
+        """Return the ranks of the workers that have the state and are assigned at least one gradient per round."""
         workers = self.outages.up_workers
+        workers = workers[~self.outdated[workers]]
         return workers if self.equal_steps else workers[self.steps[workers] > 0]
 
     def _compute(self, workers: np.ndarray, start_ns: int) -> _Batch:

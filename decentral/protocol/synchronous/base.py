@@ -14,12 +14,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.engine.ops import Op
+from decentral.engine.ops import COPY, FETCH, Op
 from decentral.engine.trace import Trace
 from decentral.errors import RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.observer import EndOfEvents
+from decentral.protocol.recovery import StateDownloads
 from decentral.protocol.synchronous.round_log import CRASH, RECOVERY, ObservedLog, RoundLog
 from decentral.timing.cluster import Cluster
 from decentral.timing.compute import LONGEST_NS, check_surprise, duration_ns
@@ -52,10 +53,12 @@ class Outages:
                 self._schedule_crash(worker, int(self._first[worker]))
         self.next_change_ns = self._changes[0][0] if self._changes else NEVER
 
-    def advance(self, time_ns: int, on_recovery: Callable[[int, int], None]) -> None:
+    def advance(
+        self, time_ns: int, on_crash: Callable[[int, int], None], on_recovery: Callable[[int, int], None]
+    ) -> None:
         """Update which workers are up, by applying all crashes and recoveries up to and including the time ``time_ns``.
 
-        For each recovery, in chronological order, ``on_recovery`` is called with the worker and the time of its recovery.
+        The two functions are called with the worker and the time of each change, in chronological order.
         """
         if time_ns < self.next_change_ns:
             return
@@ -64,6 +67,7 @@ class Outages:
             self.up[worker] = phase == RECOVERY
             if phase == CRASH:
                 heapq.heappush(self._changes, (int(self._until_ns[outage]), RECOVERY, worker, outage))
+                on_crash(worker, change_ns)
             else:
                 self._schedule_crash(worker, outage + 1)
                 on_recovery(worker, change_ns)
@@ -255,6 +259,8 @@ class SynchronousRun:
         self.outages = Outages(self.cluster.faults, self.n, seed, horizon_s)
         self.partitions = Partitions(self.cluster.faults, self.n)
         self.compute_times = ComputeTimeBuffer(self.cluster, self.n, seed, horizon_s)
+        self.downloads = StateDownloads(environment, seed)
+        self.outdated = np.zeros(self.n, bool)  # workers that have missed an update of the shared state
         self.observer = environment.observer
         self.log = (RoundLog if self.observer is None else ObservedLog)(ops, self.n, events)
         if self.observer is not None:
@@ -272,14 +278,58 @@ class SynchronousRun:
         """
         raise NotImplementedError
 
+    def on_crash(self, worker: int, time_ns: int) -> None:
+        """Handle the crash of a worker. By default there is nothing to record."""
+
     def on_recovery(self, worker: int, time_ns: int) -> None:
         """Handle the recovery of a worker. By default there is nothing to restore."""
+
+    def reachable(self, worker: int, candidates: np.ndarray, time_ns: int) -> np.ndarray:
+        """Return the ranks in ``candidates`` that no network partition separates from ``worker``."""
+        for k in self.cuts(time_ns):
+            candidates = candidates[(candidates < k) == (worker < k)]
+        return candidates
+
+    def download_shared_state(self, now_ns: int, *, copies: bool = False) -> dict[int, int]:
+        """Let the outdated workers that are up download the state, each from another up-to-date worker if possible.
+
+        Args:
+            now_ns: The time at which the downloads start.
+            copies: Whether each worker has a state of its own in the trace, so that the copy is an event.
+
+        Returns:
+            For each worker that can reach a source, the time at which it has the state or has crashed again.
+        """
+        holders = np.flatnonzero(self.outages.up & ~self.outdated)
+        if len(holders) == 0:  # A global model outlives its workers, like a checkpoint on their disks.
+            holders = np.flatnonzero(~self.outdated)
+        sources: dict[int, int] = {}
+        for worker in np.flatnonzero(self.outages.up & self.outdated).tolist():
+            candidates = self.reachable(worker, holders, now_ns)
+            if len(candidates):
+                sources[worker] = int(candidates[len(sources) % len(candidates)])
+        arrivals_ns = self.downloads.arrivals_ns(list(sources.values()), list(sources), now_ns)
+        ends_ns = {}
+        for (worker, source), arrival_ns in zip(sources.items(), arrivals_ns, strict=True):
+            crash_ns = int(self.outages.crash_ns[worker])
+            ends_ns[worker] = min(arrival_ns, crash_ns)
+            if arrival_ns < crash_ns:
+                self.outdated[worker] = False
+                self.log.add(FETCH, arrival_ns, worker, source, duration_ns=arrival_ns - now_ns)
+                if copies:
+                    self.log.add(COPY, arrival_ns, worker, source)
+        return ends_ns
+
+    def next_change_ns(self, now_ns: int) -> int:
+        """Return the time of the next crash, recovery or end of a partition."""
+        ends_ns = [until_ns for _, until_ns, _ in self.partitions.intervals if until_ns > now_ns]
+        return min([self.outages.next_change_ns, *ends_ns])
 
     def pieces(self) -> Generator[Trace, None, None]:
         """Yield the trace up to the time horizon in consecutive parts. At least one part is yielded."""
         with contextlib.suppress(EndOfEvents):
             for now_ns in self.rounds():
-                self.outages.advance(min(now_ns, self.horizon_ns), self.on_recovery)
+                self.outages.advance(min(now_ns, self.horizon_ns), self.on_crash, self.on_recovery)
                 if now_ns > self.horizon_ns:
                     break
                 if self.log.is_full:

@@ -24,7 +24,7 @@ JITTER_NEEDS: Needs = {
 """The ``needs`` entry that warns that link jitter has no effect on an all-reduce."""
 GLOBAL_MODEL_NEEDS: Needs = {
     "cluster.faults.on_return": (
-        "this protocol has a single global model, so a worker has no state to restore after a crash",
+        "this protocol has a single global model, which a worker always downloads after a crash",
         lambda self, environment: False,
     ),
 }

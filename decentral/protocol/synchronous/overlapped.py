@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.engine.groups import Groups
-from decentral.engine.ops import LOAD, REDUCE
+from decentral.engine.ops import FETCH, LOAD, REDUCE
 from decentral.engine.trace import Replica, Trace
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer
 from decentral.protocol.base import Environment, Stop, StopAtGradients
@@ -60,7 +60,8 @@ class Overlapped(ClusterProtocol):
     workers.
 
     *Faults.* A worker that crashes before a collective starts is left out, and the others stop waiting for it. The gradients that
-    it has not sent are lost. After it recovers, it joins at the next ``load``. If all workers crash, the first ones to recover
+    it has not sent are lost. After it recovers, it downloads the state at the next ``load`` and then starts to
+    compute, and the next collective waits for it. If all workers crash, the first ones to recover
     compute one group at the parameters of the latest ``load``. Lost messages are retransmitted (see
     :class:`~decentral.protocol.synchronous.collectives.Collective`), and a collective across a partition waits until the
     partition ends.
@@ -153,7 +154,8 @@ class _OverlappedRun(SynchronousRun):
     def __init__(
         self, protocol: Overlapped, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> None:
-        super().__init__(environment, seed, horizon_s, (LOAD, REDUCE), events)
+        ops = (FETCH, LOAD, REDUCE) if environment.cluster_or_default.faults.outage else (LOAD, REDUCE)
+        super().__init__(environment, seed, horizon_s, ops, events)
         self.group, self.warm_up = protocol.group, protocol.warm_up
         self.optimizer_ns = round((protocol.optimizer_s + environment.costs.optimizer_s) * 1e9)
         self.collective = Collective(
@@ -176,11 +178,16 @@ class _OverlappedRun(SynchronousRun):
         while True:
             yield now_ns
             # The members of the latest collective continue from their posts, and the other workers that are up join now.
-            workers = (self.outages.up | (posted_ns < NEVER)).nonzero()[0]
+            ready_ns = np.minimum(posted_ns, now_ns)
+            if self.cluster.faults.outage:
+                for worker, end_ns in self.download_shared_state(now_ns).items():
+                    ready_ns[worker] = end_ns
+            workers = ((self.outages.up & ~self.outdated) | (posted_ns < NEVER)).nonzero()[0]
             if len(workers) == 0:
-                now_ns = self.outages.next_change_ns
+                now_ns = self.next_change_ns(now_ns)
                 continue
-            clock_ns, crash_ns = np.minimum(posted_ns[workers], now_ns), self.outages.crash_ns[workers]
+            clock_ns = ready_ns[workers]
+            crash_ns = self.outages.crash_ns[workers]
             posted_ns.fill(NEVER)
             group = 1 if number == 0 and self.warm_up == 0 else self.group
             gradients, post_ns = self._accumulate(workers, clock_ns, crash_ns, group, reduced_ns)
@@ -195,6 +202,8 @@ class _OverlappedRun(SynchronousRun):
                 now_ns = max(now_ns, reduced_ns)
                 continue
 
+            self.outdated.fill(True)
+            self.outdated[members] = False
             if not synchronous:
                 self.log.add(LOAD, now_ns, 0, 0, number + 1)
                 posted_ns[members] = post_ns[passed]

@@ -90,10 +90,10 @@ class Rounds(ClusterProtocol):
     under push-sum it stays with the sender so that no mass is lost. An ``average`` of k remaining workers has weights 1/k.
     If all workers are down, the next round begins when the first one recovers.
 
-    *Recovery.* A worker that recovers joins the next round. On recovery its state is kept, reset, or copied from its
-    lowest-numbered reachable neighbor, according to ``Faults.on_return``. If all workers hold a common state
-    (``Requirements.common_state``, as in DiLoCo), a worker that has missed an ``average`` first copies this state from an
-    up-to-date worker. It takes no part in the rounds until it can reach one.
+    *Recovery.* A worker that recovers keeps its state, resets it, or downloads that of its lowest-numbered reachable neighbor
+    (``Faults.on_return``), and then joins the next round. In local SGD and DiLoCo, a worker that has missed an ``average``
+    downloads the state of an up-to-date worker between two rounds, and the others wait for it. It takes no part in the rounds
+    until it can reach one.
 
     *Losses and partitions.* The effect of a message that is lost or blocked by a network partition depends on the pattern:
 

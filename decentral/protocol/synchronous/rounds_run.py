@@ -12,10 +12,13 @@ from decentral.engine.ops import (
     AVERAGE,
     COPY,
     EXCHANGE,
+    FETCH,
     GATHER,
     GRADIENT,
     GRADIENT_COMMIT,
     GRADIENT_START,
+    JOIN,
+    LEAVE,
     MIX,
     RESET,
     Op,
@@ -27,7 +30,7 @@ from decentral.protocol.synchronous.mixing import RandomPairMixing, ScheduledMix
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.timing import Purpose
 from decentral.timing.compute import LONGEST_NS
-from decentral.topology import Schedule, neighbors
+from decentral.topology import Schedule
 
 
 class RoundOptions(NamedTuple):
@@ -47,9 +50,8 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
     if options.overlap:
         ops += [GRADIENT_START, GRADIENT_COMMIT, *([ABANDON] if faults.outage else [])]
     if faults.outage:
-        ops += {"keep": [], "copy": [COPY], "reset": [RESET]}[
-            "copy" if requirements.common_state else faults.on_return
-        ]
+        ops += [LEAVE, JOIN]
+        ops += {"keep": [], "copy": [COPY, FETCH], "reset": [RESET]}[environment.on_return]
     if not options.overlap:
         ops.append(GRADIENT)
     if pattern == "average":
@@ -99,10 +101,9 @@ class RoundsRun(SynchronousRun):
         self.number = 0  # rounds that have been completed
         self.gradients_left = environment.gradient_budget
         self.gradients_started = 0  # numbers the gradients of overlapped rounds
-        self.outdated = np.zeros(n, bool)  # workers that have missed an average of the common state
-        self.on_return = "keep" if requirements.common_state else self.cluster.faults.on_return
-        if self.on_return == "copy":
-            self.first_neighbor, self.neighbors = neighbors(environment.topology)
+        self.on_return = environment.on_return
+        self.shares_state = environment.shares_state
+        self.joined_ns = np.zeros(n, np.int64)  # when each worker joins after its latest crash, or NEVER
 
         if pattern == "average":
             kind = "gather" if requirements.gathered else options.collective
@@ -127,13 +128,15 @@ class RoundsRun(SynchronousRun):
         now_ns = 0
         while True:
             yield now_ns
+            if self.shares_state and self.cluster.faults.outage:
+                now_ns = yield from self._admit_workers(now_ns)
             workers = self._select_workers(now_ns)
             began_ns = now_ns
             if self.requirements.delay_steps:
                 began_ns = now_ns - self.head_start_ns[workers]
                 self.head_start_ns[:] = 0
             if len(workers) == 0:
-                now_ns = self.outages.next_change_ns
+                now_ns = int(self.joined_ns.min(initial=self.outages.next_change_ns))
                 continue
             if self.overlap:
                 now_ns = self._compute_while_mixing(workers, now_ns)
@@ -163,9 +166,8 @@ class RoundsRun(SynchronousRun):
             return np.sort(
                 shuffled(self.seed, self.n, Purpose.PARTICIPANTS, self.number)[: self.participants]
             )
-        if self.requirements.common_state and self.outdated.any():
-            self._copy_common_state(now_ns)
-            return np.flatnonzero(self.outages.up & ~self.outdated)
+        if self.cluster.faults.outage:
+            return np.flatnonzero(self.joined_ns <= now_ns)
         return self.outages.up_workers
 
     # -- computation ------------------------------------------------------------------------------------------------------
@@ -304,7 +306,7 @@ class RoundsRun(SynchronousRun):
         else:
             weights = mask_of(members, self.n)[receivers] / len(members)
             table = self.log.add_table(receivers, receivers, weights)
-            if self.requirements.common_state:
+            if self.shares_state:
                 self.outdated = ~mask_of(receivers, self.n)
         collective_ns, start_ns = 0, self.queue.advance(sent_ns)
         if start_ns is not None:
@@ -319,38 +321,58 @@ class RoundsRun(SynchronousRun):
 
     # -- recovery ---------------------------------------------------------------------------------------------------------
 
+    def on_crash(self, worker: int, time_ns: int) -> None:
+        """Record that a worker leaves, unless it has not joined since its previous outage."""
+        if self.joined_ns[worker] < NEVER:
+            self.log.add(LEAVE, time_ns, worker, phase=CRASH)
+            self.joined_ns[worker] = NEVER
+
     def on_recovery(self, worker: int, time_ns: int) -> None:
-        """Reset a recovered worker's state or copy it from a neighbor, as ``Faults.on_return`` specifies."""
+        """Let a recovered worker join with its own state, the initial state or a neighbor's state."""
+        if self.shares_state:  # It joins between two rounds.
+            return
         if self.on_return == "reset":
             self.log.add(RESET, time_ns, worker, phase=RECOVERY)
         elif self.on_return == "copy":
-            neighbors = self.neighbors[self.first_neighbor[worker] : self.first_neighbor[worker + 1]]
-            source = self._first_reachable(worker, neighbors, time_ns)
-            if source is not None:
-                self.log.add(COPY, time_ns, worker, source, phase=RECOVERY)
+            time_ns = self._download_from_neighbor(worker, time_ns)
+        if time_ns < self.outages.crash_ns[worker]:
+            self.log.add(JOIN, time_ns, worker, phase=RECOVERY)
+            self.joined_ns[worker] = time_ns
 
-    def _copy_common_state(self, now_ns: int) -> None:
-        """Bring workers up to date after they have missed an all-reduce.
+    def _download_from_neighbor(self, worker: int, start_ns: int) -> int:
+        """Copy the state of the first neighbor that is up, if there is one, and return when that state arrives."""
+        sources = self.reachable(worker, self.downloads.neighbors_of(worker), start_ns)
+        sources = sources[self.joined_ns[sources] <= start_ns]
+        if len(sources) == 0:
+            return start_ns
+        source = int(sources[0])
+        (arrival_ns,) = self.downloads.arrivals_ns([source], [worker], start_ns)
+        self.log.add(COPY, start_ns, worker, source, phase=RECOVERY)
+        if arrival_ns < self.outages.crash_ns[worker]:
+            self.log.add(FETCH, arrival_ns, worker, source, duration_ns=arrival_ns - start_ns, phase=RECOVERY)
+        return arrival_ns
 
-        Each such worker copies the state of the first up-to-date worker that it can reach. This is for algorithms such as DiLoCo,
-        whose workers must all hold the same global state.
-        """
-        up_workers = self.outages.up_workers
-        if len(up_workers) and self.outdated[up_workers].all():
-            # Every worker that has the common state is down, so the state of the first worker that is up replaces it.
-            self.outdated[up_workers[0]] = False
-        for worker in up_workers[self.outdated[up_workers]].tolist():
-            source = self._first_reachable(worker, np.flatnonzero(~self.outdated), now_ns)
-            if source is not None:
-                self.log.add(COPY, now_ns, worker, source)
-                self.outdated[worker] = False
+    def _admit_workers(self, now_ns: int) -> Generator[int, None, int]:
+        """Let returning workers download the shared state and join, and return when the next round can begin."""
+        while len(up_workers := self.outages.up_workers):
+            if self.outdated[up_workers].all():
+                # Every worker that has the state is down, so the state of the first worker that is up replaces it.
+                self.outdated.fill(True)
+                self.outdated[up_workers[0]] = False
+            ends_ns = self.download_shared_state(now_ns, copies=True)
+            self._join_current_workers(now_ns, ends_ns)
+            if not ends_ns:
+                break
+            now_ns = max(ends_ns.values())
+            yield now_ns
+            self._join_current_workers(now_ns, {})
+            # Outdated workers that returned meanwhile wait for a round, so that downloads cannot starve training.
+            if self.joined_ns.min() < NEVER:
+                break
+        return now_ns
 
-    def _first_reachable(self, worker: int, candidates: np.ndarray, time_ns: int) -> int | None:
-        """Return the first worker in ``candidates`` that is up and that ``worker`` can reach, or None if there is none.
-
-        A worker cannot be reached if a network partition separates the two at the time ``time_ns``.
-        """
-        reachable = self.outages.up[candidates]
-        for k in self.cuts(time_ns):
-            reachable &= (candidates < k) == (worker < k)
-        return int(candidates[reachable.argmax()]) if reachable.any() else None
+    def _join_current_workers(self, now_ns: int, arrivals_ns: dict[int, int]) -> None:
+        """Let the returned workers that are up to date join, now or when their download arrives."""
+        for worker in np.flatnonzero(self.outages.up & ~self.outdated & (self.joined_ns == NEVER)).tolist():
+            self.joined_ns[worker] = time_ns = arrivals_ns.get(worker, now_ns)
+            self.log.add(JOIN, time_ns, worker)

@@ -10,6 +10,7 @@ import abc
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 import jax
@@ -111,6 +112,21 @@ class RunLayout:
         """The JAX random key of each seed, from which the keys of its workers are derived."""
         return [jax.random.key(replica.seed or 0) for replica in self.trace.replicas]
 
+    def among_models(self, members: np.ndarray | None) -> np.ndarray | None:
+        """Return the mask ``members`` if workers hold the evaluated models, and otherwise None."""
+        return members if self.holder == "worker" else None
+
+    def among_model_states(self, members: np.ndarray | None) -> np.ndarray | None:
+        """Return the mask ``members`` if workers hold the evaluated non-trainable states, and otherwise None."""
+        return members if self.model_state_holder == "worker" else None
+
+    @property
+    def model_state_holder(self) -> str:
+        """The kind of node whose non-trainable state is evaluated."""
+        rule = self.program.model_state
+        # A server that receives no model state cannot be evaluated with its own.
+        return "worker" if self.served and rule is not None and not rule.is_averaged else self.holder
+
 
 class Executor(abc.ABC):
     """The base class of executors, which hold the workers' states, apply events to them and compute their metrics.
@@ -175,16 +191,17 @@ class Executor(abc.ABC):
         """
 
     @abc.abstractmethod
-    def measure(self, elapsed: np.ndarray) -> dict[str, np.ndarray]:
+    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:
         """Compute the metrics of the current states, and return them by name as arrays with one value per seed.
 
         ``elapsed`` is the time since each model's last update. If the algorithm changes its state continuously between updates,
-        each model is evaluated as it would be after that time.
+        each model is evaluated as it would be after that time. ``members`` is a mask ``(seeds, workers)`` of the workers
+        that count, or None if no worker can fail.
         """
 
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:
         """Return the names of the metrics that :meth:`measure` computes from the workers' states."""
-        return self.measure(elapsed)
+        return self.measure(elapsed, None)
 
     @abc.abstractmethod
     def states(self, select: Callable[[Any], Any] = lambda state: state, bank: str | None = None) -> Any:
@@ -244,19 +261,22 @@ class Executor(abc.ABC):
 
         The first axis of each leaf indexes the seeds, and the second the workers or servers that hold a state.
         """
-        layout, rule = self.layout, self.layout.program.model_state
-        # A server that receives no model state cannot be evaluated with its own.
-        bank = "worker" if layout.served and rule is not None and not rule.is_averaged else None
+        layout = self.layout
+        bank = "worker" if layout.model_state_holder == "worker" else None
         return _by_replica(self.states(lambda state: state.model_state, bank), layout.replicas)
 
     def model_metrics(
-        self, models: Callable[[int], Iterable[tuple[int | None, Any]]], device: Any
+        self,
+        models: Callable[[int], Iterable[tuple[int | None, Any]]],
+        members: np.ndarray | None,
+        device: Any,
     ) -> dict[str, np.ndarray]:
         """Compute the loss and the other metrics that need data, for a problem that wraps a user's model (``ModelProblem``).
 
         Args:
             models: A function that provides the parameters to evaluate. Given the index of a seed, it yields pairs
                 ``(worker, parameters)``, in which ``worker`` is None for the average of the workers' parameters.
+            members: A mask ``(seeds, workers)`` of the workers that count, or None for all.
             device: The JAX device on which the models are evaluated.
 
         Returns:
@@ -267,12 +287,12 @@ class Executor(abc.ABC):
         logs = _by_replica(
             self.states(lambda state: state.log, "worker" if layout.served else None), layout.replicas
         )
+        state_members = layout.among_model_states(members)
         for replica, problem in enumerate(layout.problems):
             values = {}
+            mean = partial(average, members=None if state_members is None else state_members[replica])
             for worker, params in models(replica):
-                pick = (
-                    average if worker is None or layout.holder != "worker" else lambda leaf, k=worker: leaf[k]
-                )
+                pick = mean if worker is None or layout.holder != "worker" else lambda leaf, k=worker: leaf[k]
                 state = wrap_keys(
                     jax.tree.map(lambda leaf, k=replica, pick=pick: pick(leaf[k]), states), like
                 )
@@ -282,6 +302,8 @@ class Executor(abc.ABC):
                 name: np.array([each[name] for each in values.values()]) for name in of_mean if values
             }
             metrics, is_set = with_worker_metrics(of_mean, of_workers), logs.is_set[replica]
+            if members is not None and (layout.served or layout.holder == "worker"):
+                is_set = is_set & members[replica]
             for name, latest in (("batch_loss", logs.loss), ("batch_gradient_norm", logs.gradient_norm)):
                 metrics[name] = latest[replica][is_set].mean() if is_set.any() else np.nan
             if found and metrics.keys() != found[0].keys():

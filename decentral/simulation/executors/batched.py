@@ -246,9 +246,10 @@ class BatchedExecutor(Executor):
         function = state_recorder(*arguments) if is_model else recorder(*arguments, record.gradient_norm)
         return function if self.mesh is None else compiled(function, self.mesh, EVERYWHERE)
 
-    def measure(self, elapsed: np.ndarray) -> dict[str, np.ndarray]:  # noqa: D102
+    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
         there = elapsed if self.mesh is None else placed(elapsed, self.mesh, BLOCKS)
-        found = self.recorder(self.banks, there, self.context, self.layout.targets)
+        targets = self.layout.targets.among(self.layout.among_models(members))
+        found = self.recorder(self.banks, there, self.context, targets)
         if self.program.model_state is None:
             return found.as_dict()
         metrics, models = found[0].as_dict(), fetched(found[1])
@@ -256,10 +257,11 @@ class BatchedExecutor(Executor):
         def of_replica(replica: int) -> Iterable[tuple[int | None, Any]]:
             if models is not None:
                 yield None, jax.tree.map(lambda leaf: leaf[replica], models.mean)
-                for k, worker in enumerate(np.asarray(self.layout.targets.recorded)[replica].tolist()):
-                    yield worker, jax.tree.map(lambda leaf, k=k: leaf[replica, k], models.recorded)
+                for k, worker in enumerate(np.asarray(targets.recorded)[replica].tolist()):
+                    if models.is_up is None or models.is_up[replica, k]:
+                        yield worker, jax.tree.map(lambda leaf, k=k: leaf[replica, k], models.recorded)
 
-        return metrics | self.model_metrics(of_replica, jax.devices()[0])
+        return metrics | self.model_metrics(of_replica, members, jax.devices()[0])
 
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:  # noqa: D102
         if self.program.model_state is not None:

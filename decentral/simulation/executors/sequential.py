@@ -42,7 +42,7 @@ from decentral.simulation.executors.base import (
     stacked_metrics,
     stored_array,
 )
-from decentral.simulation.initial_state import checked_states, initial_state, server_key
+from decentral.simulation.initial_state import Targets, checked_states, initial_state, server_key
 from decentral.simulation.memory import COPIES, require_memory
 from decentral.simulation.shapes import size_of
 from decentral.simulation.sharding import as_devices, fetched, free_device_bytes
@@ -383,26 +383,27 @@ class SequentialExecutor(Executor):
         interpreter.store.release(state)
         return view
 
-    def measure(self, elapsed: np.ndarray) -> dict[str, np.ndarray]:  # noqa: D102
+    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
         layout, record, summaries = self.layout, self.layout.setup.record, []
+        targets = layout.targets.among(layout.among_models(members))
 
         def models(replica: int) -> Iterator[tuple[int | None, Any]]:
-            return self._summarize(replica, elapsed, summaries)
+            return self._summarize(replica, elapsed, targets, summaries)
 
         # Diverging states overflow, which the caller reports from the values.
         with np.errstate(all="ignore"):
             if layout.program.model_state is not None:
-                losses = self.model_metrics(models, self.devices[0])
+                losses = self.model_metrics(models, members, self.devices[0])
             else:
                 found = [dict(models(replica)) for replica in range(layout.replicas)]
-                losses = self._losses(found) if record.evaluate else {}
+                losses = self._losses(found, targets) if record.evaluate else {}
             finite = np.asarray(
                 np.isfinite(self.magnitudes()).reshape(layout.replicas, -1).all(1), np.float64
             )
         return stacked_metrics(summaries) | {"finite": finite} | losses
 
     def _summarize(
-        self, replica: int, elapsed: np.ndarray, summaries: list
+        self, replica: int, elapsed: np.ndarray, targets: Targets, summaries: list
     ) -> Iterator[tuple[int | None, Any]]:
         """Go through the models of one seed in order to compute its metrics, and yield those whose loss should be evaluated.
 
@@ -412,12 +413,15 @@ class SequentialExecutor(Executor):
         Args:
             replica: The position of the seed in the run.
             elapsed: The time since the last update of each model of the run.
+            targets: The optima, the workers that are up, and those to evaluate individually.
             summaries: The list that receives the dictionary of metrics.
 
         Yields:
-            Pairs ``(worker, parameters)``. For the average of all workers' parameters, ``worker`` is None.
+            Pairs ``(worker, parameters)``. For the average of the workers that are up, ``worker`` is None.
         """
-        layout, targets, store = self.layout, self.layout.targets, self.interpreter.store
+        layout = self.layout
+        store = self.interpreter.store
+        members = np.ones(layout.models, bool) if targets.members is None else targets.members[replica]
         routine, structure = self._view_routine(self.interpreter), jax.tree.structure(self._params)
         stored, flowed = Moments(structure, self.devices[0]), Moments(structure, self.devices[0])
         sources = [[routine.kernel.first_equal[k] for k in routine.results[part]] for part in (0, 1)]
@@ -429,13 +433,14 @@ class SequentialExecutor(Executor):
         for worker in range(layout.models):
             model = replica * layout.models + worker
             view = self._view(self.interpreter, model, elapsed[model])
-            flowed.add(view[1])
-            if stored is not flowed:
-                stored.add(view[0])
+            if members[worker]:
+                flowed.add(view[1])
+                if stored is not flowed:
+                    stored.add(view[0])
             reported.append(
                 [routine.tree(k, [np.asarray(buffer.value) for buffer in view[k]]) for k in (2, 3)]
             )
-            if worker in evaluated:
+            if worker in evaluated and members[worker]:
                 yield worker, _tree(self._params, view[1])
             store.release(buffer for part in view for buffer in part)
         optimum = (
@@ -445,12 +450,12 @@ class SequentialExecutor(Executor):
         )
         weighted = jax.tree.map(lambda leaf: leaf[replica], targets.weighted_optimum)
         sent, own = jax.tree.map(lambda *values: np.array([values], np.float64), *reported)
-        metrics = {name: values[0] for name, values in algorithm_metrics(sent, own).items()}
+        metrics = {name: values[0] for name, values in algorithm_metrics(sent, own, members[None]).items()}
         summaries.append(distance_metrics(stored, flowed, optimum, weighted) | metrics)
         if layout.setup.record.evaluate:
             yield None, flowed.mean
 
-    def _losses(self, found: Sequence[dict[int | None, Any]]) -> dict[str, np.ndarray]:
+    def _losses(self, found: Sequence[dict[int | None, Any]], targets: Targets) -> dict[str, np.ndarray]:
         """Evaluate the loss and the other metrics that need data, and return them by name with one value per seed.
 
         ``found`` holds the parameters to evaluate, as one dictionary per seed. Each key is the index of a worker, or None for the
@@ -458,12 +463,17 @@ class SequentialExecutor(Executor):
 
         For a ``ModelProblem``, use ``model_metrics`` instead of this method.
         """
-        layout, targets, context = self.layout, self.layout.targets, self.layout.context
-        means = _stack([models.pop(None) for models in found])
+        layout = self.layout
+        context = layout.context
         no_workers = jax.tree.map(lambda leaf: np.zeros((0, *leaf.shape), leaf.dtype), self._params)
-        models = Models(
-            means, _stack([_stack(list(each.values())) if each else no_workers for each in found])
-        )
+        recorded = []
+        for parameters, workers in zip(found, np.asarray(targets.recorded).tolist(), strict=True):
+            # The average fills the place of a worker that is down, so that the shapes stay the same.
+            of_workers = [parameters.get(worker, parameters[None]) for worker in workers]
+            recorded.append(_stack(of_workers) if workers else no_workers)
+        means = _stack([parameters[None] for parameters in found])
+        is_up = None if targets.members is None else np.take_along_axis(targets.members, targets.recorded, 1)
+        models = Models(means, _stack(recorded), is_up)
         problem, norm = layout.program.problem, layout.setup.record.gradient_norm
         metrics = loss_recorder(problem, layout.per_problem, norm)(
             models, context.shards, targets.held_out, targets.optimal_value

@@ -1,0 +1,54 @@
+"""The download of another worker's state by a worker that returns after an outage."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from decentral.protocol.base import Environment
+from decentral.timing.compute import LONGEST_NS
+from decentral.timing.transport import LinkTable, finish_times_ns
+from decentral.topology import neighbors
+
+
+class StateDownloads:
+    """The sources, sizes and durations of the downloads of one run.
+
+    As in an all-reduce, lost packets are sent again and jitter averages out. An empty state takes no time.
+
+    Attributes:
+        wire_bytes: The bytes that one download transmits, including retransmissions.
+    """
+
+    def __init__(self, environment: Environment, seed: int) -> None:
+        cluster = environment.cluster_or_default
+        self._topology = environment.topology
+        self._links = cluster.links
+        self._seed = seed
+        self.wire_bytes = environment.costs.state_bytes / (1 - cluster.faults.mean_loss)
+
+    @cached_property
+    def _edges(self) -> tuple[np.ndarray, np.ndarray]:
+        start, targets = neighbors(self._topology)
+        return np.repeat(np.arange(self._topology.n), np.diff(start)), targets
+
+    def neighbors_of(self, worker: int) -> np.ndarray:
+        """Return the workers that can send to ``worker``, in increasing order."""
+        sources, targets = self._edges
+        return sources[targets == worker]
+
+    def links(self, sources: ArrayLike, workers: ArrayLike) -> LinkTable:
+        """Return the links that carry a state from each source to the corresponding worker."""
+        return LinkTable.between(
+            self._links, np.asarray(sources), np.asarray(workers), self.wire_bytes, self._seed
+        )
+
+    def arrivals_ns(self, sources: list[int], workers: list[int], start_ns: int) -> list[int]:
+        """Return when downloads arrive that start together and share the network only with each other."""
+        if not self.wire_bytes or not workers:
+            return [start_ns] * len(workers)
+        table = self.links(sources, workers)
+        sent_ns = finish_times_ns(table, np.arange(len(table)), start_ns)
+        return (sent_ns + np.minimum(table.latency_ns, LONGEST_NS - sent_ns)).tolist()
