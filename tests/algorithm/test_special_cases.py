@@ -24,7 +24,7 @@ UNEQUAL = d.Cluster(LogNormal(1.0, 0.3), speeds=(2.0, 1.0, 0.7))
 DELAYED = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), speeds=(2.0, 1.0, 0.7))
 CRASHES = d.Cluster(links=d.Links(latency_s=0.05), faults=d.Faults(down=((1, 1.5, 5.0),)))
 OUTAGES = d.Faults(down=((1, 1.5, 4.2), (2, 2.5, 4.6), (3, 10.3, np.inf)))
-CHURN = d.Cluster(links=d.Links(latency_s=0.01, nic_bytes_per_s=800.0), faults=OUTAGES)
+CHURN = d.Cluster(links=d.Links(latency_s=0.001, nic_bytes_per_s=4000.0), faults=OUTAGES)
 INSTANT_CHURN = d.Cluster(LogNormal(1.0, 0.3), faults=OUTAGES)
 EVERYTHING = {"kind": "block_top_k", "fraction": 1.0, "side": 4}
 NESTEROV = {"local_steps": H, "outer_learning_rate": 0.6, "outer_momentum": 0.35}

@@ -84,8 +84,8 @@ def test_both_executors_agree_on_a_model_with_state(cell):
     [
         (decentral.Gossip(ADAM), decentral.Rendezvous(), "copy"),
         (decentral.DPSGD(ADAM), decentral.Rounds(), "reset"),
-        (DILOCO, decentral.Rounds(), "keep"),
-        (decentral.ACCO(ADAM), decentral.Overlapped(), "keep"),
+        (DILOCO, decentral.Rounds(), None),
+        (decentral.ACCO(ADAM), decentral.Overlapped(), None),
     ],
 )
 def test_overwriting_every_array_changes_no_result_and_leaks_nothing(

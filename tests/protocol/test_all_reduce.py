@@ -256,7 +256,8 @@ def test_crashes_and_returns():
     assert [members(trace, k) for k in range(4)] == [[0, 2], [0, 2], [0, 1], [0, 1, 2]]
     np.testing.assert_allclose([trace.groups.weight[0], trace.groups.weight[-1]], [1 / 2, 1 / 3])
     all_down = tuple((i, 1.5, 4.0 + i) for i in range(3))
-    assert run(AllReduce(), Cluster(faults=Faults(down=all_down)), 3, 6.0).time_s.tolist() == [1.0, 5.0, 6.0]
+    trace = run(AllReduce(), Cluster(faults=Faults(down=all_down)), 3, 6.0)
+    assert trace.time_s[trace.gradients_of_events > 0].tolist() == [1.0, 5.0, 6.0]
     few = run(AllReduce(first=2), Cluster(faults=Faults(down=((1, 0.0, 9.0), (2, 0.0, 9.0)))), 3, 2.0)
     assert [members(few, k) for k in range(2)] == [[0], [0]]  # Fewer than `first` workers are up.
 

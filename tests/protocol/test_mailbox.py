@@ -219,10 +219,12 @@ def test_a_crash():
         (1.0, "send", 1, 1),
         (1.0, "gradient_start", 0, 2),
         (1.0, "gradient_start", 1, 3),
+        (1.25, "leave", 1),
         (1.25, "abandon", 1, 3),
         (1.375, "drop", 1, 0),  # the receiver is down
         (1.375, "receive", 0, 1),  # the sender is down
         (1.5, "reset", 1),
+        (1.5, "join", 1),
         (1.5, "gradient_start", 1, 4),
         (2.0, "gradient_commit", 0, 2),
         (2.0, "send", 0, 2),

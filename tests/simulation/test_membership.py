@@ -53,6 +53,7 @@ def test_metrics_and_saved_models_describe_the_workers_that_are_up(executor, tmp
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.filterwarnings("ignore:The loss draws random numbers")
 def test_a_worker_does_not_count_while_it_downloads(executor):
     """Each step adds 1 to the parameter and to the model state. Worker 1 downloads both from 6 s to 10 s."""
 
