@@ -361,6 +361,17 @@ class FairSharing:
                 self.send(link, size_bytes, item, now_ns)
                 link, size_bytes, item, send_ns = next(messages, end_marker)
 
+    def in_progress(self, now_ns: int) -> list[tuple[Any, float]]:
+        """Return the item and the remaining bytes of every unfinished message, in each link's order of transmission."""
+        self.next_finish_ns()  # This brings the rates up to date.
+        self._now_ns = now_ns
+        messages = []
+        for flow in self._flows.values():
+            if flow.item is not None:
+                messages.append((flow.item, self._remaining_bytes(flow)))
+                messages.extend((item, size_bytes) for size_bytes, item in flow.waiting or ())
+        return messages
+
     def queue_length(self, link: int) -> int:
         """Return the number of messages that a link has not transmitted completely."""
         flow = self._flows.get(link)

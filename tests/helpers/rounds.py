@@ -38,7 +38,7 @@ def check_timeline(protocol, environment, seed, horizon_s):
     computes = np.isin(trace.op, computing)
     for worker in range(trace.n_workers):
         mine = computes & (trace.operands[:, 0] == worker)
-        ends, took = trace.time_s[mine], trace.duration_s[mine]
+        ends, took = trace.actual_time_s[mine], trace.duration_s[mine]
         assert (ends - took >= np.concatenate([[0.0], ends])[:-1] - 1e-9).all()
     return trace
 

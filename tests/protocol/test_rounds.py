@@ -85,7 +85,7 @@ BLOCKING = {(0.1, 8): 1.149, (0.1, 64): 1.258, (0.3, 8): 1.498, (0.3, 64): 1.953
 
 @pytest.mark.parametrize(("sigma", "n"), BLOCKING)
 def test_blocking_gossip_costs_what_is_published(sigma, n):
-    trace = run(Rounds("metropolis"), requirements(), Cluster(LogNormal(1.0, sigma)), n, 2500.0)
+    trace = run(Rounds(barrier=True), requirements(), Cluster(LogNormal(1.0, sigma)), n, 2500.0)
     assert 2500.0 * n / trace.counts["gradient"] == pytest.approx(BLOCKING[sigma, n], rel=0.02)
 
 
@@ -294,14 +294,16 @@ def test_waiting_takes_no_gradients():
 
 
 @pytest.mark.parametrize("way", ["keep", "reset", "copy"])
-def test_a_returning_workers_state(way):
+@pytest.mark.parametrize("barrier", [False, True])
+def test_a_returning_workers_state(way, barrier):
     faults = Faults(down=((0, 1.5, 3.5), (1, 2.5, 3.25)), on_return=way)
-    trace = run(Rounds(), cluster=Cluster(faults=faults), stop=5.0, n=4)
+    trace = run(Rounds(barrier=barrier), cluster=Cluster(faults=faults), stop=5.0, n=4)
     if way == "keep":
         assert {op.name for op in trace.ops} == {"gradient", "mix", "leave", "join"}
     else:
-        times, operands = ticks(trace, way)
-        assert times.tolist() == [3.25, 3.5]
+        _, operands = ticks(trace, way)
+        is_restored = np.array([op.name == way for op in trace.ops])[trace.op]
+        assert trace.actual_time_s[is_restored].tolist() == [3.25, 3.5]
         # Worker 0 is still down when its neighbor 1 returns, so 1 copies from 2. Then 0 copies from 1.
         assert operands.tolist() == ([[1, 2], [0, 1]] if way == "copy" else [[1, -1], [0, -1]])
 

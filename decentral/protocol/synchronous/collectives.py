@@ -48,6 +48,29 @@ def check_times(collective_s: float | None, optimizer_s: float) -> None:
     check_number("protocol.optimizer_s", optimizer_s, 0, LONGEST_NS / 2e9)
 
 
+def has_identical_links(links: LinkModel) -> bool:
+    """Return whether all pairs of workers have the same latency and capacities."""
+    has_lists = any(isinstance(value, tuple) for value in vars(links).values())
+    return isinstance(links, Links) and not links.latency_sigma and not has_lists
+
+
+def _busy_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
+    """Return how long each link's three resources need for one equally large message on all ``links``, shape ``(links, 3)``."""
+    resources = table.resources[links] - NO_RESOURCE  # Resource 0 now stands for every unlimited one.
+    alone_ns = 1e9 / np.append(np.inf, table.capacity_bytes_per_s) * table.message_bytes[0]
+    return (np.bincount(resources.ravel(), minlength=len(alone_ns)) * alone_ns)[resources]
+
+
+def simultaneous_transmissions_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
+    """Return how long each of several equally large messages that start at once takes to be transmitted."""
+    if len(links) == 0:
+        return np.zeros(0, np.int64)
+    bound_ns = _busy_ns(table, links).max(axis=1)
+    if (bound_ns != bound_ns[0]).any():
+        return finish_times_ns(table, links)
+    return np.rint(np.minimum(bound_ns, LONGEST_NS)).astype(np.int64)
+
+
 def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None = None) -> float:
     """Return the duration in nanoseconds of a communication step, in which equally large messages are sent at once.
 
@@ -62,9 +85,8 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
     if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
         return float(latency_ns.max(initial=0))
-    resources = table.resources[links] - NO_RESOURCE  # Resource 0 now stands for every unlimited one.
-    alone_ns = 1e9 / np.append(np.inf, table.capacity_bytes_per_s) * table.message_bytes[0]
-    busy_ns = (np.bincount(resources.ravel(), minlength=len(alone_ns)) * alone_ns)[resources]
+    resources = table.resources[links]
+    busy_ns = _busy_ns(table, links)
     # A message gets at least an equal share of each resource, so it is sent by the time its busiest resource needs.
     bound_ns = busy_ns.max(axis=1)
     arrival_ns = bound_ns + latency_ns
@@ -201,11 +223,7 @@ class Collective:
         self._links, self._n, self._kind, self._bytes, self._seed = links, n, kind, message_bytes, seed
         self._attempts = 1 / (1 - cluster.faults.mean_loss)
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
-        self._identical_links = (
-            isinstance(links, Links)
-            and not links.latency_sigma
-            and not any(isinstance(value, tuple) for value in vars(links).values())
-        )
+        self._identical_links = has_identical_links(links)
         self._cache: dict[int | bytes, int] = {}
 
     def ns(self, members: np.ndarray) -> int:

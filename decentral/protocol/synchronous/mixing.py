@@ -3,28 +3,38 @@
 from __future__ import annotations
 
 import warnings
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
 
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.errors import Conflict
+from decentral.protocol.base import Environment
 from decentral.protocol.observer import ObserverRequired
 from decentral.protocol.synchronous.base import NEVER, SynchronousRun
-from decentral.protocol.synchronous.collectives import step_ns
+from decentral.protocol.synchronous.collectives import (
+    has_identical_links,
+    simultaneous_transmissions_ns,
+    step_ns,
+)
 from decentral.protocol.synchronous.round_log import RoundLog
 from decentral.timing import Cluster, Purpose
 from decentral.timing.compute import LONGEST_NS
 from decentral.timing.random_streams import uniform_runs
-from decentral.timing.sharing import NO_RESOURCE
-from decentral.timing.transport import LinkTable, finish_times_ns
+from decentral.timing.sharing import NO_RESOURCE, FairSharing
+from decentral.timing.transport import Link, LinkTable, finish_times_ns
 from decentral.topology import Schedule
 
 _MOST_COMPETING_PAIRS = 50_000
 """The number of pairs of messages that share a NIC above which a warning about slow simulation is issued.
 
-With link jitter, simulating one such mixing step takes more than about a second.
+If the messages start or end at different times, simulating one such mixing step takes more than about a second.
 """
+_MOST_RIVALS = 16
+"""The number of competitors per message up to which a graph counts as sparse, so that its size alone gives no warning."""
 
 
 class Mixing(NamedTuple):
@@ -100,8 +110,6 @@ def random_pairs(seed: int, n: int, number: int) -> np.ndarray:
 class MixingLinks:
     """The network model for synchronous mixing steps, which computes how long a step takes and which messages are lost.
 
-    All messages of a step are sent at the same time.
-
     Args:
         table: The table of the links that the steps can use.
         cluster: Jitter and loss models.
@@ -120,6 +128,15 @@ class MixingLinks:
         self._messages = np.full(len(table), first_message)
         self._in_burst = np.zeros(len(table), bool)
         self._last_links, self._last_ns = np.empty(0, np.int64), 0
+        self._first_message = first_message
+
+    @cached_property
+    def single_links(self) -> list[Link]:
+        """The rows of the table as objects that draw one message at a time, from the same random streams."""
+        return [
+            Link(self.table, row, self._cluster, self._seed, first_message=self._first_message)
+            for row in range(len(self.table))
+        ]
 
     @property
     def size_matters(self) -> bool:
@@ -130,7 +147,7 @@ class MixingLinks:
     def send(
         self, links: np.ndarray, members: np.ndarray, cuts: list[int], senders: np.ndarray | None = None
     ) -> tuple[int, np.ndarray]:
-        """Simulate the messages of one mixing step, with one message on each of the given links.
+        """Simulate the messages of one mixing step, with one message on each of the given links, all sent at once.
 
         A link is skipped if one of its two workers does not take part, or if a network partition separates them.
 
@@ -155,13 +172,31 @@ class MixingLinks:
             has_payload = senders[self.table.source[used]]
             silence_ns = int(self.table.empty_latency_ns[used[~has_payload]].max(initial=0))
             duration_ns = max(self._duration_ns(used[has_payload]), silence_ns)
-        if self._lossy:
-            lost, self._in_burst[used] = self._cluster.faults.step_losses(
-                self._uniforms(Purpose.LOSS, used), self._messages[used] == 0, self._in_burst[used]
-            )
-            arrived[arrived.nonzero()[0][lost]] = False
-        self._messages[used] += 1
+        arrived[np.flatnonzero(arrived)] = self.draw_deliveries(used)
         return duration_ns, arrived
+
+    def draw_deliveries(self, links: np.ndarray) -> np.ndarray:
+        """Return whether the next message on each link arrives, and advance the links' random streams."""
+        lost = np.zeros(len(links), bool)
+        if self._lossy:
+            lost, self._in_burst[links] = self._cluster.faults.step_losses(
+                self._uniforms(Purpose.LOSS, links), self._messages[links] == 0, self._in_burst[links]
+            )
+        self._messages[links] += 1
+        return ~lost
+
+    def uncontended_ns(self, links: np.ndarray, senders: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
+        """Return how long the next message on each link takes to be transmitted and to arrive without competition."""
+        transmission_ns = self.table.transmission_ns[links]
+        latency_ns = self.table.latency_ns[links]
+        if self._jittery:
+            transmission_ns *= self._cluster.links.jitter_factor(self._uniforms(Purpose.LINK_JITTER, links))
+        if senders is not None:
+            is_empty = ~senders[self.table.source[links]]
+            transmission_ns[is_empty] = 0
+            latency_ns[is_empty] = self.table.empty_latency_ns[links[is_empty]]
+        transmission_ns = np.rint(np.minimum(transmission_ns, LONGEST_NS)).astype(np.int64)
+        return transmission_ns, _later_ns(transmission_ns, latency_ns)
 
     def _uniforms(self, purpose: Purpose, links: np.ndarray) -> np.ndarray:
         """Return the uniform random numbers that decide the loss or the jitter of the next message on each of the ``links``.
@@ -189,128 +224,211 @@ class MixingLinks:
         return self._last_ns
 
 
-class ScheduledMixing:
-    """The simulation of synchronous mixing steps that cycle through a sequence of mixing matrices (a schedule).
+@dataclass(eq=False)
+class MixingStep:
+    """A mixing matrix, with the row in ``links.table`` that carries each of its messages.
 
-    Args:
-        run: The run to which the steps belong.
-        schedule: The mixing matrices.
-        message_bytes: The size of one message.
-        paired: Whether a step is logged as one ``exchange`` event per pair of workers, instead of one ``mix`` event for all.
-        may_stay_silent: Whether the algorithm decides in each step which workers send a payload.
-
-    Raises:
-        ObserverRequired: The run simulates only the timing, but the timing depends on which workers skip their messages. That
-            decision needs the workers' states.
+    Attributes:
+        complete_table: The index in the event log of the weights that apply if every message arrives, once they are stored.
+        fault_free: The cached result of ``links.send`` without faults and randomness.
     """
 
-    def __init__(
-        self,
-        run: SynchronousRun,
-        schedule: Schedule,
-        message_bytes: float,
-        paired: bool,
-        may_stay_silent: bool,
+    matrix: Mixing
+    links: MixingLinks
+    rows: np.ndarray
+    complete_table: int | None = None
+    fault_free: tuple[int, np.ndarray] | None = None
+
+    @cached_property
+    def links_of_worker(self) -> dict[int, list[Link]]:
+        """The links on which each worker sends or receives in this step."""
+        links = defaultdict(list)
+        for row in self.rows.tolist():
+            link = self.links.single_links[row]
+            links[link.source].append(link)
+            links[link.target].append(link)
+        return links
+
+    def ends_ns(
+        self, ready_ns: np.ndarray, transmission_ns: np.ndarray, transit_ns: np.ndarray
+    ) -> np.ndarray:
+        """Return when each worker has transmitted and received its messages, if it sends at ``ready_ns``."""
+        sent_ns = ready_ns[self.matrix.source]
+        ends_ns = ready_ns.copy()
+        np.maximum.at(ends_ns, self.matrix.source, _later_ns(sent_ns, transmission_ns))
+        np.maximum.at(ends_ns, self.matrix.target, _later_ns(sent_ns, transit_ns))
+        return ends_ns
+
+    @property
+    def keeps_lockstep(self) -> bool:
+        """Whether workers that begin this step together also end it together, without jitter."""
+        transmission_ns = simultaneous_transmissions_ns(self.links.table, self.rows)
+        transit_ns = _later_ns(transmission_ns, self.links.table.latency_ns[self.rows])
+        ready_ns = np.zeros(len(self.matrix.own), np.int64)
+        return not np.ptp(self.ends_ns(ready_ns, transmission_ns, transit_ns))
+
+    def add_table(self, log: RoundLog, arrived: np.ndarray, members: np.ndarray) -> int:
+        """Store the weights of this step in the log, given masks of its messages and workers, and return their index."""
+        if not (members.all() and arrived.all()):
+            return log.add_table(*self.matrix.table(arrived, members))
+        if self.complete_table is None:
+            self.complete_table = log.add_table(*self.matrix.table(arrived, members), reusable=True)
+        return self.complete_table
+
+    def log_exchanges(
+        self, log: RoundLog, arrived: np.ndarray, ends_ns: np.ndarray, duration_ns: int, recorded_ns: int
     ) -> None:
-        self._run, self._paired = run, paired
-        self._steps = [Mixing.of(schedule, k, paired=paired) for k in range(len(schedule.rounds))]
-        # A link that occurs in several matrices has one random stream and one loss state.
-        keys = [step.source * run.n + step.target for step in self._steps]
-        unique, rows = np.unique(np.concatenate(keys), return_inverse=True)
-        self._rows = np.split(rows, np.cumsum([len(key) for key in keys])[:-1])
-        table = LinkTable.between(run.cluster.links, unique // run.n, unique % run.n, message_bytes, run.seed)
-        self._links = MixingLinks(table, run.cluster, run.seed)
-        self._queries_senders = may_stay_silent and self._links.size_matters
-        if self._queries_senders and run.observer is None:
-            raise ObserverRequired("Rounds")
-        if run.cluster.links.jitter != "none":
-            _warn_if_expensive(table.resources[max(self._rows, key=len)])
-        # Steps without faults or randomness always take the same time, and complete steps have the same table.
-        self._fault_free: dict[int, tuple[int, np.ndarray]] = {}
-        self._complete_tables: dict[int, int] = {}
-
-    def step(self, number: int, members: np.ndarray, start_ns: int) -> int:
-        """Simulate one mixing step among the workers ``members``, add it to the event log, and return its end in nanoseconds.
-
-        ``number`` counts the mixing steps of the run, and selects the mixing matrix.
-        """
-        run, k = self._run, number % len(self._steps)
-        mixing, cuts, all_present = self._steps[k], run.cuts(start_ns), len(members) == run.n
-        # A step that begins after the horizon is not part of the trace, so its gradients need not be computed.
-        senders = run.senders(start_ns) if self._queries_senders and start_ns <= run.horizon_ns else None
-        fault_free = (
-            all_present and not cuts and not self._links.is_random and (senders is None or senders.all())
-        )
-        if fault_free and k in self._fault_free:
-            duration_ns, arrived = self._fault_free[k]
-        else:
-            duration_ns, arrived = self._links.send(self._rows[k], mask_of(members, run.n), cuts, senders)
-            if fault_free:
-                self._fault_free[k] = duration_ns, arrived
-        end_ns = min(start_ns + duration_ns, NEVER)
-
-        if self._paired:
-            _log_exchanges(run.log, mixing.source, mixing.target, arrived, end_ns, duration_ns)
-            return end_ns
-        if fault_free or (all_present and arrived.all()):
-            if k not in self._complete_tables:
-                columns = mixing.table(arrived, mask_of(members, run.n))
-                self._complete_tables[k] = run.log.add_table(*columns, reusable=True)
-            table = self._complete_tables[k]
-        else:
-            table = run.log.add_table(*mixing.table(arrived, mask_of(members, run.n)))
-        run.log.add(MIX, end_ns, 0, table, duration_ns=duration_ns)
-        return end_ns
+        """Log the pairwise exchanges in which both messages have arrived, given when each worker ended the step."""
+        succeeded = arrived[::2] & arrived[1::2]
+        first = self.matrix.source[::2][succeeded]
+        second = self.matrix.target[::2][succeeded]
+        end_ns = np.maximum(ends_ns[first], ends_ns[second])
+        log.add_many(EXCHANGE, end_ns, first, second, duration_ns=duration_ns, earliest_ns=recorded_ns)
 
 
-class RandomPairMixing:
-    """The simulation of mixing steps in which workers exchange messages in random pairs, with new pairs in every step.
+class MixingSteps:
+    """The mixing steps of one run, which cycle through a schedule, or use new random pairs each time if it is None.
+
+    Attributes:
+        paired: Whether a step is logged as one ``exchange`` event per pair of workers, instead of one ``mix`` event for all.
+        links: The links of all matrices of the schedule, or None for random pairs.
+        queries_senders: Whether the timing depends on which workers skip their messages.
 
     Raises:
-        InvalidInput: The cluster loses messages in bursts. Bursts cannot be simulated here, because the links change in every
-            step.
+        ObserverRequired: The run simulates only the timing, but skipping a message depends on the workers' states.
+        InvalidInput: Random pairs are combined with bursts of losses.
     """
 
-    def __init__(self, run: SynchronousRun, message_bytes: float) -> None:
-        if run.cluster.faults.burst_start > 0:
-            raise Conflict(
-                "cluster.faults.burst_start",
-                "Bursts of losses cannot be combined with random pairs, because the pairs use new links in every round. "
-                "Set burst_start to 0, and use cluster.faults.loss for independent losses.",
-                got=run.cluster.faults.burst_start,
-            )
-        self._run, self._message_bytes = run, message_bytes
+    def __init__(self, environment: Environment, schedule: Schedule | None, paired: bool, seed: int) -> None:
+        self.paired = paired
+        self.links: MixingLinks | None = None
+        self.queries_senders = False
+        self._cluster = cluster = environment.cluster_or_default
+        self._n = n = environment.topology.n
+        self.message_bytes = environment.costs.message_bytes
+        self._seed = seed
+        self._cycle: list[MixingStep] = []
+        if schedule is None:
+            _check_no_bursts(cluster)
+            return
 
-    def step(self, number: int, members: np.ndarray, start_ns: int) -> int:
-        """Simulate one mixing step among the workers ``members``, add it to the event log, and return its end in nanoseconds.
+        matrices = [Mixing.of(schedule, k, paired=paired) for k in range(len(schedule.rounds))]
+        # A link that occurs in several matrices has one random stream and one loss state.
+        keys = [matrix.source * n + matrix.target for matrix in matrices]
+        unique = np.unique(np.concatenate(keys))
+        table = LinkTable.between(cluster.links, unique // n, unique % n, self.message_bytes, seed)
+        self.links = MixingLinks(table, cluster, seed)
+        for matrix, own_keys in zip(matrices, keys, strict=True):
+            self._cycle.append(MixingStep(matrix, self.links, np.searchsorted(unique, own_keys)))
+        self.queries_senders = environment.requirements.may_stay_silent and self.links.size_matters
+        if self.queries_senders and environment.observer is None:
+            raise ObserverRequired("Rounds")
 
-        ``number`` counts the mixing steps of the run, and selects the random pairs.
-        """
-        run = self._run
-        pairs = random_pairs(run.seed, run.n, number)
-        source, target = pairs.ravel(), pairs[:, ::-1].ravel()
-        table = LinkTable.between(run.cluster.links, source, target, self._message_bytes, run.seed)
-        links = MixingLinks(table, run.cluster, run.seed, first_message=number)
-        duration_ns, arrived = links.send(np.arange(len(table)), mask_of(members, run.n), run.cuts(start_ns))
+    def __getitem__(self, number: int) -> MixingStep:
+        if self._cycle:
+            return self._cycle[number % len(self._cycle)]
+        pairs = random_pairs(self._seed, self._n, number)
+        source = pairs.ravel()
+        target = pairs[:, ::-1].ravel()
+        own = np.where(mask_of(source, self._n), 0.5, 1.0)
+        matrix = Mixing(target, source, np.full(len(source), 0.5), own, push_sum=False)
+        table = LinkTable.between(self._cluster.links, source, target, self.message_bytes, self._seed)
+        links = MixingLinks(table, self._cluster, self._seed, first_message=number)
+        return MixingStep(matrix, links, np.arange(len(table)))
+
+    @property
+    def can_contend(self) -> bool:
+        """Whether any two messages, of the same or of different steps, can slow each other down."""
+        if self.links is None:
+            links = self._cluster.links
+            rates = np.append(links.nic_rates(np.arange(self._n)), links.port_rate())
+            return bool(self.message_bytes and np.isfinite(rates).any())
+        table = self.links.table
+        return bool(FairSharing(table.resources, table.capacity_bytes_per_s).can_contend.any())
+
+    @property
+    def keep_lockstep(self) -> bool:
+        """Whether workers that begin a step together are certain to end it together."""
+        if self.queries_senders or self._cluster.links.jitter != "none":
+            return False
+        if self._cycle:
+            return all(step.keeps_lockstep for step in self._cycle)
+        return has_identical_links(self._cluster.links) and self[0].keeps_lockstep
+
+    def with_barrier(self, run: SynchronousRun, number: int, members: np.ndarray, start_ns: int) -> int:
+        """Simulate and log a step that the workers ``members`` begin and end together, and return its end."""
+        step = self[number]
+        cuts = run.cuts(start_ns)
+        is_member = mask_of(members, run.n)
+        senders = self._senders(run, start_ns)
+        all_send = len(members) == run.n and (senders is None or senders.all())
+        if all_send and not cuts and not step.links.is_random:
+            step.fault_free = step.fault_free or step.links.send(step.rows, is_member, cuts)
+            duration_ns, arrived = step.fault_free
+        else:
+            duration_ns, arrived = step.links.send(step.rows, is_member, cuts, senders)
         end_ns = min(start_ns + duration_ns, NEVER)
-        _log_exchanges(run.log, source, target, arrived, end_ns, duration_ns)
+        self._log(run.log, step, arrived, is_member, np.full(run.n, end_ns), duration_ns)
         return end_ns
 
+    def without_barrier(self, run: SynchronousRun, number: int, ready_ns: np.ndarray) -> np.ndarray:
+        """Simulate and log a step of all workers whose messages cannot contend, and return when each worker ends it."""
+        step = self[number]
+        senders = self._senders(run, int(ready_ns.max()))
+        transmission_ns, transit_ns = step.links.uncontended_ns(step.rows, senders)
+        ends_ns = step.ends_ns(ready_ns, transmission_ns, transit_ns)
+        arrived = step.links.draw_deliveries(step.rows)
+        self._log(run.log, step, arrived, run.outages.up, ends_ns, int(transit_ns.max(initial=0)))
+        return ends_ns
 
-def _warn_if_expensive(resources: np.ndarray) -> None:
-    """Warn if a mixing step will be slow to simulate, because many messages with random jitter share network interfaces.
+    def warn_if_expensive(self, cause: str, remedy: str) -> None:
+        """Warn if so many messages share NICs that a step is slow to simulate when they do not all end together."""
+        if not self._cycle:
+            return
+        step = max(self._cycle, key=lambda step: len(step.rows))
+        nics = step.links.table.resources[step.rows, 1:]
+        messages = np.bincount(nics[nics != NO_RESOURCE])
+        if messages @ messages > max(_MOST_COMPETING_PAIRS, _MOST_RIVALS * len(step.rows)):
+            warnings.warn(
+                f"rounds: each mixing step has {len(step.rows):,} messages that share NICs, and {cause} every one of them "
+                "changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "
+                f"For a faster run, {remedy} or use a sparser graph or schedule, such as mixing = 'matchings'.",
+                stacklevel=2,
+            )
 
-    ``resources`` has one row per message, with the link and the interfaces that the message uses (see ``LinkTable.resources``).
-    """
-    nics = resources[:, 1:]
-    messages = np.bincount(nics[nics != NO_RESOURCE])
-    if messages @ messages > _MOST_COMPETING_PAIRS:
-        warnings.warn(
-            f"rounds: each mixing step has {len(resources):,} messages that share NICs, and with cluster.links.jitter every "
-            "one of them changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "
-            "For a faster run, remove the jitter or use a sparser graph or schedule, such as mixing = 'matchings'.",
-            stacklevel=2,
+    def _senders(self, run: SynchronousRun, time_ns: int) -> np.ndarray | None:
+        # A step that begins after the horizon is not part of the trace, so its gradients need not be computed.
+        return run.senders(time_ns) if self.queries_senders and time_ns <= run.horizon_ns else None
+
+    def _log(
+        self,
+        log: RoundLog,
+        step: MixingStep,
+        arrived: np.ndarray,
+        members: np.ndarray,
+        ends_ns: np.ndarray,
+        duration_ns: int,
+    ) -> None:
+        end_ns = int(ends_ns.max())
+        if self.paired:
+            step.log_exchanges(log, arrived, ends_ns, duration_ns, end_ns)
+        else:
+            log.add(MIX, end_ns, 0, step.add_table(log, arrived, members), duration_ns=duration_ns)
+
+
+def _check_no_bursts(cluster: Cluster) -> None:
+    if cluster.faults.burst_start > 0:
+        raise Conflict(
+            "cluster.faults.burst_start",
+            "Bursts of losses cannot be combined with random pairs, because the pairs use new links in every round. "
+            "Set burst_start to 0, and use cluster.faults.loss for independent losses.",
+            got=cluster.faults.burst_start,
         )
+
+
+def _later_ns(time_ns: np.ndarray, duration_ns: np.ndarray) -> np.ndarray:
+    """Add durations to times without overflow."""
+    return time_ns + np.minimum(duration_ns, NEVER - time_ns)
 
 
 def mask_of(workers: np.ndarray, n: int) -> np.ndarray:
@@ -318,22 +436,3 @@ def mask_of(workers: np.ndarray, n: int) -> np.ndarray:
     mask = np.zeros(n, bool)
     mask[workers] = True
     return mask
-
-
-def _log_exchanges(
-    log: RoundLog, source: np.ndarray, target: np.ndarray, arrived: np.ndarray, end_ns: int, duration_ns: int
-) -> None:
-    """Log the successful pairwise exchanges of one synchronous gossip step.
-
-    An exchange consists of two messages, one in each direction, and succeeds only if both arrive.
-
-    Args:
-        log: The event log of the run.
-        source: The sender of each message. Messages ``2 k`` and ``2 k + 1`` belong to exchange k.
-        target: The receiver of each message.
-        arrived: Whether each message has arrived.
-        end_ns: The time at which the step ends.
-        duration_ns: The duration of the step.
-    """
-    both = arrived[::2] & arrived[1::2]
-    log.add_many(EXCHANGE, end_ns, source[::2][both], target[::2][both], duration_ns=duration_ns)

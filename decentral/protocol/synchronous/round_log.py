@@ -34,7 +34,7 @@ class RoundLog:
     """
 
     def __init__(self, ops: tuple[Op, ...], n: int, piece_size: int) -> None:
-        self._ops, self._n, self._piece_size = ops, n, piece_size
+        self.ops, self._n, self.piece_size = ops, n, piece_size
         self._codes = {op.name: code for code, op in enumerate(ops)}
         self._unused = (-1,) * max(len(op.operands) for op in ops)
         self._chunks: list = [np.empty((0, _OPERANDS + len(self._unused)), np.int64)]
@@ -46,7 +46,7 @@ class RoundLog:
     @property
     def is_full(self) -> bool:
         """Whether the log holds enough events to yield the next part of the trace."""
-        return self._size >= self._piece_size
+        return self._size >= self.piece_size
 
     def add(
         self,
@@ -154,8 +154,8 @@ class RoundLog:
         # sizes[k] is the size of the first k events, including their tables.
         sizes = np.concatenate([[0], np.cumsum(self._sizes(complete))])
         start = 0
-        while sizes[-1] - sizes[start] >= self._piece_size:
-            fitting = int(np.searchsorted(sizes, sizes[start] + self._piece_size, side="right")) - 1
+        while sizes[-1] - sizes[start] >= self.piece_size:
+            fitting = int(np.searchsorted(sizes, sizes[start] + self.piece_size, side="right")) - 1
             stop = max(fitting, start + 1)
             yield self._trace(complete[start:stop])
             start = stop
@@ -180,8 +180,8 @@ class RoundLog:
         Returns:
             The row indices of the group events, and the number of each one's table of participants.
         """
-        op = self._ops[-1]
-        indices = np.flatnonzero((rows[:, _OP] == len(self._ops) - 1) & op.is_group)
+        op = self.ops[-1]
+        indices = np.flatnonzero((rows[:, _OP] == len(self.ops) - 1) & op.is_group)
         return indices, rows[indices, _OPERANDS + len(op.operands) - 1].tolist()
 
     def _sizes(self, rows: np.ndarray) -> np.ndarray:
@@ -205,7 +205,7 @@ class RoundLog:
         operands = rows[:, _OPERANDS:].astype(np.int32)
         indices, numbers = self._group_events(rows)
         renumbered = {number: k for k, number in enumerate(dict.fromkeys(numbers))}
-        operands[indices, len(self._ops[-1].operands) - 1] = [renumbered[number] for number in numbers]
+        operands[indices, len(self.ops[-1].operands) - 1] = [renumbered[number] for number in numbers]
         groups = self._groups([self._tables[number] for number in renumbered])
         for number in renumbered.keys() & self._single_use_sizes.keys():
             del self._tables[number], self._single_use_sizes[number]
@@ -213,13 +213,13 @@ class RoundLog:
         codes = rows[:, _OP].astype(np.uint8)
         lag_s = rows[:, _LAG] / 1e9 if rows[:, _LAG].any() else None
         return Trace(
-            time_s, codes, operands, self._ops, self._n, groups=groups, duration_s=duration_s, lag_s=lag_s
+            time_s, codes, operands, self.ops, self._n, groups=groups, duration_s=duration_s, lag_s=lag_s
         )
 
     def _groups(self, tables: list[tuple[np.ndarray, ...]]) -> Groups:
         if not tables:
             return NO_GROUPS
-        if not self._ops[-1].is_reduction:
+        if not self.ops[-1].is_reduction:
             return Groups.of(tables)
         workers, durations_ns = zip(*tables, strict=True)
         sizes = np.array([len(column) for column in workers])

@@ -1,4 +1,4 @@
-"""Synchronous rounds: every worker computes some gradients, and then all workers synchronize."""
+"""Synchronous rounds: every worker computes some gradients, and then synchronizes with the others."""
 
 from __future__ import annotations
 
@@ -28,9 +28,11 @@ from decentral.errors import (
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS
+from decentral.protocol.synchronous.drifting_rounds import DriftingRoundsRun
+from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
 from decentral.timing import Cluster
-from decentral.timing.compute import LONGEST_NS
+from decentral.timing.compute import LONGEST_NS, ComputeModel
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 
 ON_GRAPH = ("metropolis", "uniform_neighbors", "laplacian", "push_sum", "matchings", "matcha")
@@ -46,8 +48,8 @@ def _averages(environment: Environment) -> bool:
 class Rounds(ClusterProtocol):
     """Synchronous rounds of local gradient steps and communication, as in DGD, D-PSGD, local SGD, DiLoCo and SGP.
 
-    In each round, every worker computes some gradients, waits for the others at a barrier, and then communicates. The
-    algorithm chooses one of these communication patterns:
+    In each round, every worker computes some gradients and then communicates. The algorithm chooses one of these
+    communication patterns:
 
     * ``mix``: each worker combines its neighbors' messages with the weights of the round's mixing matrix. The argument ``mixing``
       selects the sequence of these matrices, which is called the *schedule*.
@@ -56,15 +58,19 @@ class Rounds(ClusterProtocol):
       worker to at most one partner.
     * ``pairs``: workers exchange messages in random pairs.
 
-    Communication is *atomic*: all messages are computed and applied at one instant, the end of the round. No worker computes
-    during communication, so computing the messages earlier would give the same result. The mean over workers is conserved
-    whenever the columns of the weights sum to 1. This holds for exchanges, for averages of all workers, and for mixing with
-    symmetric or push-sum weights.
+    Without faults, the iterates of each round do not depend on the timing, unless the algorithm itself reads the time. The mean
+    over workers is conserved whenever the columns of the weights sum to 1. This holds for exchanges, for averages of all workers,
+    and for mixing with symmetric or push-sum weights.
 
-    *Timing.* A round ends when its last gradient has finished and then its last message has arrived. In a ``mix`` or an
-    ``exchange``, all messages start at once and share links and network interfaces (NICs) with max-min fairness (see
-    :class:`~decentral.timing.LinkModel`). The duration of an ``average`` is given by
+    *Timing.* In a ``mix`` or an ``exchange``, a worker sends as soon as it has finished its gradients. It begins the next round
+    when its messages have been transmitted and those of its neighbors have arrived, as with ``isend`` and ``irecv``. Messages
+    share links and network interfaces (NICs) with max-min fairness, also across rounds (see
+    :class:`~decentral.timing.LinkModel`). An ``average`` waits for all workers, and its duration is given by
     :class:`~decentral.protocol.synchronous.collectives.Collective`.
+
+    *What a run reports.* The trace records each communication step once, when the last worker ends it. A faster worker may by
+    then have finished later rounds. These are recorded after that step (see ``Trace.lag_s``). The metrics at a given time
+    therefore describe the round of the slowest worker, and a round ends when a real job with that many rounds would end.
 
     *Delayed averages.* An algorithm such as ``StreamingDiLoCo`` sends its message, takes ``Requirements.delay_steps`` further
     local steps, and only then applies the average. The rounds then change as follows:
@@ -74,8 +80,6 @@ class Rounds(ClusterProtocol):
     * There is no barrier. A worker waits only if it needs an average that has not arrived, so fast workers run up to
       ``delay_steps`` steps ahead.
     * The average includes the workers that have not crashed by the end of the round's local steps.
-    * The run's trace records each average once, when the last worker applies it. A faster worker may by then have finished
-      gradients that depend on this average. The trace records these gradients directly after the average.
     * Live runs (real processes) keep the barrier, so they are slower than the simulation if compute times are random.
 
     *Skipped messages.* An algorithm such as ``EventTriggered`` lets a worker skip its messages in a ``mix``
@@ -84,9 +88,9 @@ class Rounds(ClusterProtocol):
     *Several mixing steps.* An algorithm such as MSDA or ADOM+ mixes several times per round (``Requirements.mixings``). These
     steps run one after the other among the same workers, and each uses the next matrix of the schedule.
 
-    *Crashes.* A worker that is down when a round begins does not take part in it. A worker that crashes before the barrier
-    is complete is left out of the communication, and the others stop waiting for it. It loses the gradient in progress but
-    keeps its earlier ones. In a ``mix``, the weight of a missing message goes to the receiver's own message, except that
+    *Crashes.* The others stop waiting for a worker that crashes. It loses the gradient in progress but keeps its earlier ones.
+    Its messages count only with the neighbors that had also finished their gradients, or, if there is a barrier, only if that
+    was complete. In a ``mix``, the weight of a missing message goes to the receiver's own message, except that
     under push-sum it stays with the sender so that no mass is lost. An ``average`` of k remaining workers has weights 1/k.
     If all workers are down, the next round begins when the first one recovers.
 
@@ -118,6 +122,7 @@ class Rounds(ClusterProtocol):
         overlap: Whether the messages of a ``mix`` are sent while the gradient is computed at the same parameters (Lian et
             al., 2017). A round then takes the longer of the two times, and each gradient is applied after the mix.
         collective: The all-reduce algorithm of an ``average``, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``.
+        barrier: Whether all workers begin and end each ``mix`` or ``exchange`` together, as with ``dist.barrier()``.
         directed: Whether the schedule ``"one_peer_exponential"`` sends in one direction only. This argument and all following
             ones are options of particular schedules. For each of them, None selects the schedule's default (see ``SCHEDULES``).
         k: The largest number of peers per round in the schedule ``"base_k"``.
@@ -152,6 +157,10 @@ class Rounds(ClusterProtocol):
             "this algorithm does not use an all-reduce",
             lambda self, environment: _averages(environment) and not environment.requirements.gathered,
         ),
+        "barrier": (
+            "this algorithm uses an all-reduce, which involves all workers anyway",
+            lambda self, environment: not _averages(environment),
+        ),
         "mixing": (
             "this algorithm does not use a mixing matrix",
             lambda self, environment: environment.requirements.patterns[0] in ("mix", "push_sum", "exchange"),
@@ -172,6 +181,7 @@ class Rounds(ClusterProtocol):
     participants: int | None = None
     overlap: bool = False
     collective: str = "ring"
+    barrier: bool = False
     directed: bool | None = None
     k: int | None = None
     budget: float | None = None
@@ -195,6 +205,7 @@ class Rounds(ClusterProtocol):
                     got=self.round_s,
                 )
         check_flag("protocol.overlap", self.overlap)
+        check_flag("protocol.barrier", self.barrier)
         check_choice("protocol.collective", self.collective, COLLECTIVES)
         kinds = (*SCHEDULES, RANDOM_PAIRS)
         if isinstance(self.mixing, os.PathLike):
@@ -469,9 +480,31 @@ class Rounds(ClusterProtocol):
         schedule = self.schedule(environment.topology, environment.requirements.mixing)
         pattern = self._pattern(environment.requirements, schedule)
         options = RoundOptions(
-            self.local_steps, self.round_s, self.participants, self.overlap, self.collective
+            self.local_steps, self.round_s, self.participants, self.overlap, self.collective, barrier=True
         )
-        return RoundsRun(options, pattern, schedule, environment, seed, horizon_s, events).pieces()
+        if pattern == "average":
+            return RoundsRun(options, pattern, None, environment, seed, horizon_s, events).pieces()
+
+        cluster = environment.cluster_or_default
+        paired = pattern in ("exchange", "pairs")
+        mixing = MixingSteps(environment, None if pattern == "pairs" else schedule, paired, seed)
+        is_interrupted = bool(cluster.faults.outage or cluster.faults.partitions)
+        # Workers that stay in lockstep behave as with a barrier, which is the fastest case to simulate.
+        computes_evenly = self.round_s is not None or _has_one_compute_time(cluster)
+        has_barrier = self.barrier or (computes_evenly and not is_interrupted and mixing.keep_lockstep)
+        needs_events = not has_barrier and (is_interrupted or mixing.can_contend)
+        if cluster.links.jitter != "none":
+            mixing.warn_if_expensive("with cluster.links.jitter", "remove the jitter")
+        elif needs_events:
+            mixing.warn_if_expensive("without a barrier", "set protocol.barrier = true")
+        run = DriftingRoundsRun if needs_events else RoundsRun
+        options = options._replace(barrier=has_barrier)
+        return run(options, pattern, mixing, environment, seed, horizon_s, events).pieces()
+
+
+def _has_one_compute_time(cluster: Cluster) -> bool:
+    """Return whether every gradient of every worker takes the same time."""
+    return type(cluster.compute).draw is ComputeModel.draw and not cluster.unequal
 
 
 def _check_weights(schedule: Schedule, requirements: Requirements, own: bool) -> None:

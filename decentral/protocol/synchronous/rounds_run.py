@@ -26,11 +26,10 @@ from decentral.engine.ops import (
 from decentral.protocol.base import Environment, RoundIncomplete
 from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
-from decentral.protocol.synchronous.mixing import RandomPairMixing, ScheduledMixing, mask_of, shuffled
+from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.timing import Purpose
 from decentral.timing.compute import LONGEST_NS
-from decentral.topology import Schedule
 
 
 class RoundOptions(NamedTuple):
@@ -41,6 +40,7 @@ class RoundOptions(NamedTuple):
     participants: int | None
     overlap: bool
     collective: str
+    barrier: bool
 
 
 def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple[Op, ...]:
@@ -62,10 +62,13 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
 class RoundsRun(SynchronousRun):
     """The simulation of one run of :class:`~decentral.protocol.synchronous.rounds.Rounds`: local steps, then communication.
 
+    All workers are simulated at once, round by round. Without a barrier, this is valid only if there are no crashes or
+    partitions and messages cannot compete.
+
     Args:
         options: The protocol's settings that determine the timing of a round.
         pattern: The communication pattern, a key of :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
-        schedule: The mixing matrices, or None for random pairs.
+        mixing: The mixing steps, or None for the pattern ``average``.
         environment: The topology, the cluster and the algorithm's requirements.
         seed: The seed of all random streams.
         horizon_s: The end of the run in simulated seconds.
@@ -76,7 +79,7 @@ class RoundsRun(SynchronousRun):
         self,
         options: RoundOptions,
         pattern: str,
-        schedule: Schedule | None,
+        mixing: MixingSteps | None,
         environment: Environment,
         seed: int,
         horizon_s: float,
@@ -91,6 +94,9 @@ class RoundsRun(SynchronousRun):
             pattern,
             ops[-1],
         )
+        self.mixing = mixing
+        self.has_barrier = options.barrier
+        self.runs_ahead = requirements.delay_steps > 0 or not options.barrier
         self.local_steps = int(options.local_steps or requirements.local_steps)
         self.queue = CollectiveQueue(requirements.delay_steps, self.local_steps)
         self.head_start_ns = np.zeros(n, np.int64)  # how long before the next round each worker has begun it
@@ -112,16 +118,6 @@ class RoundsRun(SynchronousRun):
             self.mean_of_all = self.log.add_table(
                 np.arange(n), np.arange(n), np.full(n, 1 / n), reusable=True
             )
-        elif pattern == "pairs" or schedule is None:
-            self.mixing = RandomPairMixing(self, environment.costs.message_bytes)
-        else:
-            self.mixing = ScheduledMixing(
-                self,
-                schedule,
-                environment.costs.message_bytes,
-                pattern == "exchange",
-                requirements.may_stay_silent,
-            )
 
     def rounds(self) -> Iterator[int]:
         """Simulate the rounds of local steps and synchronization, see :meth:`SynchronousRun.rounds`."""
@@ -132,14 +128,14 @@ class RoundsRun(SynchronousRun):
                 now_ns = yield from self._admit_workers(now_ns)
             workers = self._select_workers(now_ns)
             began_ns = now_ns
-            if self.requirements.delay_steps:
+            if self.runs_ahead:
                 began_ns = now_ns - self.head_start_ns[workers]
                 self.head_start_ns[:] = 0
             if len(workers) == 0:
                 now_ns = int(self.joined_ns.min(initial=self.outages.next_change_ns))
                 continue
             if self.overlap:
-                now_ns = self._compute_while_mixing(workers, now_ns)
+                now_ns = self._compute_while_mixing(workers, now_ns, began_ns)
             else:
                 sent_ns = self._early_sending_ns(workers, began_ns)
                 barrier_ns, members, finish_ns = yield from self._take_local_steps(workers, now_ns, began_ns)
@@ -152,7 +148,7 @@ class RoundsRun(SynchronousRun):
                         merged_ns = np.maximum(finish_ns, self.queue.idle_from_ns) + self.optimizer_ns
                         self.head_start_ns[members] = np.maximum(now_ns - merged_ns, 0)
                 else:
-                    now_ns = self._mix(members, barrier_ns)
+                    now_ns = self._end_mixing_round(self._mix(members, barrier_ns, finish_ns))
             self.number += 1
             if self.gradients_left == 0 and self.horizon_ns < now_ns < LONGEST_NS:
                 raise RoundIncomplete
@@ -198,8 +194,8 @@ class RoundsRun(SynchronousRun):
         Args:
             workers: The ranks of the round's workers.
             start_ns: The time at which the previous round ended.
-            began_ns: The time at which each worker began its local steps. If averaging overlaps with local steps, this can be
-                earlier than ``start_ns``.
+            began_ns: The time at which each worker began its local steps. Without a barrier, this can be earlier than
+                ``start_ns``.
 
         Yields:
             The current simulated time at intervals, so that the caller can process the events of a long round in parts.
@@ -208,21 +204,21 @@ class RoundsRun(SynchronousRun):
             A tuple ``(barrier_ns, members, finish_ns)``. At ``barrier_ns``, every worker has finished or crashed. ``members``
             holds the ranks of those that have not crashed, and ``finish_ns`` the time at which each of these finished.
         """
-        # Gradients that began early are still logged after start_ns, so that they follow the previous round's average.
-        earliest_ns = start_ns + (self.requirements.delay_steps > 0)
+        # Gradients that began early are still logged after start_ns, so that they follow the previous round's communication.
+        earliest_ns = start_ns + self.runs_ahead
         if self.round_ns is None and self.local_steps <= self.compute_times.block:
             durations, ends = self.compute_times.peek(workers, began_ns, self.local_steps)
             barrier_ns = max(int(ends[-1].max()), earliest_ns)
             if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
                 self.compute_times.consume(workers, self.local_steps)
                 self.log.add_many(
-                    GRADIENT, np.maximum(ends, earliest_ns), workers, duration_ns=durations, phase=COMPUTE
+                    GRADIENT, ends, workers, duration_ns=durations, phase=COMPUTE, earliest_ns=earliest_ns
                 )
                 self.gradients_left -= ends.size
                 return barrier_ns, workers, ends[-1]
 
         crash_ns = self.outages.crash_ns[workers]
-        deadline_ns = NEVER if self.round_ns is None else start_ns + self.round_ns
+        deadline_ns = NEVER if self.round_ns is None else began_ns + self.round_ns
         stop_ns = np.minimum(crash_ns, deadline_ns)
         clock_ns = np.full(len(workers), began_ns)
         remaining = np.full(len(workers), self.local_steps if self.round_ns is None else NEVER)
@@ -231,9 +227,13 @@ class RoundsRun(SynchronousRun):
             until_ns = np.minimum(stop_ns, now_ns + self.slice_ns)
             owner, durations, ends = self.compute_times.compute(workers, clock_ns, remaining, until_ns)
             done = ends <= stop_ns[owner]
-            logged_ns = np.maximum(ends[done], earliest_ns)
             self.log.add_many(
-                GRADIENT, logged_ns, workers[owner[done]], duration_ns=durations[done], phase=COMPUTE
+                GRADIENT,
+                ends[done],
+                workers[owner[done]],
+                duration_ns=durations[done],
+                phase=COMPUTE,
+                earliest_ns=earliest_ns,
             )
             self.gradients_left -= int(done.sum())
             busy = (remaining > 0) & (clock_ns < stop_ns)
@@ -245,24 +245,31 @@ class RoundsRun(SynchronousRun):
         barrier_ns, passed = barrier(np.maximum(finish_ns, earliest_ns), crash_ns)
         return barrier_ns, workers[passed], finish_ns[passed]
 
-    def _compute_while_mixing(self, workers: np.ndarray, start_ns: int) -> int:
+    def _compute_while_mixing(self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray) -> int:
         """Simulate a round in which each worker computes one gradient while it communicates.
 
         The events are added to the log, and the round's end time is returned in nanoseconds.
         """
         slots = np.arange(self.gradients_started, self.gradients_started + len(workers))
         self.gradients_started += len(workers)
-        self.log.add_many(GRADIENT_START, start_ns, workers, slots)
-        (durations,), (ends,) = self.compute_times.peek(workers, start_ns, 1)
+        self.log.add_many(GRADIENT_START, began_ns, workers, slots, earliest_ns=start_ns)
+        (durations,), (ends,) = self.compute_times.peek(workers, began_ns, 1)
         self.compute_times.consume(workers, 1)
-        mixed_ns = self._mix(workers, start_ns)
+        received_ns = self._mix(workers, start_ns, np.full(len(workers), began_ns))
+        mixed_ns = int(received_ns.max())
 
         # A gradient is applied after the mix or when it ends, whichever is later. A crash before that loses it.
         crash_ns = self.outages.crash_ns[workers]
         early = (ends <= mixed_ns) & (mixed_ns < crash_ns)
         late = (ends > mixed_ns) & (ends <= crash_ns)
+        applied_ns = np.maximum(received_ns, np.minimum(ends, crash_ns))
         self.log.add_many(
-            GRADIENT_COMMIT, mixed_ns, workers[early], slots[early], duration_ns=durations[early]
+            GRADIENT_COMMIT,
+            applied_ns[early],
+            workers[early],
+            slots[early],
+            duration_ns=durations[early],
+            earliest_ns=mixed_ns,
         )
         self.log.add_many(
             GRADIENT_COMMIT,
@@ -275,15 +282,27 @@ class RoundsRun(SynchronousRun):
         if self.cluster.faults.outage:
             lost = ~(early | late)
             self.log.add_many(ABANDON, crash_ns[lost], workers[lost], slots[lost], phase=CRASH)
-        return max(mixed_ns, int(np.minimum(ends, crash_ns).max()))
+        return self._end_mixing_round(applied_ns)
 
     # -- synchronization --------------------------------------------------------------------------------------------------
 
-    def _mix(self, members: np.ndarray, now_ns: int) -> int:
-        """Simulate and log the mixing steps of a round among the workers ``members``, and return when the last one ends."""
-        for step in range(self.requirements.mixings):
-            now_ns = self.mixing.step(self.number * self.requirements.mixings + step, members, now_ns)
-        return now_ns
+    def _mix(self, members: np.ndarray, barrier_ns: int, ready_ns: np.ndarray) -> np.ndarray:
+        """Simulate and log the mixing steps of a round, and return when each of the ``members`` ends the last one."""
+        assert self.mixing is not None
+        first = self.number * self.requirements.mixings
+        for number in range(first, first + self.requirements.mixings):
+            if self.has_barrier:
+                barrier_ns = self.mixing.with_barrier(self, number, members, barrier_ns)
+            else:
+                ready_ns = self.mixing.without_barrier(self, number, ready_ns)
+        return np.full(len(members), barrier_ns) if self.has_barrier else ready_ns
+
+    def _end_mixing_round(self, ends_ns: np.ndarray) -> int:
+        """Return when the last worker ends a round, and let the others go ahead if there is no barrier."""
+        last_ns = int(ends_ns.max())
+        if not self.has_barrier:
+            self.head_start_ns = last_ns - ends_ns
+        return last_ns
 
     def _average(self, members: np.ndarray, barrier_ns: int, sent_ns: int) -> int:
         """Simulate the averaging at the end of a round of local steps, and add it to the event log.
@@ -321,10 +340,14 @@ class RoundsRun(SynchronousRun):
 
     # -- recovery ---------------------------------------------------------------------------------------------------------
 
+    def log_membership(self, op: Op, time_ns: int, *workers: int, duration_ns: int = 0) -> None:
+        """Log an event of a worker's departure or return."""
+        self.log.add(op, time_ns, *workers, duration_ns=duration_ns, phase=CRASH if op == LEAVE else RECOVERY)
+
     def on_crash(self, worker: int, time_ns: int) -> None:
         """Record that a worker leaves, unless it has not joined since its previous outage."""
         if self.joined_ns[worker] < NEVER:
-            self.log.add(LEAVE, time_ns, worker, phase=CRASH)
+            self.log_membership(LEAVE, time_ns, worker)
             self.joined_ns[worker] = NEVER
 
     def on_recovery(self, worker: int, time_ns: int) -> None:
@@ -332,11 +355,11 @@ class RoundsRun(SynchronousRun):
         if self.shares_state:  # It joins between two rounds.
             return
         if self.on_return == "reset":
-            self.log.add(RESET, time_ns, worker, phase=RECOVERY)
+            self.log_membership(RESET, time_ns, worker)
         elif self.on_return == "copy":
             time_ns = self._download_from_neighbor(worker, time_ns)
         if time_ns < self.outages.crash_ns[worker]:
-            self.log.add(JOIN, time_ns, worker, phase=RECOVERY)
+            self.log_membership(JOIN, time_ns, worker)
             self.joined_ns[worker] = time_ns
 
     def _download_from_neighbor(self, worker: int, start_ns: int) -> int:
@@ -347,9 +370,9 @@ class RoundsRun(SynchronousRun):
             return start_ns
         source = int(sources[0])
         (arrival_ns,) = self.downloads.arrivals_ns([source], [worker], start_ns)
-        self.log.add(COPY, start_ns, worker, source, phase=RECOVERY)
+        self.log_membership(COPY, start_ns, worker, source)
         if arrival_ns < self.outages.crash_ns[worker]:
-            self.log.add(FETCH, arrival_ns, worker, source, duration_ns=arrival_ns - start_ns, phase=RECOVERY)
+            self.log_membership(FETCH, arrival_ns, worker, source, duration_ns=arrival_ns - start_ns)
         return arrival_ns
 
     def _admit_workers(self, now_ns: int) -> Generator[int, None, int]:
