@@ -122,7 +122,7 @@ def live(
     Raises:
         InvalidInput: The arguments are inconsistent, or use a feature that only the simulator has. Nothing has been run.
         MissingExtra: The optional dependencies ``decentral[live]`` are not installed.
-        RunFailed: A process did not start, raised an error or hung, or a process that the algorithm depends on died.
+        RunFailed: A process did not start or raised an error, or a process that the algorithm depends on was lost.
         Diverged: A state became NaN or infinite.
 
     Example:
@@ -312,12 +312,13 @@ class Processes:
                 wire.address,
             )
 
-            def launch(node: int) -> Any:
+            def launch(node: int, attempt: int) -> Any:
                 return submit(
                     launcher,
                     "decentral.apps.live.roles:take_part",
                     job,
                     node,
+                    attempt,
                     initial[place_of(node, initial)],
                 )
 

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from decentral.apps.live.job import Job, Tensors
-from decentral.apps.live.log import GONE, read_lines
-from decentral.apps.live.process import BEAT_S, SILENT_S, Over, Peer, Process
+from decentral.apps.live.log import GONE, path_of, read_lines, seal
+from decentral.apps.live.process import BEAT_S, SILENT_S, Disconnected, Over, Peer, Process
 from decentral.apps.live.watchdog import Watchdog
 from decentral.apps.live.wire import Wire
 from decentral.engine.ops import JOIN, LEAVE
@@ -25,6 +25,8 @@ from decentral.protocol.node import raise_in_node
 
 LIVES = 3
 """The maximum number of times that a worker's process is started, including the first start."""
+PROBE_AFTER_S = 1.0
+"""The silence in seconds after which the coordinator asks a host whether a process still exists."""
 
 
 class Caller(NamedTuple):
@@ -32,9 +34,9 @@ class Caller(NamedTuple):
 
     Attributes:
         nodes: The number of processes: one per worker, and one for the server if there is one.
-        launch: A function ``launch(node)`` that starts the process of a worker or the server, and returns a future. If the
-            process exits, the future's result holds its final state in ``value`` or its exception in ``error``. If the process
-            dies, the future raises an exception.
+        launch: A function ``launch(node, attempt)`` that starts the process of a worker or the server, and returns a future.
+            If the process exits, the future's result holds its final state in ``value`` or its exception in ``error``. If the
+            process dies, the future raises an exception.
         wait_s: The timeout in seconds for all processes to start. If the run stops after a number of gradients, it is also the
             longest wait for the next gradient.
         weigh: A function that takes a model average, described as ``(receivers, senders, weights)``, and returns its weights
@@ -43,7 +45,7 @@ class Caller(NamedTuple):
     """
 
     nodes: int
-    launch: Callable[[int], Any]
+    launch: Callable[[int, int], Any]
     wait_s: float
     weigh: Callable[[tuple], list[float]]
     progress: Callable[[float], Any]
@@ -64,6 +66,11 @@ class Coordinator(Process):
         self.caller, self.up, self.gradients = caller, set[int](), 0
         self._absent: set[int] = set()
         self._futures: dict[int, Any] = {}
+        self._attempts: dict[int, int] = {}
+        self._exiting: set[int] = set()
+        self._evicted: set[int] = set()
+        self._cut_links = Counter[int]()
+        self._stopping = False
         self._final: dict[int, Tensors] = {}
         self._last_message_s: dict[int, float] = {}
         self._deaths, self._running = Counter[int](), False
@@ -74,15 +81,14 @@ class Coordinator(Process):
         """Execute the whole live run, and return the final state of each worker or server that was alive at its end.
 
         Raises:
-            RunFailed: A process did not start, raised an error or hung, or it died and the algorithm cannot continue without it.
+            RunFailed: A process did not start or raised an error, or it was lost and the algorithm cannot continue without it.
         """
         try:
             for node in range(self.caller.nodes):
-                self._futures[node] = self.caller.launch(node)
-                # Submitting all jobs can take longer than the first process waits for a heartbeat.
+                self._launch(node)
+                # Submitting all jobs can take longer than the lease of the first process.
                 while message := self.wire.receive(0):
                     self.handle(*message)
-                self._broadcast("beat")
             self.serve(lambda: len(self.peers) == self.caller.nodes)
             self._broadcast("connect", peers=self._known())
             time.sleep(BEAT_S)  # Let the handshakes finish, so that they do not delay the first messages.
@@ -107,24 +113,38 @@ class Coordinator(Process):
         """Handle messages until the run stops. Subclasses override this method to direct the workers."""
         self.serve()
 
+    def _launch(self, node: int) -> None:
+        self._attempts[node] = self._attempts.get(node, -1) + 1
+        self._futures[node] = self.caller.launch(node, self._attempts[node])
+
+    def _abandon_launch(self, node: int) -> None:
+        """Cancel the task of a node, which its launcher may still consider to be running."""
+        if node in self._futures:
+            with contextlib.suppress(Exception):  # Each launcher raises its own type of exception.
+                self._futures.pop(node).cancel()
+
     def _finish(self) -> None:
         """Stop all processes, including those that are only now starting, and wait for their final states."""
+        self._stopping = True
         self._broadcast("stop")
         self._watchdog.tick(time.monotonic())
-        deadline_s, took_part = time.monotonic() + SILENT_S, set(self.peers)
+        deadline_s = time.monotonic() + SILENT_S
+        lost: dict[int, str] = {}
         while self._futures and time.monotonic() < deadline_s:
-            self._ended()
+            lost |= self._ended()
             message = self.wire.receive(BEAT_S / 10)
             if message and message[0]["what"] == "hello":
-                self.peers[message[0]["sender"]] = Peer(**message[0]["fields"])
-                self.send_to(message[0]["sender"], "stop")
-        advice = "Check whether it was suspended, swapping or cut off from the network, and run again."
+                self.post(message[0]["fields"]["address"], "stop")
+                lost[message[0]["sender"]] = "died"
+        lost |= dict.fromkeys(self._futures, f"did not respond to the stop signal within {SILENT_S:g} s")
+        for node in sorted(lost.keys() & self.peers.keys()):
+            self._handle_loss(node, lost[node])
         for node, silent_s in self._watchdog.frozen().items():
-            span = f"{silent_s:.1f} s of a run of {self._watchdog.elapsed_s:.1f} s"
-            raise RunFailed(f"live: {self._name(node)} did not respond for {span}. {advice}")
-        for node in sorted(self._futures.keys() & took_part):
-            raise RunFailed(
-                f"live: {self._name(node)} did not respond to the stop signal within {SILENT_S:g} s. {advice}"
+            warnings.warn(
+                f"live: {self._name(node)} did not respond for {silent_s:.1f} s of a run of "
+                f"{self._watchdog.elapsed_s:.1f} s, so the measured times are not representative. "
+                "Check whether it was suspended, swapping or cut off from the network, and run again.",
+                stacklevel=2,
             )
 
     def _name(self, node: int) -> str:
@@ -137,40 +157,48 @@ class Coordinator(Process):
         for node in self.peers:
             self.send_to(node, what, **fields)
 
-    def _ended(self) -> list[int]:
-        """Store the final states of the processes that have exited normally, and return the ranks of those that have died."""
-        died = []
+    def _ended(self) -> dict[int, str]:
+        """Store the final states of the tasks that ended normally, and return what happened to the others."""
+        lost = {}
         for node in [node for node, future in self._futures.items() if future.done()]:
             try:
                 outcome = self._futures.pop(node).result()
             except Exception:  # Each launcher raises its own type of exception for a dead process.
-                died.append(node)
-                self._watchdog.died(node)
+                lost[node] = "died"
                 continue
             if outcome.error is not None:
                 raise RunFailed(f"live: {self._name(node)} failed: {outcome.error}")
+            if isinstance(outcome.value, Disconnected):
+                lost[node] = str(outcome.value)
+                continue
             self._last_message_s.pop(node, None)
             self._watchdog.ended(node)
             self._final |= {} if outcome.value is None else {node: outcome.value}
-        return died
+        return lost
+
+    def _unresponsive(self, now_s: float) -> dict[int, str]:
+        """Return what happened to the processes that are lost although their launcher has not reported it."""
+        lost = {}
+        for node, last_message_s in self._last_message_s.items():
+            silent_s = now_s - last_message_s
+            is_suspect = silent_s > PROBE_AFTER_S and node not in self._exiting
+            if silent_s > SILENT_S:
+                lost[node] = f"sent no message for {SILENT_S:g} s"
+            elif is_suspect and self.wire.is_refused(self.peers[node].address):
+                lost[node] = "died"
+        return lost
 
     def beat(self) -> None:
-        """Send heartbeats, detect dead or hanging processes, and end the run when its stop condition is met."""
+        """Replace lost processes, and end the run when its stop condition is met."""
         now_s, stop = time.monotonic(), self.job.stop
         if self._running:
             self._watchdog.tick(now_s)
-        for node in self._ended():
-            self._handle_death(node)
-            if self._deaths[node] < LIVES:
-                self._futures[node] = self.caller.launch(node)
-        for node, last_message_s in self._last_message_s.items():
-            if now_s - last_message_s > SILENT_S:
-                # If the run continued, this process could wake up and write events although it is considered dead.
-                raise RunFailed(
-                    f"live: {self._name(node)} has sent no message for {SILENT_S:g} s. Its process hangs or cannot be reached. "
-                    "Check its machine and the network, and run again."
-                )
-        self._broadcast("beat")
+        ended = self._ended()
+        for node, reason in (self._unresponsive(now_s) | ended).items():
+            self._abandon_launch(node)
+            self._handle_loss(node, reason)
+            if self._is_replaceable(node):
+                self._launch(node)
         done = (
             self.clock.now_ns() / 1e9 / stop.time_s
             if isinstance(stop, StopAtTime)
@@ -187,43 +215,53 @@ class Coordinator(Process):
             what = "no gradient was applied" if self._running else started
             raise RunFailed(f"live: {what} in {self.caller.wait_s:g} s. To wait longer, use --wait SECONDS.")
 
-    def _handle_death(self, node: int) -> None:
-        """Log the death of the worker or server process with rank ``node``, and notify the other processes.
+    def _is_replaceable(self, node: int) -> bool:
+        # The replacement of an evicted worker would probably start behind the same broken link.
+        return self._deaths[node] < LIVES and node not in self._evicted
+
+    def _handle_loss(self, node: int, reason: str) -> None:
+        """Log the loss of the worker or server process with rank ``node``, and notify the other processes.
 
         Raises:
             RunFailed: The run has not started yet, or it cannot continue without that process.
         """
-        message, requirements = f"live: the process of {self._name(node)} died", self.requirements
+        message = f"the process of {self._name(node)} {reason}"
+        advice = "Check its machine, its free memory and the network, and run again."
         if not self._running:
-            raise RunFailed(
-                f"{message} before the run started, possibly because it ran out of memory. Check the free memory, and run again."
-            )
-        message += f" at {self.clock.now_ns() / 1e9:.3g} s"
+            raise RunFailed(f"live: before the run started, {message}. {advice}")
+        message = f"live: at {self.clock.now_ns() / 1e9:.3g} s, {message}"
+        requirements = self.requirements
         if (
             node == self.job.n
+            or self.peers.keys() == {node}
             or requirements.conserved_sum
             or requirements.fixed_weights
             or requirements.exact_rounds
         ):
             raise RunFailed(
-                f"{message}, and this algorithm cannot continue without the state that the process held. "
-                "Check why the process died (for example, a lack of memory), and run again."
+                f"{message}, and the run cannot continue without the state that it held. {advice}"
             )
         self._deaths[node] += 1
-        then = (
-            "a new process will replace it"
-            if self._deaths[node] < LIVES
-            else f"this has happened {LIVES} times, so the run continues without this worker"
-        )
-        warnings.warn(f"{message}; {then}.", stacklevel=2)
-        if node in self.peers:
-            self.wire.forget(self.peers.pop(node).address)
-            self._last_message_s.pop(node, None)
-            self._watchdog.died(node)
-            for line in read_lines(self.job.folder, node)[-1:]:
-                self.clock.advance_to(line["time_ns"])
-            self.cause_ns = self.stamp()
-            self.log(self.cause_ns, GONE, node)
+        if self._stopping:
+            consequence = "the others may have waited for it since its last event"
+        elif self._is_replaceable(node):
+            consequence = "a new process will replace it"
+        else:
+            consequence = "the run continues without this worker"
+        warnings.warn(f"{message}; {consequence}.", stacklevel=2)
+        if node not in self.peers:
+            return
+        peer = self.peers.pop(node)
+        self.wire.forget(peer.address)
+        self._last_message_s.pop(node, None)
+        self._exiting.discard(node)
+        self._watchdog.died(node)
+        seal(path_of(self.job.folder, node, peer.life))
+        for line in read_lines(self.job.folder, node)[-1:]:
+            self.clock.advance_to(line["time_ns"])
+        self.cause_ns = min(self.clock.now_ns(), self.job.horizon_ns)
+        self.log(self.cause_ns, GONE, node)
+        if not self._stopping:
             self._broadcast("gone", worker=node)
             self.gone(node)
 
@@ -233,28 +271,55 @@ class Coordinator(Process):
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
         """Handle a message, unless it comes from a process that is already considered dead."""
-        if (header["what"] == "hello" and header["sender"] in self._futures) or self.knows(header):
+        node = header["sender"]
+        if header["what"] == "hello" or self.knows(header):
             super().handle(header, tensors)
-            self._last_message_s[header["sender"]] = time.monotonic()
-            if header["sender"] in self._futures:
-                self._watchdog.note_message(header["sender"])
+        if self.knows(header) and node in self._futures:
+            self._last_message_s[node] = time.monotonic()
+            self._watchdog.note_message(node)
 
-    def on_hello(self, node: int, address: str, life: str) -> None:
+    def on_hello(self, node: int, address: str, life: str, attempt: int) -> None:
         """Register a process that reports that it has been launched.
 
         If the run is already in progress, also announce the new process to the others and send it the start signal.
         """
+        # Dask restarts the task of a lost process by itself, before or after the coordinator notices the loss.
+        if node not in self._futures or attempt != self._attempts[node]:
+            self.post(address, "stop")
+            return
+        if self._running and node in self.peers:
+            self._handle_loss(node, "died")
+        if not self._is_replaceable(node):
+            self.post(address, "stop")
+            return
         if self._running:
-            if node in self.peers:  # Dask restarts a failed task automatically.
-                self._handle_death(node)
             self._broadcast("joined", peers=[(node, address, life)])
         self.peers[node] = Peer(address, life)
         if self._running:
             self.send_to(node, "start", peers=self._known(), late=True)
 
-    def on_beat(self, _: int, gradients: int) -> None:
-        """Handle a heartbeat, and add the number of newly applied gradients that it reports to the run's total."""
+    def on_beat(self, node: int, gradients: int, sent_s: float) -> None:
+        """Renew the lease of a process, and add its newly applied gradients to the run's total."""
+        self.send_to(node, "lease", sent_s=sent_s)
         self.gradients += gradients
+
+    def on_exit(self, node: int) -> None:
+        """Note that a process closes its inbox on purpose, and that its launcher will deliver its outcome."""
+        self._exiting.add(node)
+
+    def on_unreachable(self, node: int, peer: int) -> None:
+        """Remove one end of a broken link from the run, because the two would wait for each other forever.
+
+        The end that has had more broken links is removed, but never the server.
+        """
+        ends = {node, peer}
+        if peer not in self.peers or ends & self._evicted:
+            return
+        self._cut_links.update(ends)
+        evicted = max(ends - {self.job.n}, key=lambda end: (self._cut_links[end], end))
+        (other,) = ends - {evicted}
+        self._evicted.add(evicted)
+        self.send_to(evicted, "evict", reason=f"lost its connection to {self._name(other)}")
 
     def on_copy(self, worker: int, source: int, **asked: Any) -> None:
         """Forward the request of ``worker`` for a copy of the state of the worker ``source``.

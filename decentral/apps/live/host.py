@@ -67,6 +67,7 @@ class LiveContext(Context):
         self._deferred: deque[tuple[Callable, tuple]] = deque()
         self._starting: Callable[[], None] | None = None
         self._at_own_model, self._started_ns = False, 0
+        self._called_ns: int | None = None
 
     @property
     def now_ns(self) -> int:
@@ -144,7 +145,24 @@ class LiveContext(Context):
         if to == self.rank:
             self.defer(getattr(self.node, method), *arguments)
         else:
-            self._process.send_to(to, "call", method=method, arguments=_encode(plain_copy(arguments)))
+            encoded = _encode(plain_copy(arguments))
+            self._process.send_to(to, "call", method=method, arguments=encoded, called_ns=self._origin_ns)
+
+    @property
+    def _origin_ns(self) -> int:
+        """The time at which the current handler would run if calls between nodes took no time."""
+        return self.now_ns if self._called_ns is None else self._called_ns
+
+    def run_call(self, method: str, arguments: Sequence[Any], called_ns: int) -> None:
+        """Call a method of the node, which another process has requested with ``notify`` at ``called_ns``.
+
+        A simulated ``notify`` takes no time. Its real delay is therefore counted in the transit time of the
+        messages that it triggers, where a calibration finds it.
+        """
+        self._called_ns = called_ns
+        getattr(self.node, method)(*arguments)
+        self.settle()
+        self._called_ns = None
 
     def call_at(
         self, time_ns: int, function: Callable[[Any], None], argument: Any = None, order: int = 0
@@ -190,7 +208,7 @@ class LiveContext(Context):
     ) -> Message:
         process = self._process
         (transmission_ns, lost), receiver = link.draw(), process.peers.get(link.target)
-        message = Message(self.rank, slot, tag, self.now_ns, lost)
+        message = Message(self.rank, slot, tag, self._origin_ns, lost)
 
         def post(route: dict) -> None:
             if on_departure is not None:
@@ -288,12 +306,12 @@ class Host(Process):
         """Run the calls that the protocol postponed until the end of the current message handler or timer."""
         self.ctx.settle()
 
-    def on_call(self, sender: int, method: str, arguments: list) -> None:
+    def on_call(self, sender: int, method: str, arguments: list, called_ns: int) -> None:
         """Handle a remote procedure call, which the protocol's code in another process has made with ``ctx.notify``.
 
         The method named ``method`` is called with the decoded ``arguments`` on the protocol's object in this process.
         """
-        getattr(self.ctx.node, method)(*_decode(arguments))
+        self.ctx.run_call(method, _decode(arguments), called_ns)
 
     def on_arrival(self, sender: int, tensors: Tensors, **fields: Any) -> None:
         """Pass a message to the protocol's ``on_arrival`` handler, now that its emulated network delay has elapsed."""

@@ -55,6 +55,13 @@ def path_of(folder: Path, node: int, life: str) -> Path:
     return folder / f"{node}_{life}.jsonl"
 
 
+def seal(path: Path) -> None:
+    """Replace the log of a lost process by a copy, so that the process cannot append to it if it wakes up."""
+    copy = path.with_suffix(".sealed")
+    copy.write_bytes(path.read_bytes())
+    copy.replace(path)
+
+
 def read_lines(folder: Path, node: int | str = "*") -> list[Line]:
     """Read the log files of a live run, and return their entries sorted by time.
 

@@ -25,11 +25,21 @@ from decentral.protocol.context import SharedContext
 BEAT_S = 0.2
 """The interval between two heartbeats, in seconds."""
 SILENT_S = 20.0
-"""The time in seconds without a heartbeat after which a process is considered to hang or to be unreachable."""
+"""The time in seconds without a message after which the coordinator considers a process lost."""
+LEASE_S = 15.0
+"""The time in seconds for which a process may work after sending a heartbeat that the coordinator answers.
+
+It is shorter than ``SILENT_S``, so a process that is cut off has stopped by the time that it is replaced. See
+Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency" (1989).
+"""
 
 
 class Over(Exception):
     """The exception that ends a process's event loop when the run has reached its stop condition."""
+
+
+class Disconnected(Exception):
+    """The exception that ends a process which is cut off from the run. The run continues without it."""
 
 
 class Clock:
@@ -153,9 +163,13 @@ class Process:
         receiver is not known to be alive.
         """
         if to in self.peers:
-            header = {"what": what, "sender": self.number, "life": self.life, "tensors": tensors is not None}
-            times = {"time_ns": self.clock.now_ns(), "cause_ns": self.cause_ns}
-            self.wire.send(self.peers[to].address, header | times | {"fields": fields}, tensors or ())
+            self.post(self.peers[to].address, what, tensors, **fields)
+
+    def post(self, address: str, what: str, /, tensors: Tensors | None = None, **fields: Any) -> None:
+        """Send a message to the inbox at ``address``, whose process need not take part in the run."""
+        header = {"what": what, "sender": self.number, "life": self.life, "tensors": tensors is not None}
+        times = {"time_ns": self.clock.now_ns(), "cause_ns": self.cause_ns}
+        self.wire.send(address, header | times | {"fields": fields}, tensors or ())
 
     def apart(self, *workers: int) -> bool:
         """Return whether an emulated network partition currently separates any two of the given workers."""

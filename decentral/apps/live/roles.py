@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from decentral.apps.live import host, rounds
 from decentral.apps.live.coordinator import Coordinator
 from decentral.apps.live.job import Job, Tensors
+from decentral.apps.live.process import Disconnected
 from decentral.apps.live.wire import Wire, facing
 from decentral.apps.live.worker import Holder
 from decentral.engine import ops
@@ -116,11 +117,17 @@ def roles_of(protocol: Any, environment: Environment) -> Roles:
     return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
 
 
-def take_part(job: Job, node: int, state: Tensors) -> Tensors | None:
+def take_part(job: Job, node: int, attempt: int, state: Tensors) -> Tensors | Disconnected | None:
     """Run one worker or the server of a live run until the run ends. This is the entry point of every launched process.
 
-    ``node`` is the rank of the worker or server, and ``state`` is its initial state. Return its final state, or None if no event
-    updated the state.
+    Args:
+        job: The description of the run.
+        node: The rank of the worker or server.
+        attempt: The number of earlier launches of this node.
+        state: The initial state.
+
+    Returns:
+        The final state, None if no event updated the state, or the reason why the process was cut off.
 
     Raises:
         ProtocolError: A handler of the protocol raised an exception.
@@ -129,7 +136,9 @@ def take_part(job: Job, node: int, state: Tensors) -> Tensors | None:
     role = roles.server if node == job.n and roles.server else roles.worker
     with contextlib.closing(Wire(job.key, facing(job.address))) as wire:
         try:
-            return role(job, node, wire, state).run()
+            return role(job, node, wire, state).run(attempt)
+        except Disconnected as reason:
+            return reason
         except Exception as error:
             raise_in_node(error, "time")
             raise

@@ -6,6 +6,7 @@ Messages consist of JSON and plain arrays. They are encrypted, and are accepted 
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import math
 import select
@@ -72,6 +73,7 @@ class Wire:
         self._guard.configure_curve_callback("*", self)
         self._woken, self._waker = socket.socketpair()
         self._outboxes: dict[str, zmq.Socket] = {}
+        self._probes: dict[str, socket.socket] = {}
         self._inbox = self._socket(zmq.PULL)
         self._inbox.curve_server = True
         host, _, port = listen.partition(":")
@@ -109,6 +111,20 @@ class Wire:
             outbox.curve_serverkey = self._public
             outbox.connect(f"tcp://{address}")
         return self._outboxes[address]
+
+    def is_refused(self, address: str) -> bool:
+        """Return whether the host of ``address`` reports that its inbox no longer exists.
+
+        This does not block: each call starts a connection attempt, and returns the outcome of the previous one.
+        """
+        error = 0
+        if address in self._probes:
+            with self._probes.pop(address) as previous:
+                error = previous.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        host, _, port = address.partition(":")
+        probe = self._probes[address] = socket.socket()
+        probe.setblocking(False)
+        return errno.ECONNREFUSED in (error, probe.connect_ex((host, int(port))))
 
     def forget(self, address: str) -> None:
         """Close the connection to a dead process, and discard the messages that have not been sent to it yet."""
@@ -153,5 +169,7 @@ class Wire:
         """Close all sockets."""
         self._guard.stop()
         self._context.destroy(LINGER_MS)
+        for probe in self._probes.values():
+            probe.close()
         self._woken.close()
         self._waker.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -15,13 +16,17 @@ from decentral.apps.live.job import Job, Tensors
 from decentral.apps.live.kernels import Kernels
 from decentral.apps.live.links import EmulatedLinks
 from decentral.apps.live.log import checksums, read_lines
-from decentral.apps.live.process import SILENT_S, Over, Peer, Process
+from decentral.apps.live.process import LEASE_S, SILENT_S, Disconnected, Over, Peer, Process
 from decentral.apps.live.wire import Wire
 from decentral.engine.ops import ABANDON, COPY, EVALUATE, FETCH, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
-from decentral.errors import RunFailed
 from decentral.protocol.context import COORDINATOR
 from decentral.timing.durations import ComputeTimes
 from decentral.timing.random_streams import four_uniforms
+
+PING_S = 2.0
+"""The interval in seconds at which a process checks that its messages reach the other workers."""
+UNREACHABLE_S = SILENT_S + 5.0
+"""The wait in seconds for the answer to a ping. By then, the coordinator has noticed a peer that is lost."""
 
 
 class Holder(Process):
@@ -43,42 +48,82 @@ class Holder(Process):
         self.transport = self.shared.transport
         self.links = EmulatedLinks(self, self.transport)
         self._early: list[tuple[dict[str, Any], Tensors]] = []
+        self._lease_end_s = 0.0
+        self._next_ping_s = 0.0
+        self._recent_receivers: set[int] = set()
+        self._unanswered_since_s: dict[int, float] = {}
+        self._is_remote = wire.address.partition(":")[0] != job.address.partition(":")[0]
         four_uniforms(0, 0, 0, 0, 0)  # This compiles the generator before the clock starts.
 
-    def run(self) -> Tensors | None:
+    def run(self, attempt: int) -> Tensors | None:
         """Run this process until the live run ends. Return its final state, or None if no event updated the state."""
-        self._last_message_s = time.monotonic()
-        self.send_to(COORDINATOR, "hello", address=self.wire.address, life=self.life)
-        with self.file, contextlib.suppress(Over):
-            self.serve()
+        self._lease_end_s = time.monotonic() + LEASE_S
+        self.send_to(COORDINATOR, "hello", address=self.wire.address, life=self.life, attempt=attempt)
+        try:
+            with self.file, contextlib.suppress(Over):
+                self.serve()
+        finally:
+            self.send_to(COORDINATOR, "exit")
         return self.state if self.written_ns else None
 
     # -- membership --------------------------------------------------------------------------------------------------
 
+    def stamp(self) -> int:
+        """Return the time stamp for an event, or raise ``Disconnected`` if the lease has expired."""
+        if time.monotonic() > self._lease_end_s:
+            raise Disconnected(f"had no contact with the coordinator ({self.job.address}) for {LEASE_S:g} s")
+        return super().stamp()
+
+    def send_to(self, to: int, what: str, /, tensors: Tensors | None = None, **fields: Any) -> None:
+        """Send a message, and remember to check that its receiver can be reached."""
+        if tensors and self._is_remote:
+            # A lost host takes its file cache with it, but the replay needs the events behind these tensors.
+            os.fsync(self.file.fileno())
+        if to != COORDINATOR and what not in ("ping", "pong"):
+            self._recent_receivers.add(to)
+        super().send_to(to, what, tensors, **fields)
+
     def beat(self) -> None:
-        """Send a heartbeat, or raise ``RunFailed`` if the coordinator has been silent for too long."""
-        if time.monotonic() - self._last_message_s > SILENT_S:
-            raise RunFailed(
-                f"The coordinator at {self.job.address} has sent no message for {SILENT_S:g} s. "
-                "Check that the process that started the live run is still running and can be reached from this machine."
-            )
-        self.send_to(COORDINATOR, "beat", gradients=self.gradients)
+        """Send a heartbeat to the coordinator, and report the peers that do not answer."""
+        now_s = time.monotonic()
+        self.send_to(COORDINATOR, "beat", gradients=self.gradients, sent_s=now_s)
         self.gradients = 0
+        if now_s < self._next_ping_s:
+            return
+        self._next_ping_s = now_s + PING_S
+        for peer in self._recent_receivers & self.peers.keys():
+            self._unanswered_since_s.setdefault(peer, now_s)
+            self.send_to(peer, "ping")
+        self._recent_receivers.clear()
+        for peer, since_s in self._unanswered_since_s.items():
+            if now_s - since_s > UNREACHABLE_S:
+                self.send_to(COORDINATOR, "unreachable", peer=peer)
+
+    def on_ping(self, sender: int) -> None:
+        """Confirm that the messages of ``sender`` arrive."""
+        self.send_to(sender, "pong")
+
+    def on_pong(self, sender: int) -> None:
+        """Note that ``sender`` can be reached."""
+        self._unanswered_since_s.pop(sender, None)
+
+    def on_evict(self, _: int, reason: str) -> None:
+        """Leave the run at the coordinator's request."""
+        raise Disconnected(reason)
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
         """Handle a message from another process.
 
         A newly started process may send messages before the coordinator has announced it. Such messages are queued until then.
         """
-        if header["sender"] == COORDINATOR:
-            self._last_message_s = time.monotonic()
-        elif not self.knows(header):
+        if header["sender"] != COORDINATOR and not self.knows(header):
             self._early.append((header, tensors))
             return
         super().handle(header, tensors)
 
-    def on_beat(self, _: int) -> None:
-        """Ignore a heartbeat from the coordinator. Its arrival time has already been recorded by :meth:`handle`."""
+    def on_lease(self, _: int, sent_s: float) -> None:
+        """Renew the lease, because the coordinator has received the heartbeat that was sent at ``sent_s``."""
+        self._lease_end_s = sent_s + LEASE_S
 
     def on_connect(self, _: int, peers: list) -> None:
         """Open the connections to the neighbors shortly before the run starts."""
@@ -115,6 +160,7 @@ class Holder(Process):
         """Drop the connection to a worker whose process has died."""
         self.wire.forget(self.peers.pop(worker).address)
         self.links.forget(worker)
+        self._unanswered_since_s.pop(worker, None)
         self.gone(worker)
 
     def on_stop(self, _: int) -> None:
@@ -208,10 +254,10 @@ class Worker(Holder):
         self._sources: list[int] = []
         self._then: Callable[[bool], None] = lambda copied: None
 
-    def run(self) -> Tensors | None:
+    def run(self, attempt: int) -> Tensors | None:
         """Run the worker until the live run ends, and return its final state. An unfinished gradient is not waited for."""
         try:
-            return super().run()
+            return super().run(attempt)
         finally:
             self._thread.shutdown(wait=False, cancel_futures=True)
 

@@ -1,0 +1,349 @@
+"""Synchronous gossip on real processes, in which a worker waits only for the messages that it needs.
+
+Tensors go directly from worker to worker. The coordinator tracks the step that each worker has reached, and
+decides which messages count after a fault, so that both ends of a link agree. A worker that has begun a mixing
+step finishes it even in an outage.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from decentral.apps.live.coordinator import Coordinator
+from decentral.apps.live.host import Host
+from decentral.apps.live.job import Tensors
+from decentral.apps.live.kernels import DECODE
+from decentral.apps.live.rounds import PairwiseExchanges, RoundsWorker
+from decentral.engine.ops import MIX
+from decentral.protocol.synchronous.mixing import Mixing, random_pairs
+
+Row = tuple[list[int], list[float]]
+"""The senders and the weights in one row of a mixing matrix."""
+
+
+class GossipWorker(RoundsWorker):
+    """A worker process that alternates between local steps and mixing with its neighbors."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._messages = defaultdict[int, dict[int, Tensors]](dict)
+
+    def do_gossip(self, step: int, count: int, targets: list[int]) -> None:
+        """Send the message of a mixing step, and report the targets that lose it once it is transmitted.
+
+        ``count`` is the number of earlier ``mix`` events, which selects the random draws of the message.
+        """
+        message = self._message(count)
+        transmitting = set(targets)
+        lost = []
+
+        def post(target: int, route: dict) -> None:
+            tensors = None if target in lost else message
+            self.send_to(target, "link", tensors, what="gossip", route=route, fields={"step": step})
+
+        def transmitted(target: int) -> None:
+            transmitting.remove(target)
+            if not transmitting:
+                self.report(lost)
+
+        for target in targets:
+            link = self.ctx.link(target)
+            transmission_ns, is_lost = link.draw()
+            if is_lost:
+                lost.append(target)
+            self.links.send(
+                link, transmission_ns, partial(post, target), on_transmitted=partial(transmitted, target)
+            )
+        if not targets:
+            self.report(lost)
+
+    def on_gossip(self, sender: int, tensors: Tensors | None, step: int) -> None:
+        """Store a neighbor's message, which is None if it was lost, and tell the coordinator."""
+        if tensors is not None:
+            self._messages[step][sender] = tensors
+        self.send_to(COORDINATOR, "delivery", step=step, source=sender, is_lost=tensors is None)
+
+    def on_mix(self, _: int, step: int, row: Row) -> None:
+        """Apply this worker's row of the mixing matrix to the messages of a step."""
+        self.received = {
+            sender: self.kernels(DECODE, sender, 0, message)[0]
+            for sender, message in self._messages[step].items()
+        }
+        for finished in [number for number in self._messages if number <= step]:
+            del self._messages[finished]
+        self.write(self.combined(row), self.stamp(), APPLIED, step=step)
+
+
+class _Phase(enum.IntEnum):
+    """The phases of a step, in order. Only the first step of a round has a computation."""
+
+    IDLE = enum.auto()
+    COMPUTING = enum.auto()
+    READY = enum.auto()
+    SENDING = enum.auto()
+    RECEIVING = enum.auto()
+
+
+@dataclass(order=True)
+class _Position:
+    """The progress of a worker that takes part in the rounds."""
+
+    step: int
+    phase: _Phase = _Phase.IDLE
+
+
+@dataclass
+class _Step:
+    """The state of a mixing step that some worker has reached. A link is a pair ``(source, target)``.
+
+    Attributes:
+        links: The links of the step if there are no faults.
+        mixing: The weights of the links, or None if the step consists of pairwise exchanges.
+        reached: The workers that have begun the step.
+        awaited: The links whose message the target still waits for.
+        usable: The links whose message has been neither lost nor canceled.
+        rows: The row of the mixing matrix with which each worker has finished the step.
+        began_ns: The time at which the latest worker began the step.
+    """
+
+    links: list[tuple[int, int]]
+    mixing: Mixing | None
+    reached: set[int] = field(default_factory=set)
+    awaited: set[tuple[int, int]] = field(default_factory=set)
+    usable: set[tuple[int, int]] = field(default_factory=set)
+    rows: dict[int, Row] = field(default_factory=dict)
+    began_ns: int = 0
+
+    def targets_of(self, worker: int) -> list[int]:
+        """Return the workers that will use the message of ``worker``."""
+        return sorted(target for source, target in self.usable if source == worker)
+
+    def cancel(self, worker: int) -> None:
+        """Cancel the messages from and to a worker."""
+        self.awaited = {link for link in self.awaited if worker not in link}
+        self.usable = {link for link in self.usable if worker not in link}
+
+
+class GossipLeader(Host, Coordinator):
+    """The coordinator of ``Rounds`` for algorithms that mix with neighbors or exchange in pairs.
+
+    A worker that returns from an outage restores its state, and joins the first round that no worker has begun.
+    """
+
+    node_protocol: Any = PairwiseExchanges()
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        job = self.job
+        self._schedule: Any = self.protocol.schedule(job.environment.topology, self.requirements.mixing)
+        self._is_pairwise = self.requirements.patterns[0] in ("exchange", "pairs")
+        self._local_steps = self.protocol.local_steps or self.requirements.local_steps
+        self._has_outages = any(job.outages_ns())
+        self._positions: dict[int, _Position] = {}
+        self._steps: dict[int, _Step] = {}
+        self._oldest_step = 0
+        self._next_round_step = 0
+        self._skipped_steps = 0
+        self._orders = [0] * job.n
+        self._unseen = set(range(job.n))
+        self._recovery: dict[int, str] = {}
+        self._restoring: set[int] = set()
+        self._restore_from_step = [0] * job.n
+        random_pairs(job.seed, job.n, 0)  # This compiles the function before the clock starts.
+
+    def _order(self, worker: int, what: str, **fields: Any) -> None:
+        self._orders[worker] += 1
+        self.send_to(worker, "order", order=self._orders[worker], what=what, **fields)
+
+    # -- messages from the workers ---------------------------------------------------------------------------
+
+    def on_beat(self, node: int, gradients: int, sent_s: float) -> None:
+        """Handle a heartbeat. Gradients before a ``mix`` event count only once their round is in the log."""
+        super().on_beat(node, gradients if self._is_pairwise else 0, sent_s)
+
+    def on_report(self, worker: int, order: int, value: Any) -> None:
+        """Note that a worker has restored its state, computed its gradients or transmitted its messages."""
+        if order != self._orders[worker]:
+            return
+        position = self._positions.get(worker)
+        if position is None:
+            self._restoring.discard(worker)
+            self._restore_from_step[worker] = self._next_round_step
+        elif position.phase == _Phase.COMPUTING:
+            position.phase = _Phase.READY
+        else:
+            position.phase = _Phase.RECEIVING
+            self._steps[position.step].usable -= {(worker, target) for target in value}
+
+    def on_delivery(self, worker: int, step: int, source: int, is_lost: bool) -> None:
+        """Note that a worker no longer waits for the message of ``source``."""
+        if step in self._steps:
+            self._steps[step].awaited.discard((source, worker))
+            if is_lost:
+                self._steps[step].usable.discard((source, worker))
+
+    # -- membership ------------------------------------------------------------------------------------------
+
+    def on_up(self, worker: int) -> None:
+        """Note that a worker is up, so that it joins a later round."""
+        self.up.add(worker)
+        self._unseen.discard(worker)
+
+    def on_down(self, worker: int) -> None:
+        """Note that a worker is down, so that it leaves as soon as it is not in a mixing step."""
+        super().on_down(worker)
+        self._unseen.discard(worker)
+        environment = self.job.environment
+        self._recovery.setdefault(worker, "copy" if environment.shares_state else environment.on_return)
+
+    def gone(self, worker: int) -> None:
+        """Cancel all unused messages of a worker whose process is lost."""
+        super().gone(worker)
+        self._recovery[worker] = "copy"
+        self._restoring.discard(worker)
+        self._leave(worker, first_step=0)
+
+    def _leave(self, worker: int, first_step: int) -> None:
+        self._positions.pop(worker, None)
+        self._restore_from_step[worker] = self._next_round_step
+        for number, step in self._steps.items():
+            if number >= first_step:
+                step.cancel(worker)
+
+    def _restore_returned(self) -> None:
+        for worker in (self.up & self._recovery.keys()) - self._positions.keys() - self._restoring:
+            # A copy from a neighbor in an earlier round would have no place in a trace that is ordered by round.
+            if self._recovery[worker] != "copy" or self._oldest_step >= self._restore_from_step[worker]:
+                self._restoring.add(worker)
+                self._order(worker, "restore", how=self._recovery.pop(worker), sources=None)
+
+    def _open_round(self) -> None:
+        """Begin the next round, with all workers that are ready to join."""
+        joining = self.up - self._positions.keys() - self._recovery.keys() - self._restoring
+        self.admit(joining)
+        self._positions |= {worker: _Position(self._next_round_step) for worker in sorted(joining)}
+        if self._positions:
+            self._next_round_step += self.requirements.mixings
+
+    # -- steps -----------------------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        """Let every worker proceed as far as the latest message allows."""
+        super().settle()
+        while not self._unseen:
+            self._close_steps()
+            self._restore_returned()
+            if not self._positions:
+                self._open_round()
+            advanced = [self._advance(worker) for worker in list(self._positions)]
+            if not any(advanced):
+                return
+
+    def _advance(self, worker: int) -> bool:
+        """Move a worker to its next phase if it need not wait, and return whether it moved."""
+        position = self._positions[worker]
+        if worker in self._recovery and position.phase < _Phase.SENDING:
+            self._leave(worker, position.step)
+            return True
+        if position.phase == _Phase.RECEIVING:
+            return self._finish_step(worker, position.step)
+        if position.phase in (_Phase.COMPUTING, _Phase.SENDING):
+            return False
+        if self.protocol.barrier and min(self._positions.values()) < position:
+            return False
+        if position.phase == _Phase.IDLE and position.step % self.requirements.mixings == 0:
+            if position.step == self._next_round_step:
+                self._open_round()
+            position.phase = _Phase.COMPUTING
+            self._order(worker, "compute", steps=self._local_steps)
+        else:
+            self._begin_step(worker, position)
+        return True
+
+    def _new_step(self, number: int) -> _Step:
+        schedule = self._schedule
+        if not self._is_pairwise:
+            mixing = Mixing.of(schedule, number % schedule.period)
+            return _Step(list(zip(mixing.source.tolist(), mixing.target.tolist(), strict=True)), mixing)
+        if schedule is None or self.requirements.patterns == ("pairs",):
+            pairs = random_pairs(self.job.seed, self.job.n, number)
+        else:
+            pairs = schedule.pairs(number % schedule.period)
+        return _Step([link for low, high in pairs.tolist() for link in ((low, high), (high, low))], None)
+
+    def _begin_step(self, worker: int, position: _Position) -> None:
+        number = position.step
+        if number not in self._steps:
+            self._steps[number] = self._new_step(number)
+        step = self._steps[number]
+        # The end of a link that reaches the step first decides whether the link is used.
+        coming = {other for other, place in self._positions.items() if place.step <= number} - step.reached
+        for link in step.links:
+            if worker in link and coming.issuperset(link) and not self.apart(*link):
+                step.awaited.add(link)
+                step.usable.add(link)
+        step.reached.add(worker)
+        step.began_ns = self.cause_ns
+        targets = step.targets_of(worker)
+        if self._is_pairwise:
+            position.phase = _Phase.RECEIVING
+            for partner in step.reached.intersection(targets):
+                step.awaited -= {(worker, partner), (partner, worker)}
+                self._exchanges.pair(*sorted((worker, partner)))
+        else:
+            position.phase = _Phase.SENDING
+            self._order(worker, "gossip", step=number, count=number - self._skipped_steps, targets=targets)
+
+    @property
+    def _exchanges(self) -> ExchangeCoordinator:
+        return cast(ExchangeCoordinator, self.ctx.node)
+
+    def _finish_step(self, worker: int, number: int) -> bool:
+        """End a worker's step if it has all the messages that it needs, and return whether it has."""
+        step = self._steps[number]
+        if any(target == worker for _, target in step.awaited):
+            return False
+        if any(worker in pair for pair in self._exchanges.in_progress.values()):
+            return False
+        if step.mixing is not None:
+            # Under push-sum, the sender keeps the share of a target that goes down before it reaches the step.
+            may_keep_shares = step.mixing.push_sum and self._has_outages
+            if may_keep_shares and not step.reached.issuperset(step.targets_of(worker)):
+                return False
+            arrived = np.array([link in step.usable for link in step.links], bool)
+            receiver, sender, weight = step.mixing.table(arrived, np.ones(self.job.n, bool))
+            step.rows[worker] = (sender[receiver == worker].tolist(), weight[receiver == worker].tolist())
+            self.send_to(worker, "mix", step=number, row=step.rows[worker])
+        self._positions[worker] = _Position(number + 1)
+        return True
+
+    def _close_steps(self) -> None:
+        """Log the steps that all workers have finished."""
+        end = min((position.step for position in self._positions.values()), default=self._next_round_step)
+        for number in range(self._oldest_step, end):
+            step = self._steps.pop(number, None)
+            if step is not None and step.rows:
+                self._log_mix(number, step)
+            else:
+                self._skipped_steps += 1
+        self._oldest_step = end
+
+    def _log_mix(self, number: int, step: _Step) -> None:
+        # A sender whose process was lost before it finished the step needs a row too.
+        rows = {sender: ([sender], [1.0]) for senders, _ in step.rows.values() for sender in senders}
+        entries = [
+            (receiver, sender, weight)
+            for receiver, row in sorted((rows | step.rows).items())
+            for sender, weight in zip(*row, strict=True)
+        ]
+        time_ns = self.stamp()
+        table = list(zip(*entries, strict=True))
+        self.log(time_ns, MIX.name, 0, took_ns=time_ns - step.began_ns, table=table, step=number)
+        if number % self.requirements.mixings == 0:
+            self.gradients += self._local_steps * len(step.rows)
