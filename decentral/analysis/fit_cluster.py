@@ -8,11 +8,11 @@ import warnings
 import numpy as np
 
 from decentral import files
-from decentral.analysis.activity import Activity, Intervals, Outcome, activity
+from decentral.analysis.activity import Activity, Outcome, activity
 from decentral.analysis.events import members, slots_of, where
 from decentral.engine.ops import AVERAGE, GATHER, GRADIENT, MIX, SERVER
 from decentral.engine.trace import Trace
-from decentral.errors import Conflict, check_number
+from decentral.errors import Conflict
 from decentral.timing.cluster import NANOSECOND_S
 
 __all__ = ["write_cluster"]
@@ -23,23 +23,21 @@ MOST_WORKERS = 1024
 """The largest number of workers in a fitted cluster file, which stores a latency for every pair of them."""
 STEP_TOLERANCE = 0.05
 """The relative difference between the fitted and the measured step time above which the fit warns."""
-JITTER_TOLERANCE = 0.1
-"""The share of the transit time that may vary at random before it is modeled as jitter."""
+VARIATION_TOLERANCE = 0.2
+"""The coefficient of variation of transit times above which the description says that the fit ignores it."""
 
 
-def write_cluster(trace: Trace, path: str | os.PathLike, *, message_bytes: float | None = None) -> str:
+def write_cluster(trace: Trace, path: str | os.PathLike) -> str:
     """Estimate compute times and link latencies from a measured trace, and write them as a cluster file for simulations.
 
     The file is a TOML description of a cluster. It is fitted to the first seed of the trace, and contains:
 
     - The relative speed and the sequence of measured compute times of each worker.
-    - The mean transit time of each link's messages, and its random variation.
+    - The latency of each link, which is the mean transit time of the link's messages. In a live run, this
+      includes the control messages that arrange an exchange.
 
-    Variation slows gossip down, because workers wait for partners that are late. If it is significant and each
-    link between workers carries one message at a time, a transit time is modeled as a constant latency plus an
-    exponentially distributed transmission time, with the measured mean and variance. Otherwise it is all latency.
-    Messages of a single size do not reveal the real bandwidth, so the file is valid only for simulations with about
-    the same size and number of messages.
+    The whole transit time is modeled as latency, because messages of a single size do not reveal how much of it is due to
+    bandwidth or queueing. The file is therefore valid only for simulations with about the same size and number of messages.
     Record the trace without faults, because a wait during a network partition, for example, would count as latency.
 
     A trace that has only gradients and all-reduces, such as a PyTorch profile of synchronous training, is treated specially. The
@@ -52,7 +50,6 @@ def write_cluster(trace: Trace, path: str | os.PathLike, *, message_bytes: float
     Args:
         trace: The measured events, from a run on real processes or from an imported log or profile.
         path: The TOML file to create.
-        message_bytes: The size of a message, which is needed to model the variation of transit times.
 
     Returns:
         A description of the measurements, which is also written as a comment at the top of the file.
@@ -60,14 +57,11 @@ def write_cluster(trace: Trace, path: str | os.PathLike, *, message_bytes: float
     Warns:
         UserWarning: The fitted step time differs from the measured one by more than 5%, or is dominated by an unusually slow
             step. This is checked only for traces of gradients and all-reduces.
-        UserWarning: The transit times vary, but ``message_bytes`` is not given.
 
     Raises:
         InvalidInput: The file already exists, the trace is pipeline-parallel or has more than 1,024 workers, or some worker has
             no gradient with a duration.
     """
-    if message_bytes is not None:
-        check_number("message_bytes", message_bytes, 0, np.inf, above=True)
     if os.path.lexists(path):
         message = f"The file {str(path)!r} already exists. Remove it, or choose another name."
         raise Conflict("--cluster", message, got=str(path))
@@ -87,7 +81,7 @@ def write_cluster(trace: Trace, path: str | os.PathLike, *, message_bytes: float
     means_s, rows = np.array([own.mean() for own in times_s]), min(max(map(len, times_s)), MOST_ROWS)
     columns = [own[np.arange(rows) * max(len(own), rows) // rows % len(own)] for own in times_s]
     speeds = means_s.min() / means_s
-    links, of_links = _links(trace, done, exposed_s, message_bytes)
+    links, of_links = _links(trace, done, exposed_s)
     description = (
         f"Measured {sum(map(len, times_s)):,} gradients on {trace.n_workers} workers. "
         f"A worker's mean compute time ranges from {means_s.min():.3g} to {means_s.max():.3g} s."
@@ -193,28 +187,41 @@ def _check_step_time(trace: Trace, times_s: np.ndarray, exposed_s: np.ndarray | 
     )
 
 
-def _links(
-    trace: Trace, done: Activity, exposed_s: np.ndarray | None, message_bytes: float | None
-) -> tuple[str, str]:
+def _links(trace: Trace, done: Activity, exposed_s: np.ndarray | None) -> tuple[str, str]:
     """Estimate the latencies of a cluster's network links from the events of a real training run.
 
     Args:
         trace: The measured events of one seed.
         done: The time intervals of the run's computations and messages.
         exposed_s: The seconds of each all-reduce that did not overlap with computation. With None, the full durations are used.
-        message_bytes: The size of a message, if it is known.
 
     Returns:
         Two strings. The first is the ``[links]`` table for the TOML file that describes the cluster, and is empty if no
         communication was timed. The second tells the user what was measured.
     """
-    sent = done.messages
+    n, sent = trace.n_workers, done.messages
     sent = sent.where(
         (sent.outcome == Outcome.DONE) & (sent.end_s > sent.start_s) & (sent.receiver >= SERVER)
     )
-    caveat = "The fit is valid only for messages of about the same size."
+    caveat = "The whole transfer time is modeled as latency, so the fit is valid only for messages of about the same size."
     if len(sent.event):
-        table, description = _message_links(trace, sent, message_bytes)
+        # The server is located at worker 0.
+        link, age_s = np.maximum(sent.sender, 0) * n + np.maximum(sent.receiver, 0), sent.end_s - sent.start_s
+        counts = np.bincount(link, minlength=n * n)
+        mean_s = np.where(counts, np.bincount(link, age_s, n * n) / np.maximum(counts, 1), age_s.mean())
+        variation = (age_s - mean_s[link]).std() / age_s.mean()
+        mean_s = mean_s + _wait_for_the_later_s(trace, mean_s.reshape(n, n))
+        table = f'[links]\nkind = "table"\nsame_latency_s = {mean_s[0]:.6g}\n'
+        table += f"latency_s = {_table(mean_s.reshape(n, n) * (1 - np.eye(n)))}\n\n"
+        description = (
+            f"Measured {len(link):,} messages on {np.count_nonzero(counts)} links. A link's mean transfer time ranges from "
+            f"{mean_s.min():.3g} to {mean_s.max():.3g} s. Unused links get the overall mean."
+        )
+        if variation > VARIATION_TOLERANCE:
+            description += (
+                f"\nTransfer times vary by {variation:.0%}, but the fitted latencies are constant. Simulated workers "
+                "therefore wait less for their partners, and may exchange more messages."
+            )
         return table, f"{description}\n{caveat}"
     rows = where(trace, lambda op: op.is_group and op.pattern != MIX.pattern)
     senders = np.bincount(done.communication.event, minlength=len(trace))[rows]
@@ -237,83 +244,20 @@ def _links(
     return f"[links]\nlatency_s = {latency_s:.6g}\n\n", f"{description}\n{caveat}"
 
 
-def _message_links(trace: Trace, sent: Intervals, message_bytes: float | None) -> tuple[str, str]:
-    """Return the ``[links]`` table that fits the delivered messages ``sent``, and a description of them."""
-    n = trace.n_workers
-    link = np.maximum(sent.sender, 0) * n + np.maximum(sent.receiver, 0)  # The server is located at worker 0.
-    transit_s = sent.end_s - sent.start_s
-    mean_s, deviation_s = _link_moments(link, transit_s, n)
-    description = (
-        f"Measured {len(link):,} messages on {len(np.unique(link))} links. A link's mean transfer time ranges "
-        f"from {mean_s.min():.3g} to {mean_s.max():.3g} s. Unused links get the overall mean."
-    )
-    # The mean and the standard deviation of an exponential variable, in units of its scale.
-    mean_factor = deviation_factor = 1.0
-    exchange_link, exchange_s = _exchange_times_s(trace)
-    if len(exchange_s):
-        # An exchange ends with the later of its two messages, so its random part is the larger of two variables.
-        mean_factor = 1.5
-        deviation_factor = np.sqrt(1.25)
-        slower_s = np.maximum(mean_s, mean_s.T).ravel()[exchange_link]
-        mean_s = mean_s + max((exchange_s - slower_s).mean(), 0.0)
-        _, deviation_s = _link_moments(exchange_link, exchange_s, n)
+def _wait_for_the_later_s(trace: Trace, mean_s: np.ndarray) -> float:
+    """Return the mean extra time in seconds that a two-way exchange takes because latencies vary at random.
 
-    table = f'[links]\nkind = "table"\nsame_latency_s = {mean_s[0, 0]:.6g}\n'
-    latency_s = mean_s
-    variation = deviation_s.ravel()[link].mean() / transit_s.mean()
-    if variation > JITTER_TOLERANCE and _is_sequential_gossip(sent, link):
-        if message_bytes is None:
-            warnings.warn(
-                f"The transfer times vary by {variation:.0%}, but the fitted ones are constant, so simulated "
-                "gossip may be too fast. To model the variation, fit a run folder, or pass message_bytes to "
-                "write_cluster.",
-                stacklevel=4,
-            )
-        else:
-            scale_s = np.clip(deviation_s / deviation_factor, NANOSECOND_S, mean_s / mean_factor)
-            latency_s = np.maximum(mean_s - mean_factor * scale_s, 0.0)
-            table += f'jitter = "exponential"\nbandwidth_bytes_per_s = {_table(message_bytes / scale_s)}\n'
-            description += (
-                f"\nTransfer times vary by {variation:.0%}. The bandwidths reproduce this variation for messages "
-                f"of {message_bytes:,.0f} bytes, and are not those of the network."
-            )
-    return f"{table}latency_s = {_table(latency_s * (1 - np.eye(n)))}\n\n", description
-
-
-def _link_moments(link: np.ndarray, times_s: np.ndarray, n: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the mean and standard deviation of each link's times, shape ``(n, n)``, or pooled ones if unused."""
-    counts = np.bincount(link, minlength=n * n)
-
-    def link_means(values: np.ndarray) -> np.ndarray:
-        return np.where(counts, np.bincount(link, values, n * n) / np.maximum(counts, 1), values.mean())
-
-    mean_s = link_means(times_s)
-    deviation_s = np.sqrt(link_means((times_s - mean_s[link]) ** 2))
-    return mean_s.reshape(n, n), deviation_s.reshape(n, n)
-
-
-def _is_sequential_gossip(sent: Intervals, link: np.ndarray) -> bool:
-    """Return whether the messages go between workers and rarely overlap, so that a bandwidth adds no queues."""
-    if min(sent.sender.min(), sent.receiver.min()) < 0:
-        return False
-    order = np.lexsort((sent.start_s, link))
-    overlap_s = np.maximum(sent.end_s[order][:-1] - sent.start_s[order][1:], 0.0)
-    same_link = np.diff(link[order]) == 0
-    return overlap_s[same_link].sum() < JITTER_TOLERANCE * (sent.end_s - sent.start_s).sum()
-
-
-def _exchange_times_s(trace: Trace) -> tuple[np.ndarray, np.ndarray]:
-    """Return both directed links of every two-way exchange, and for each the duration of the exchange."""
+    An exchange ends when the later of its two messages arrives. On average, it therefore lasts longer than the mean latency of
+    its slower direction. ``mean_s`` is the matrix of the mean latencies between the workers.
+    """
     slots = slots_of(trace, "pair")
     slots = slots.where(slots.reads & where(trace, lambda op: op.pattern)[slots.put])
     if not len(slots.put) or trace.duration_s is None:
-        return np.empty(0, int), np.empty(0)
-    begun, exchange = np.unique(slots.put, return_inverse=True)
-    duration_s = np.zeros(len(begun))
-    np.maximum.at(duration_s, exchange, trace.duration_s[slots.used])
-    low, high = trace.operands[begun, :2].T
-    n = trace.n_workers
-    return np.append(low * n + high, high * n + low), np.tile(duration_s, 2)
+        return 0.0
+    begun, which = np.unique(slots.put, return_inverse=True)
+    later_s, (i, j) = np.zeros(len(begun)), trace.operands[begun, :2].T
+    np.maximum.at(later_s, which, trace.duration_s[slots.used])
+    return max(float((later_s - np.maximum(mean_s, mean_s.T)[i, j]).mean()), 0.0)
 
 
 def _row(values: np.ndarray) -> str:

@@ -261,7 +261,9 @@ class Coordinator(Process):
             self.clock.advance_to(line["time_ns"])
         self.cause_ns = min(self.clock.now_ns(), self.job.horizon_ns)
         self.log(self.cause_ns, GONE, node)
-        if not self._stopping:
+        if self._stopping:
+            self._log_departure(node, self.cause_ns)
+        else:
             self._broadcast("gone", worker=node)
             self.gone(node)
 
@@ -343,6 +345,9 @@ class Coordinator(Process):
     def on_down(self, worker: int) -> None:
         """Remove a worker from the set of active workers, after it reports that its outage has begun."""
         self.up.discard(worker)
+        self._log_departure(worker, self.stamp())
+
+    def _log_departure(self, worker: int, time_ns: int) -> None:
         if worker not in self._absent:
             self._absent.add(worker)
-            self.log(self.stamp(), LEAVE.name, worker)
+            self.log(time_ns, LEAVE.name, worker)

@@ -11,7 +11,7 @@ import enum
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -19,15 +19,15 @@ from decentral.apps.live.coordinator import Coordinator
 from decentral.apps.live.host import Host
 from decentral.apps.live.job import Tensors
 from decentral.apps.live.kernels import DECODE
-from decentral.apps.live.rounds import PairwiseExchanges, RoundsWorker
+from decentral.apps.live.log import APPLIED
+from decentral.apps.live.rounds import PairwiseExchanges, RoundsWorker, Row
 from decentral.engine.ops import MIX
+from decentral.protocol.context import COORDINATOR
+from decentral.protocol.exchange import ExchangeCoordinator
 from decentral.protocol.synchronous.mixing import Mixing, random_pairs
 
-Row = tuple[list[int], list[float]]
-"""The senders and the weights in one row of a mixing matrix."""
 
-
-class GossipWorker(RoundsWorker):
+class GossipWorker(Host, RoundsWorker):
     """A worker process that alternates between local steps and mixing with its neighbors."""
 
     def __init__(self, *arguments: Any) -> None:

@@ -56,6 +56,7 @@ class EmulatedLinks:
         post: Callable[[dict], None],
         *,
         at_departure: bool = False,
+        on_transmitted: Callable[[], None] | None = None,
     ) -> None:
         """Send a message to another process, which will handle it only after the delay of an emulated network link.
 
@@ -66,6 +67,7 @@ class EmulatedLinks:
                 must attach to the message. The receiver passes this dictionary to :meth:`receive`.
             at_departure: Whether to postpone the call of ``post`` until the emulated transmission begins. By default, it is
                 called immediately.
+            on_transmitted: A function that is called when the payload has left the sender.
         """
         process, now_ns = self._process, self._process.cause_ns
         if transmission_ns is None:
@@ -77,6 +79,8 @@ class EmulatedLinks:
                 process.at(begin_ns, post, route)
             else:
                 post(route)
+            if on_transmitted is not None:
+                process.at(begin_ns + transmission_ns, on_transmitted)
         else:
             name, size_bytes = process.new_slot(), link.size_bytes(transmission_ns)
             route = {"name": name, "row": link.row, "size_bytes": size_bytes}
@@ -86,6 +90,8 @@ class EmulatedLinks:
 
             def finish(time_ns: int) -> None:
                 process.send_to(link.target, "transmitted", name=name, time_ns=time_ns)
+                if on_transmitted is not None:
+                    process.at(time_ns, on_transmitted)
 
             if not at_departure:
                 begin(now_ns)

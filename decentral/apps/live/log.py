@@ -6,8 +6,10 @@ event that other processes have used.
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import json
+import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -18,7 +20,7 @@ import numpy as np
 from decentral.apps.live.completeness import required_states
 from decentral.apps.live.job import Job, Tensors
 from decentral.engine.groups import Groups
-from decentral.engine.ops import MATCH, OFFER, OPS, Op
+from decentral.engine.ops import COPY, MATCH, MIX, OFFER, OPS, Op
 from decentral.engine.trace import Trace
 from decentral.protocol import AllReduce, StopAtTime
 
@@ -27,12 +29,14 @@ Line = dict[str, Any]
 
 Every entry has ``node``, ``time_ns``, ``op``, ``operands`` (in which buffer slots are strings) and ``took_ns``. The optional
 keys are ``checksums`` (of the node's state after the event), ``table`` (the senders and weights of a collective), ``to`` (the
-receiver of a message) and ``match`` (the operands of the ``match`` event that completes an ``offer``).
+receiver of a message), ``match`` (the operands of the ``match`` event that completes an ``offer``) and ``step`` (the
+number of a mixing step).
 """
 APPLIED, GONE = "applied", "gone"
 """Log markers that are used in place of an op name.
 
-``APPLIED`` means that a worker has applied the collective with the same time stamp. ``GONE`` means that its process has died.
+``APPLIED`` means that a worker has applied the collective with the same ``step`` or time stamp.
+``GONE`` means that its process has died.
 """
 STUCK_S = 10.0
 """The stall threshold in seconds.
@@ -126,7 +130,11 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
     lines = list(_matched(read_lines(job.folder)))
     events, states, tables, slots, group_at = [], [], [], {}, {}
     horizon_s = job.stop.time_s if isinstance(job.stop, StopAtTime) else None
-    for line in _in_order([*lines, *_orphans(lines, ops)]):
+    lines = _in_order([*lines, *_orphans(lines, ops)])
+    if MIX in ops:
+        lines, ahead = _ordered_by_step(lines, job.n)
+        final = {node: state for node, state in final.items() if node not in ahead}
+    for line in lines:
         if line["op"] in OPS:
             named = zip(OPS[line["op"]].operands, line["operands"], strict=False)
             if any(isinstance(x, str) and x not in slots and not operand.opens for operand, x in named):
@@ -155,6 +163,9 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
         time_ns / 1e9, op, operands.reshape(-1, 4), n_workers=job.n, ops=ops, seed=job.seed, groups=Groups.of(tables),
         horizon_s=horizon_s, duration_s=took_ns / 1e9,
     )  # fmt: skip
+    lag_ns = np.array([event.get("lag_ns", 0) for event in events])
+    if lag_ns.any():
+        trace = dataclasses.replace(trace, lag_s=lag_ns / 1e9)
     if not isinstance(job.stop, StopAtTime):
         trace = trace.up_to(job.stop.gradients, completes_round=job.completes_rounds)[1]
     last_s = trace.time_s[trace.applied[0]].max(initial=0.0)
@@ -164,6 +175,47 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
             stacklevel=2,
         )
     return trace, _kept(sorted(states), final, trace, isinstance(job.protocol, AllReduce))
+
+
+def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
+    """Reorder the log of synchronous gossip so that all workers apply each mixing step at the same time.
+
+    A step is recorded when its last worker finishes it. The events of workers that have gone on are recorded just
+    after it, with a ``lag_ns``. They are left out if the run stopped before the step was complete.
+
+    Returns:
+        The entries, and the workers whose latest events were left out.
+    """
+    last_ns = {line["step"]: line["time_ns"] for line in lines if "step" in line}
+    end_ns: dict[int, float] = {}
+    for step in (line["step"] for line in lines if line["op"] == MIX.name):
+        # Leave a nanosecond between two steps for the events that are recorded late.
+        end_ns[step] = max(last_ns[step], end_ns.get(step - 1, 0) + 2)
+
+    earliest_ns: list[float] = [0] * n
+    stateless: set[int] = set()
+    ordered = []
+    for line in lines:
+        if "step" in line:
+            time_ns = end_ns.get(line["step"], math.inf)
+            # A lost worker counts as having applied a step in which the others used its message.
+            for worker in {line["node"]} if line["op"] == APPLIED else stateless & set(line["table"][0]):
+                earliest_ns[worker] = max(earliest_ns[worker], time_ns + 1)
+            lag_ns = 0
+        else:
+            worker = line["operands"][0]
+            if line["op"] == GONE:
+                stateless.add(worker)
+            elif "checksums" in line:
+                stateless.discard(worker)
+            if line["op"] == COPY.name:
+                source = line["operands"][1]
+                earliest_ns[worker] = earliest_ns[source] = max(earliest_ns[worker], earliest_ns[source])
+            time_ns = max(line["time_ns"], earliest_ns[worker])
+            lag_ns = time_ns - line["time_ns"]
+        if time_ns < math.inf:
+            ordered.append(line | {"time_ns": time_ns, "lag_ns": lag_ns})
+    return _in_order(ordered), {worker for worker in range(n) if earliest_ns[worker] == math.inf}
 
 
 def _kept(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any, NamedTuple
 
-from decentral.apps.live import host, rounds
+from decentral.apps.live import gossip, host, rounds
 from decentral.apps.live.coordinator import Coordinator
 from decentral.apps.live.job import Job, Tensors
 from decentral.apps.live.process import Disconnected
@@ -114,7 +114,9 @@ def roles_of(protocol: Any, environment: Environment) -> Roles:
     else:
         mean = ops.GATHER if environment.requirements.gathered else ops.AVERAGE
         own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS, *_MEMBERSHIP_OPS)
-    return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
+    if pattern == "average":
+        return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
+    return Roles(own, gossip.GossipWorker, gossip.GossipLeader)
 
 
 def take_part(job: Job, node: int, attempt: int, state: Tensors) -> Tensors | Disconnected | None:

@@ -2,7 +2,7 @@
 
 The coordinator sends commands (*orders*) and waits for the workers' reports. Tensors go directly from worker to worker.
 Synchronization uses a two-phase commit: no worker changes its state until all have received their data. If a worker dies before
-that, the synchronization is repeated without it.
+that, the synchronization is repeated without it. Gossip needs no such barrier, and is in :mod:`decentral.apps.live.gossip`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 
 from decentral.apps.live.coordinator import Coordinator
-from decentral.apps.live.host import Host
 from decentral.apps.live.job import Tensors
 from decentral.apps.live.kernels import COMBINE, DECODE, total, weighted_sum
 from decentral.apps.live.log import APPLIED
@@ -26,7 +25,6 @@ from decentral.engine.ops import (
     EXCHANGE_COMMIT,
     EXCHANGE_START,
     GATHER,
-    MIX,
     PULL,
     PUSH,
     SEND,
@@ -40,8 +38,10 @@ from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.protocol.node import GRADIENT_OPS
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
-from decentral.protocol.synchronous.mixing import Mixing, random_pairs
 from decentral.timing.transport import LinkTable
+
+Row = tuple[list[int], list[float]]
+"""The senders and the weights in one row of a mixing matrix."""
 
 
 class PairwiseExchanges(NodeProtocol):
@@ -181,7 +181,7 @@ class Member(Worker):
         self.expect("term", senders, reduced)
 
 
-class RoundsWorker(Host, Member):
+class RoundsWorker(Member):
     """A worker process of the ``Rounds`` protocol, which alternates between local steps and synchronization."""
 
     received: dict[int, Tensors]
@@ -216,55 +216,32 @@ class RoundsWorker(Host, Member):
         self._message(count)
         self.all_reduce(weighted_sum([self.number], [weight], [self.mine]), members, members, self.mine)
 
-    def _send_over_link(self, target: int, message: Tensors) -> None:
-        link, fields = self.ctx.link(target), {"order": self.order, "kind": "message"}
-        transmission_ns, lost = link.draw()
-
-        def post(route: dict) -> None:
-            self.send_to(target, "link", None if lost else message, what="part", route=route, fields=fields)
-
-        self.links.send(link, transmission_ns, post)
-
-    def do_send(self, count: int, targets: list[int], sources: list[int], linked: bool) -> None:
-        """Take part in a synchronization by sending this worker's message to some workers and receiving those of others.
-
-        Afterward, the worker tells the coordinator whose messages have arrived.
-
-        Args:
-            count: The number of earlier synchronizations, which selects the random draws for creating the message.
-            targets: The workers to send to.
-            sources: The workers to receive from.
-            linked: Whether the messages travel over emulated links, which delay them and may lose them.
-        """
+    def do_gather(self, count: int, others: list[int]) -> None:
+        """Send this worker's message to the workers ``others``, and report when all of theirs have arrived."""
         message = self._message(count)
-        for target in targets:
-            if linked:
-                self._send_over_link(target, message)
-            else:
-                self.share(target, "message", message)
+        for other in others:
+            self.share(other, "message", message)
 
-        def on_arrived(parts: list[Tensors | None]) -> None:
-            there = [(source, part) for source, part in zip(sources, parts, strict=True) if part is not None]
-            self.received = {source: self.kernels(DECODE, source, 0, part)[0] for source, part in there}
-            self.report(list(self.received))
+        def on_arrived(parts: list[Tensors]) -> None:
+            self.received = {
+                other: self.kernels(DECODE, other, 0, part)[0]
+                for other, part in zip(others, parts, strict=True)
+            }
+            self.report()
 
-        self.expect("message", sources, on_arrived)
+        self.expect("message", others, on_arrived)
 
-    def on_commit(self, _: int, time_ns: int, row: list | None = None) -> None:
-        """Apply the result of a synchronization to this worker's state, now that the coordinator has confirmed it.
-
-        For a gossip step, ``row`` is this worker's row of the mixing matrix as a pair ``(senders, weights)``. The result is then
-        the weighted sum of the messages of these senders. For an all-reduce, the sum has already been computed, and ``row`` is
-        None.
-        """
+    def combined(self, row: Row | None) -> Tensors:
+        """Return the state after mixing the received messages by ``row``, or after an all-reduce if it is None."""
         if row is not None:
+            senders, weights = row
             received = self.received | {self.number: self.mine}
-            self.sum = weighted_sum(row[0], row[1], [received[sender] for sender in row[0]])
-        self.write(
-            self.kernels(COMBINE, self.number, 0, self.after_sending, self.sum, self.mine)[0],
-            time_ns,
-            APPLIED,
-        )
+            self.sum = weighted_sum(senders, weights, [received[sender] for sender in senders])
+        return self.kernels(COMBINE, self.number, 0, self.after_sending, self.sum, self.mine)[0]
+
+    def on_commit(self, _: int, time_ns: int, row: Row | None = None) -> None:
+        """Apply the result of an average to this worker's state, now that the coordinator has confirmed it."""
+        self.write(self.combined(row), time_ns, APPLIED)
 
 
 class AllReduceWorker(Member):
@@ -340,7 +317,7 @@ class Leader(Coordinator):
         current: The workers that are up to date, because they have applied the latest synchronization.
         returned: The recovery method of each worker that went down. It is ``"keep"`` (keep the state), ``"reset"`` (return to
             the initial state) or ``"copy"`` (copy a neighbor's state).
-        patterns: The number of completed collective operations, such as averages or gossip steps.
+        patterns: The number of completed collective operations.
     """
 
     node_protocol: Any = PairwiseExchanges()
@@ -482,35 +459,28 @@ class Leader(Coordinator):
         self.patterns += 1
 
 
-class RoundsLeader(Host, Leader):
+class RoundsLeader(Leader):
     """The process that directs the workers in a live run of the ``Rounds`` protocol.
 
-    Each round consists of local steps, followed by an average, a mixing step or pairwise exchanges.
+    Each round consists of local steps, followed by an average.
     """
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         job, requirements = self.job, self.requirements
         self.common_state = job.environment.shares_state
-        self.schedule: Any = self.protocol.schedule(job.environment.topology, requirements.mixing)
         kind = "gather" if requirements.gathered else self.protocol.collective
         self.collective = Collective(job.cluster, job.n, kind, job.environment.costs.message_bytes, job.seed)
         self.queue = CollectiveQueue(
             requirements.delay_steps, self.protocol.local_steps or requirements.local_steps
         )
-        random_pairs(job.seed, job.n, 0)  # This compiles the function before the clock starts.
 
     def round(self, number: int) -> None:
-        """Run the local steps of one round, and then synchronize with the communication pattern that the algorithm requires."""
+        """Run the local steps of one round, and then average."""
         began_ns, steps = self.cause_ns, self.protocol.local_steps or self.requirements.local_steps
         self.ask("compute", {worker: {"steps": steps} for worker in self.members})
-        if self.requirements.patterns == ("average",):
-            # Workers report only the end of a round, so the time of an earlier step is interpolated.
-            self._average(began_ns + (self.cause_ns - began_ns) * self.queue.steps_before_sending // steps)
-            return
-        synchronize = self._exchange if self.requirements.patterns[0] in ("exchange", "pairs") else self._mix
-        for step in range(self.requirements.mixings):
-            synchronize(number * self.requirements.mixings + step)
+        # Workers report only the end of a round, so the time of an earlier step is interpolated.
+        self._average(began_ns + (self.cause_ns - began_ns) * self.queue.steps_before_sending // steps)
 
     def _average(self, sent_ns: int) -> None:
         began_ns, gathered = self.cause_ns, self.requirements.gathered
@@ -521,11 +491,11 @@ class RoundsLeader(Host, Leader):
         def order(worker: int, members: list[int]) -> dict:
             if gathered:
                 others = [other for other in members if other != worker]
-                return {"count": self.patterns, "targets": others, "sources": others, "linked": False}
+                return {"count": self.patterns, "others": others}
             weight = self.caller.weigh(table(members))[members.index(worker)]
             return {"count": self.patterns, "members": members, "weight": weight}
 
-        if members := self.prepare("send" if gathered else "average", order):
+        if members := self.prepare("gather" if gathered else "average", order):
             peers, fields = (
                 dict(self.peers),
                 {"row": (members, self.caller.weigh(table(members))) if gathered else None},
@@ -541,36 +511,6 @@ class RoundsLeader(Host, Leader):
                 dict.fromkeys(members, fields),
                 peers,
             )
-
-    def _mix(self, number: int) -> None:
-        began_ns, mixing = self.cause_ns, Mixing.of(self.schedule, number % self.schedule.period)
-        links = list(zip(mixing.source.tolist(), mixing.target.tolist(), strict=True))
-        usable = [link for link in links if not self.apart(*link)]
-
-        def order(worker: int, members: list[int]) -> dict:
-            targets = [target for source, target in usable if source == worker and target in members]
-            sources = [source for source, target in usable if target == worker and source in members]
-            return {"count": self.patterns, "targets": targets, "sources": sources, "linked": True}
-
-        if members := self.prepare("send", order):
-            arrived = np.array([source in self.reports.get(target, ()) for source, target in links], bool)
-            receiver, sender, weight = table = mixing.table(arrived, np.isin(np.arange(self.job.n), members))
-            rows = {
-                w: {"row": (sender[receiver == w].tolist(), weight[receiver == w].tolist())} for w in members
-            }
-            self.commit(MIX, tuple(column.tolist() for column in table), began_ns, rows, self.peers)
-
-    def _exchange(self, number: int) -> None:
-        pairs = (
-            random_pairs(self.job.seed, self.job.n, number)
-            if self.schedule is None or self.requirements.patterns == ("pairs",)
-            else self.schedule.pairs(number % self.schedule.period)
-        )
-        coordinator: Any = self.ctx.node
-        for pair in pairs.tolist():
-            if self.members.issuperset(pair) and not self.apart(*pair):
-                coordinator.pair(*sorted(pair))
-        self.serve(lambda: not coordinator.in_progress)
 
 
 class AllReduceLeader(Leader):

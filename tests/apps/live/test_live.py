@@ -64,6 +64,7 @@ MORE_WAYS = {
     ),
     "streaming": (functools.partial(d.StreamingDiLoCo, local_steps=4, fragments=2, delay=3), d.Rounds()),
     "mix": (d.DPSGD, d.Rounds()),
+    "barrier": (d.DPSGD, d.Rounds(barrier=True)),
     "pairs": (d.NoLoCo, d.Rounds(local_steps=2)),
     "quantized": (functools.partial(d.DiLoCo, compressor="int8"), d.Rounds(local_steps=2)),
     "fp16": (functools.partial(d.DiLoCo, compressor="fp16"), d.Rounds(local_steps=2)),
@@ -145,6 +146,22 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
 
 
 @slow
+@pytest.mark.parametrize("barrier", [False, True])
+def test_synchronous_gossip_waits_only_for_neighbors_and_has_the_simulated_iterates(pool, barrier):
+    """Worker 0 is not a neighbor of the slow worker 2, so it runs one round ahead unless there is a barrier."""
+    path = topology.named("path", n=N)
+    cluster = d.Cluster(Constant(0.01), speeds=(1.0, 1.0, 0.02))
+    method = (d.DPSGD(MOMENTUM), d.Rounds(barrier=barrier))
+    stop = d.StopAtGradients(3 * N)
+    result = checked(pool, *method, cluster, graph=path, stop=stop)
+    event, worker = result.trace.applied
+    ends_s = result.trace.actual_time_s[event]
+    assert (ends_s[worker == 0][2] > ends_s[worker == 2][1]) == barrier
+    simulated = d.simulate(noisy(), path, *method, cluster=cluster, stop=stop)
+    assert result.metrics["loss"][0, -1] == pytest.approx(simulated.metrics["loss"][0, -1], rel=1e-9)
+
+
+@slow
 def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
     cluster = d.Cluster(Constant(0.02), d.Links(latency_s=0.03, latency_sigma=0.5), speeds=(1.0, 0.5))
     result = checked(pool, d.DADAO(), d.Poisson(), cluster, stop=d.StopAtGradients(200))
@@ -153,9 +170,9 @@ def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
 
 
 @slow
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", [*WAYS, "mix"])
 def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
-    kind, protocol = WAYS[way]
+    kind, protocol = (WAYS | MORE_WAYS)[way]
     down = tuple((worker, *span_s) for worker in range(3) for span_s in ((0.4, 0.7), (1.3, float("inf"))))
     cluster = dataclasses.replace(CLUSTER, faults=d.Faults(down=down))
     trace = checked(pool, kind(MOMENTUM), protocol, cluster, stop=2.0).trace
@@ -266,7 +283,7 @@ def meanwhile(node, folder, deed):
 
 
 @slow
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", [*WAYS, "mix"])
 def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_path):
     class Patient:
         """The others are stopped while the new process starts, however long that takes."""
@@ -289,7 +306,7 @@ def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_p
                 other.resume()
             time.sleep(0.02)
 
-    kind, protocol = WAYS[way]
+    kind, protocol = (WAYS | MORE_WAYS)[way]
     with (
         meanwhile(1, tmp_path, psutil.Process.kill),
         warns_with(UserWarning, "worker 1") as caught,
@@ -302,6 +319,19 @@ def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_p
     assert np.count_nonzero(trace.time_s[event[worker == 1]] > died_s) > 5
 
 
+@slow
+def test_a_silent_worker_is_replaced_and_does_no_harm_when_it_wakes_up(pool, tmp_path):
+    def suspend_until_replaced(process):
+        process.suspend()
+        while len(list(tmp_path.rglob("1_*.jsonl"))) == 1:
+            time.sleep(0.05)
+        process.resume()
+
+    with meanwhile(1, tmp_path, suspend_until_replaced), warns_with(UserWarning, "worker 1", "no message"):
+        result = checked(pool, d.DPSGD(MOMENTUM), d.Rounds(), stop=d.StopAtGradients(300), folder=tmp_path)
+    assert result.metrics["gradients"][0, -1] == 300
+
+
 def fill_disk(process):
     process.rlimit(psutil.RLIMIT_FSIZE, (1, 1))
 
@@ -311,7 +341,6 @@ def fill_disk(process):
     ("node", "deed", "text"),
     [
         (1, psutil.Process.kill, "server"),
-        (0, psutil.Process.suspend, r"worker 0 .*\d s\b"),
         (0, fill_disk, "worker 0.*File too large"),
     ],
 )
@@ -429,6 +458,14 @@ def test_only_senders_with_the_key_are_accepted():
         header, arrays = next(filter(None, (wire.receive(1.0) for _ in range(30))))
     assert header == {"from": "friend"}
     assert [(x.dtype, x.tolist()) for x in arrays] == [(x.dtype, x.tolist()) for x in sent]
+
+
+def test_a_closed_inbox_is_detected_without_the_launcher():
+    key = new_key()
+    with contextlib.closing(Wire(key, "127.0.0.1")) as wire:
+        with contextlib.closing(Wire(key, "127.0.0.1")) as other:
+            assert not any(wire.is_refused(other.address) for _ in range(3))
+        assert any(wire.is_refused(other.address) for _ in range(100))
 
 
 def test_a_clock_advances_past_received_time_stamps():

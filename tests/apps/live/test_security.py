@@ -495,7 +495,7 @@ def test_a_stalled_coordinator_or_a_death_is_not_a_frozen_worker():
         (1.0, None, "worker 1 .*stop"),
     ],
 )
-def test_a_frozen_worker_fails_the_run(pool, tmp_path, monkeypatch, freeze_at, resume_at, message):
+def test_a_frozen_worker_gives_a_warning(pool, tmp_path, monkeypatch, freeze_at, resume_at, message):
     """The coordinator's own loop sends the signals, at shares of the run, so their timing does not depend on the load."""
     beat, finish, frozen = coordinator.Coordinator.beat, coordinator.Coordinator._finish, []
 
@@ -528,7 +528,7 @@ def test_a_frozen_worker_fails_the_run(pool, tmp_path, monkeypatch, freeze_at, r
     # With a stop by time, worker 1 would end by itself before a freeze at the very end.
     stop = d.StopAtGradients(20) if freeze_at else 4.0
     try:
-        with pytest.raises(d.RunFailed, match=message):
+        with pytest.warns(UserWarning, match=message):
             run_live(pool, cluster=d.Cluster(Constant(0.05)), stop=stop, folder=tmp_path)
     finally:
         for process in frozen:
