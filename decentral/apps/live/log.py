@@ -92,7 +92,7 @@ class Kept(NamedTuple):
         node: The rank of the process that logged each state; int64, shape ``(states,)``.
         checksums: One checksum per tensor of each state, padded with zeros; uint64, shape ``(states, max tensors)``.
         final: The tensors of each process's final state, by rank. A process is missing if it died, or if it changed its state
-            after the run had reached its limit on the number of gradients.
+            after the last event of the trace.
         unapplied: The collective operations whose result a worker never applied because it died or stopped, as pairs
             ``(event, worker)``; int64, shape ``(k, 2)``.
         unfinished: The ranks of the processes that logged states but are missing from ``final``; int64, shape ``(k,)``.

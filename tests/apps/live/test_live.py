@@ -30,6 +30,7 @@ from decentral.apps.live import Processes, live, verify
 from decentral.apps.live.process import Clock
 from decentral.apps.live.wire import Wire, new_key
 from decentral.cli.main import main
+from decentral.protocol.exchange import ExchangeCoordinator
 from decentral.timing.compute import Constant, Gamma
 from decentral.timing.links import TableLinks
 from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
@@ -495,6 +496,19 @@ def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
     assert summary_of(again)["message_s_mean"] == pytest.approx(summary_of(trace)["message_s_mean"], rel=0.01)
     with raises_invalid("--cluster"):
         write_cluster(trace, tmp_path / "mine.toml")
+
+
+@slow
+def test_transit_times_include_the_delay_of_the_matchmaker(pool, monkeypatch):
+    pair = ExchangeCoordinator.pair
+
+    def pair_slowly(*arguments):
+        time.sleep(0.1)
+        pair(*arguments)
+
+    monkeypatch.setattr(ExchangeCoordinator, "pair", pair_slowly)
+    trace = checked(pool, d.Gossip(MOMENTUM), d.Rendezvous(), stop=1.0).trace
+    assert summary_of(trace)["message_s_mean"] > 0.06
 
 
 @pytest.mark.slow
