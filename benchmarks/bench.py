@@ -242,8 +242,8 @@ def on_cluster(name: str, n: int):
     negligible transmission time. The Poisson protocol runs without this cluster.
     """
     from decentral import Cluster, Environment, Links, StopAtTime, topology
+    from decentral.cluster.compute import LogNormal
     from decentral.protocol import StepCosts
-    from decentral.timing.compute import LogNormal
 
     protocol, algorithm = protocols()[name]
     cluster = Cluster(LogNormal(1.0, 0.3), Links(latency_s=0.05, bandwidth_bytes_per_s=1e8))
@@ -520,8 +520,8 @@ def bare_heap(n: int, events: int) -> Callable[[], None]:
 def edge_clocks(table: Table, quick: bool) -> None:
     """Compare Poisson clocks on a cluster with latencies to ideal Poisson clocks."""
     from decentral import Cluster, Links, Poisson, StopAtTime, topology
+    from decentral.cluster.compute import LogNormal
     from decentral.protocol import Requirements
-    from decentral.timing.compute import LogNormal
 
     table.section(
         "Edge clocks on a ring, a million gradients, log-normal compute times, latencies of about 0.5 s"
@@ -651,9 +651,9 @@ def contention(table: Table, quick: bool) -> None:
     """Measure how much the max-min sharing of NICs slows down the generation of events."""
     import decentral
     from decentral import Cluster, Environment, Links, StopAtTime, topology
+    from decentral.cluster import NodeLinks
+    from decentral.cluster.compute import LogNormal
     from decentral.protocol import StepCosts
-    from decentral.timing import NodeLinks
-    from decentral.timing.compute import LogNormal
 
     table.section("Contention: messages of 1,000 bytes, log-normal compute times, latency 10 ms")
     sgd, client_rates = (

@@ -37,9 +37,9 @@ def stream(events: str, n: int) -> dict:
 
 def rendezvous(events: str, n: int) -> dict:
     """Measure gossip SGD with the rendezvous protocol, log-normal gradient times, and a latency of a fifth of their mean."""
+    from decentral.cluster import Cluster, Links
+    from decentral.cluster.compute import LogNormal
     from decentral.protocol import Rendezvous
-    from decentral.timing import Cluster, Links
-    from decentral.timing.compute import LogNormal
 
     cluster = Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.2))
     return _streamed(float(events) / WORKERS / 3.5, protocol=Rendezvous(), cluster=cluster)
@@ -48,9 +48,9 @@ def rendezvous(events: str, n: int) -> dict:
 def rounds(events: str, n: int) -> dict:
     """Measure D-PSGD on the cluster of :func:`rendezvous`, where each round waits for its slowest gradient."""
     import decentral
+    from decentral.cluster import Cluster, Links
+    from decentral.cluster.compute import LogNormal
     from decentral.protocol import Rounds
-    from decentral.timing import Cluster, Links
-    from decentral.timing.compute import LogNormal
 
     cluster = Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.2))
     algorithm = decentral.DPSGD(optimizer={"kind": "sgd", "learning_rate": 0.01})

@@ -2,15 +2,13 @@ from . import algorithm as algorithm
 from . import analysis as analysis
 from . import cost as cost
 from . import errors as errors
-from . import hardware as hardware
 from . import loggers as loggers
 from . import optical as optical
 from . import plotting as plotting
-from . import pricing as pricing
 from . import problem as problem
 from . import protocol as protocol
 from . import testing as testing
-from . import timing as timing
+from . import cluster as cluster
 from . import topology as topology
 from .algorithm import ACCO as ACCO
 from .algorithm import ADOM as ADOM
@@ -97,9 +95,9 @@ from .simulation.observer import WorkerView as WorkerView
 from .simulation.record import Record as Record
 from .simulation.sharding import Devices as Devices
 from .spec.registry import register as register
-from .timing import Cluster as Cluster
-from .timing import Faults as Faults
-from .timing import Links as Links
+from .cluster import Cluster as Cluster
+from .cluster import Faults as Faults
+from .cluster import Links as Links
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology
 

@@ -29,8 +29,8 @@ import jax.numpy as jnp
 
 import decentral
 from decentral import plotting, problem, topology
+from decentral.cluster import LogNormal
 from decentral.testing import AlgorithmCheckFailed, check_algorithm
-from decentral.timing import LogNormal
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # The tests run this notebook at a smaller size.
 workers, seconds, seeds = (4, 3.0, 2) if smoke else (16, 30.0, 5)

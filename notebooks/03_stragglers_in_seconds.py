@@ -24,7 +24,7 @@ import matplotlib.pyplot as plt
 
 import decentral
 from decentral import analysis, plotting, problem, topology
-from decentral.timing import LogNormal
+from decentral.cluster import LogNormal
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # The tests run a smaller version.
 workers, seconds, seeds = (8, 3.0, 1) if smoke else (32, 12.0, 3)

@@ -28,8 +28,9 @@ import os
 import matplotlib.pyplot as plt
 import numpy as np
 
-from decentral import cost, hardware, plotting
-from decentral.pricing import SimulatedStrategy
+import decentral
+from decentral import cost, plotting
+from decentral.cost import SimulatedStrategy
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # Tests use a smaller size.
 points = 3 if smoke else 12
@@ -37,7 +38,7 @@ plt.rcParams.update(plotting.STYLE)
 
 # %%
 model = cost.Transformer(layers=24, hidden=2048, heads=16, ffn=8192, vocab=50368, sequence=2048)
-h100 = hardware.device("H100-SXM5-80GB")
+h100 = decentral.cluster.device("H100-SXM5-80GB")
 
 
 def cluster(gigabit_per_s):

@@ -33,9 +33,9 @@ from sklearn.model_selection import train_test_split
 from sklearn.pipeline import make_pipeline
 
 import decentral
-from decentral import hardware, plotting, problem, topology
+from decentral import plotting, problem, topology
 from decentral.cost import of_device
-from decentral.cost.optical import (
+from decentral.cost.step.optical import (
     ProjectionHardware,
     RandomProjection,
     crossover,
@@ -119,7 +119,8 @@ plt.show()
 
 # %%
 devices = ProjectionHardware(
-    hardware.optical_unit("LightOn OPU Gen-2"), of_device(hardware.device("A100-SXM4-80GB"), 1, 1, 1e9)
+    decentral.cluster.optical_unit("LightOn OPU Gen-2"),
+    of_device(decentral.cluster.device("A100-SXM4-80GB"), 1, 1, 1e9),
 )
 square = np.geomspace(1e3, 9e5, 8 if smoke else 60).round()
 task = RandomProjection(square, square, batch=1, mode="intensity", complex_rows=False)

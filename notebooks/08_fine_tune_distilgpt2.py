@@ -27,7 +27,7 @@ import torch
 import transformers
 
 import decentral
-from decentral import timing, topology
+from decentral import topology
 from decentral.problem import Tokens
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # The tests use a small size.
@@ -89,7 +89,7 @@ problem
 
 # %%
 cluster = decentral.Cluster(
-    compute=timing.Constant(0.5), links=decentral.Links(latency_s=0.02, nic_bytes_per_s=125e6)
+    compute=decentral.cluster.Constant(0.5), links=decentral.Links(latency_s=0.02, nic_bytes_per_s=125e6)
 )
 adamw = {"kind": "adamw", "learning_rate": 1e-4}
 

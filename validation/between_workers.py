@@ -1,6 +1,6 @@
 """Published measurements of communication between workers, predicted by the simulator.
 
-Each row becomes an algorithm, a protocol and a cluster, which :func:`decentral.pricing.price` simulates. Rows of TCP throughput
+Each row becomes an algorithm, a protocol and a cluster, which :func:`decentral.cost.price` simulates. Rows of TCP throughput
 use the simulator's link model directly. The rows are those of ``published.json`` and ``measured_rows.json``.
 
 Only communication is predicted. The compute time is an input, which comes from the row, from other rows of its source
@@ -23,13 +23,13 @@ import numpy as np
 import scipy
 from published import FIT_SCALE, Measurement, MissingField, device_of, read
 
-from decentral.cost.step_time.cluster import CEILING_FRACTION, WIRE_FRACTION, of_device
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.model import step
-from decentral.cost.step_time.workload import ResNet
-from decentral.pricing import price
-from decentral.timing import Cluster, Constant, LinkModel, Links, NodeLinks
-from decentral.timing.transport import LinkTable
+from decentral.cluster import Cluster, Constant, LinkModel, Links, NodeLinks
+from decentral.cluster.transport import LinkTable
+from decentral.cost import price
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.machine import CEILING_FRACTION, WIRE_FRACTION, of_device
+from decentral.cost.step.model import step
+from decentral.cost.workload.models import ResNet
 
 Row = Mapping[str, Any]
 GBIT = 1e9 / 8

@@ -20,11 +20,11 @@ from decentral.analysis.activity import summary_of
 from decentral.analysis.fit_cluster import write_cluster
 from decentral.apps.live import Processes, live, verify
 from decentral.apps.live.wire import Wire, new_key
+from decentral.cluster.compute import Gamma
+from decentral.cluster.links import TableLinks
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import INK, SKY, save_figure
 from decentral.runner.launchers import launcher_from
-from decentral.timing.compute import Gamma
-from decentral.timing.links import TableLinks
 
 ROOT = Path(__file__).parents[1]
 N, SECONDS = 8, 25.0

@@ -21,7 +21,7 @@ import psutil
 
 import decentral
 from decentral.apps.live import Processes, live, verify
-from decentral.timing.compute import Gamma
+from decentral.cluster.compute import Gamma
 
 N_WORKERS = 3
 HEAD = "10.77.0.100"

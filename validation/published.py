@@ -31,17 +31,17 @@ from typing import Any
 
 import published_memory
 
+from decentral.cluster import DEVICES, Device
 from decentral.cost.algorithms import Strategy, between
-from decentral.cost.step_time import network
-from decentral.cost.step_time.cluster import Machine, of_device
-from decentral.cost.step_time.kernels import Constants
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.mfu import flops_per_token
-from decentral.cost.step_time.model import CONSTANTS, step
-from decentral.cost.step_time.moe import all_to_all_bytes
-from decentral.cost.step_time.workload import LatentAttention, MoE, Transformer
+from decentral.cost.step import network
+from decentral.cost.step.kernels import Constants
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.machine import Machine, of_device
+from decentral.cost.step.mfu import flops_per_token
+from decentral.cost.step.model import CONSTANTS, step
+from decentral.cost.step.moe import all_to_all_bytes
+from decentral.cost.workload.models import LatentAttention, MoE, Transformer
 from decentral.errors import InvalidInput, suggest
-from decentral.hardware import DEVICES, Device
 
 FIT_SCALE = 0.08
 """The log error beyond which a row pulls less on a fit (soft L1 loss)."""

@@ -24,11 +24,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from decentral.cost.algorithms import Strategy
-from decentral.cost.memory_usage import LOGIT_BYTES, OPTIMIZER_BYTES, Memory, memory
-from decentral.cost.step_time.kernels import Constants
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.model import CONSTANTS
-from decentral.cost.step_time.workload import Transformer
+from decentral.cost.step.kernels import Constants
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.memory import LOGIT_BYTES, OPTIMIZER_BYTES, Memory, memory
+from decentral.cost.step.model import CONSTANTS
+from decentral.cost.workload.models import Transformer
 
 if TYPE_CHECKING:
     from published import Measurement

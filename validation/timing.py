@@ -110,7 +110,7 @@ def protocol_of(scenario: Scenario) -> Protocol:
 def cluster_of(scenario: Scenario) -> decentral.Cluster:
     """Return a scenario's cluster, with gloo's handshake unless the receivers are ready before the senders."""
     receives_early = scenario.program == "server" or scenario.options.get("receive_early", False)
-    compute = decentral.timing.RecordedTimes(values=scenario.compute_s)
+    compute = decentral.cluster.RecordedTimes(values=scenario.compute_s)
     return decentral.Cluster(compute=compute, links=scenario.links | {"handshake": not receives_early})
 
 

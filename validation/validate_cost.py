@@ -22,9 +22,9 @@ from between_workers import Simulated, WideArea, fit_wide_area, measured_rows, r
 from published import FIT_SCALE, REGIMES, Measurement, measurements, read
 from published_memory import estimate_memory, implementation
 
-from decentral.cost.memory_usage import Memory
-from decentral.cost.step_time.kernels import PRIORS, Constants
-from decentral.cost.step_time.model import CONSTANTS, step
+from decentral.cost.step.kernels import PRIORS, Constants
+from decentral.cost.step.memory import Memory
+from decentral.cost.step.model import CONSTANTS, step
 from decentral.cost.trust import MEASURED_BY, gossip, known_errors, trust
 
 FITTED = {
@@ -339,7 +339,7 @@ def _constants_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
         "`sharding` are fitted to dense 16-bit training on A100, H100, H200 and H800. `routed_launch_s`, the host's time",
         "to launch a kernel when it must wait for the experts' token counts, is fitted to mixtures of experts.",
         "The allocator's `fragmentation` is",
-        "fitted to peak memory. The sources of all other constants are given in `decentral/cost/step_time/kernels.py`,",
+        "fitted to peak memory. The sources of all other constants are given in `decentral/cost/step/kernels.py`,",
         "`cluster.py` and `network.py`. The *initial sources* are those that were available when the model was first written.",
         "",
         "Between workers, the simulator makes the predictions (`validation/between_workers.py`). It predicts only communication:",

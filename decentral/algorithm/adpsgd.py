@@ -6,9 +6,9 @@ from decentral.algorithm.averaging import (
     Averaging,
 )
 from decentral.algorithm.base import pytree, static
+from decentral.cluster import Cluster
 from decentral.protocol import Poisson
 from decentral.protocol.base import Environment, Protocol, Requirements
-from decentral.timing import Cluster
 
 
 @pytree

@@ -14,13 +14,13 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
+from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, function_of, made, split_table
 from decentral.optical.feedback import as_feedback
 from decentral.problem.pytrees import pytree as pytree
 from decentral.problem.pytrees import static as static
 from decentral.protocol.base import Environment, Protocol, Requirements
 from decentral.protocol.defaults import USUAL_PROTOCOLS
-from decentral.timing import Cluster
 from decentral.topology import named
 
 Own = TypeVar("Own", bound="Algorithm")

@@ -17,6 +17,7 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 
 from decentral.algorithm.base import pytree, static
+from decentral.cluster import optical_unit
 from decentral.errors import (
     SEEDS,
     Conflict,
@@ -27,7 +28,6 @@ from decentral.errors import (
     check_number,
     made,
 )
-from decentral.hardware import optical_unit
 from decentral.optical import PROJECTIONS, NotCalibrated, OpticalUnit, Projection
 from decentral.optical.projection import counters, fold, signs, threefry, words_of
 

@@ -15,10 +15,10 @@ from decentral.algorithm.fragments import Fragments, check_fragments, check_unpa
 from decentral.algorithm.pseudo_gradients import (
     PseudoGradients,
 )
+from decentral.cluster import Cluster
 from decentral.errors import check_choice
 from decentral.protocol import Federated
 from decentral.protocol.base import Environment, Protocol, Requirements
-from decentral.timing import Cluster
 
 
 class LearnerState(NamedTuple):

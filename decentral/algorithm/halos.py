@@ -13,10 +13,10 @@ from decentral.algorithm.base import choose, pytree, static
 from decentral.algorithm.pseudo_gradients import (
     ServerState,
 )
+from decentral.cluster import Cluster
 from decentral.errors import check_integer, check_number
 from decentral.protocol import Federated
 from decentral.protocol.base import Environment, Protocol, Requirements
-from decentral.timing import Cluster
 
 
 @pytree

@@ -19,8 +19,8 @@ import numpy as np
 import optax
 import optax.contrib
 
-from decentral.cost.optimizers import OptimizerCost
-from decentral.cost.optimizers import learned as learned_cost
+from decentral.cost.step.optimizers import OptimizerCost
+from decentral.cost.step.optimizers import learned as learned_cost
 from decentral.engine.arrays import unwrap_keys
 from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, shown, suggest
 from decentral.learned.meta_parameters import SHIPPED, MetaParameters, load_meta_parameters

@@ -10,10 +10,10 @@ import jax.numpy as jnp
 import optax
 
 from decentral.algorithm.base import WithOptimizer, pytree
+from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, check_number
 from decentral.protocol import Rounds
 from decentral.protocol.base import Environment, Protocol, Requirements
-from decentral.timing import Cluster
 
 SMALL_WEIGHT = 0.25
 """The push-sum weight below which a worker's gradient step is scaled down in proportion to that weight."""

@@ -14,6 +14,7 @@ import optax
 from jax.tree_util import keystr, tree_leaves_with_path, tree_map_with_path
 
 from decentral.algorithm import Algorithm
+from decentral.cluster import Cluster
 from decentral.engine.metrics import require_direction, require_recorded
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_integer, check_number, suggest
 from decentral.problem import Problem
@@ -22,7 +23,6 @@ from decentral.protocol import Protocol, Stop
 from decentral.simulation.api import prepare
 from decentral.simulation.record import Record
 from decentral.simulation.unroll import Unroll
-from decentral.timing import Cluster
 from decentral.topology import Topology
 
 __all__ = ["GradientTuning", "tune_by_gradient"]

@@ -200,8 +200,8 @@ def estimate_cost(options: argparse.Namespace) -> None:
 
     Options such as ``--why``, ``--search`` and ``--sensitivity`` print a more specific analysis instead.
     """
-    from decentral.pricing import report as cost_report
-    from decentral.pricing.scenario import load_scenario
+    from decentral.cost import report as cost_report
+    from decentral.cost.scenario import load_scenario
 
     def load(*changes: str) -> Any:
         return load_scenario(options.spec, overrides=[*(options.set or ()), *changes], measure=_measure)

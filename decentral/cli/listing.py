@@ -53,7 +53,7 @@ def _entries(category: str) -> dict[str, str]:
 
         return {name: load_network(name).description for name in network_names()}
     if category == "hardware":
-        from decentral.hardware import DEVICES, OPTICAL_UNITS
+        from decentral.cluster import DEVICES, OPTICAL_UNITS
 
         lines = {name: f"{d.vendor}, {d.memory_bytes / 1e9:.0f} GB ({d.tag})" for name, d in DEVICES.items()}
         for name, unit in OPTICAL_UNITS.items():

@@ -2,7 +2,7 @@
 
 A worker may be a group of many devices. Every device then sends its own part of the model to the device of the same rank in the
 other workers, and the devices of a node share its NICs. The cost of all other algorithms is estimated by simulation in
-:mod:`decentral.pricing`.
+:mod:`decentral.cost`.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.cost.step_time import network
-from decentral.cost.step_time.cluster import Machine
-from decentral.cost.step_time.kernels import Constants
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.model import CONSTANTS, Step, reduced_behind
+from decentral.cluster import OPTICAL_UNITS
+from decentral.cost.step import network
+from decentral.cost.step.kernels import Constants
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.machine import Machine
+from decentral.cost.step.model import CONSTANTS, Step, reduced_behind
 from decentral.cost.stragglers import EVEN, Spread, expected_max
 from decentral.errors import InvalidInput, suggest
-from decentral.hardware import OPTICAL_UNITS
 
 JOB_KINDS = {
     "ddp": "0",
@@ -111,7 +111,7 @@ class Strategy:
     """The training algorithm whose cost :func:`estimate` predicts. This base class models synchronous data parallelism.
 
     All devices form one job, which restarts from a checkpoint when any device fails. For other algorithms, such as DiLoCo or
-    gossip, use the subclass :class:`decentral.pricing.SimulatedStrategy`.
+    gossip, use the subclass :class:`decentral.cost.SimulatedStrategy`.
 
     Args:
         kind: The algorithm: ``"ddp"``, ``"fsdp"``, ``"petra"`` or ``"dfa"`` (direct feedback alignment). The last two are
@@ -139,9 +139,7 @@ class Strategy:
 
     def __post_init__(self) -> None:
         if self.kind not in JOB_KINDS:
-            advice = (
-                "For other algorithms, such as DiLoCo or gossip, use decentral.pricing.SimulatedStrategy."
-            )
+            advice = "For other algorithms, such as DiLoCo or gossip, use decentral.cost.SimulatedStrategy."
             raise InvalidInput("algorithm.kind", self.kind, ", ".join(JOB_KINDS), advice)
 
     def problems(self) -> list[str]:

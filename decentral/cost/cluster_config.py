@@ -9,17 +9,17 @@ from typing import Any
 
 import numpy as np
 
+from decentral.cluster.compute import Constant, LogNormal
 from decentral.config.overrides import overridden
 from decentral.cost.algorithms import ExtraMemory, Strategy
 from decentral.cost.cluster_description import ClusterDescription, Hardware, describe
 from decentral.cost.estimation import Estimate, estimate
-from decentral.cost.layout_search import search
 from decentral.cost.model_config import layout_from, model_from
 from decentral.cost.simulated_cluster import CostModelCluster, DescribedCluster
-from decentral.cost.step_time.layout import Layout, ineffective_settings, problems
-from decentral.cost.step_time.workload import Workload
+from decentral.cost.step.layout import Layout, ineffective_settings, problems
+from decentral.cost.step.search import search
+from decentral.cost.workload.models import Workload
 from decentral.errors import Conflict, InvalidInput, InvalidInputs
-from decentral.timing.compute import Constant, LogNormal
 
 __all__ = ["cost_model_cluster", "load_cluster"]
 

@@ -14,8 +14,14 @@ from typing import Any
 
 import numpy as np
 
+from decentral.cluster import Device, device
+from decentral.cluster.cluster import Cluster, links_from
+from decentral.cluster.devices import CHANGED
+from decentral.cluster.faults import Faults
+from decentral.cluster.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
+from decentral.cluster.outages import read_outages
 from decentral.cost.simulated_cluster import Prices
-from decentral.cost.step_time.cluster import SCALEUP_FRACTION, Machine, of_device
+from decentral.cost.step.machine import SCALEUP_FRACTION, Machine, of_device
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -27,12 +33,6 @@ from decentral.errors import (
     made,
     suggest,
 )
-from decentral.hardware import Device, device
-from decentral.hardware.devices import CHANGED
-from decentral.timing.cluster import Cluster, links_from
-from decentral.timing.faults import Faults
-from decentral.timing.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
-from decentral.timing.outages import read_outages
 from decentral.topology.cluster_file import (
     DEVICE_KEYS,
     MOST_WORKERS,
@@ -54,7 +54,7 @@ An A100 80GB has 153 and an RTX 4090 has 164.
 PCIE_BYTES_PER_S = 31e9
 """The assumed one-way bandwidth within a node for devices that are not in the catalog (PCIe 4.0 x16)."""
 DEFAULT_EFFICIENCY = 0.4
-"""The default fraction of its peak FLOP/s that a device achieves, as in :class:`~decentral.timing.DeviceTime`.
+"""The default fraction of its peak FLOP/s that a device achieves, as in :class:`~decentral.cluster.DeviceTime`.
 
 It is used to convert ``flops_per_gradient`` to a compute time.
 """

@@ -7,19 +7,19 @@ from typing import Any
 
 import numpy as np
 
+from decentral.cluster import optical_unit
 from decentral.cost.algorithms import Exchange, Strategy, between
-from decentral.cost.energy import JOULES_PER_KWH, co2_kg, energy_j, load_power_w, money, power_w
 from decentral.cost.failures import checkpoint_s, data_stall, synchronous_goodput
-from decentral.cost.memory_usage import OPTIMIZER_BYTES, Memory, memory
-from decentral.cost.optical import ProjectionHardware, RandomProjection, feedback
-from decentral.cost.step_time.cluster import Machine
-from decentral.cost.step_time.kernels import Constants
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.mfu import applicable, flops_per_token, utilization
-from decentral.cost.step_time.model import CONSTANTS, Step, step
-from decentral.cost.step_time.workload import Transformer, Workload
+from decentral.cost.step.energy import JOULES_PER_KWH, co2_kg, energy_j, load_power_w, money, power_w
+from decentral.cost.step.kernels import Constants
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.machine import Machine
+from decentral.cost.step.memory import OPTIMIZER_BYTES, Memory, memory
+from decentral.cost.step.mfu import applicable, flops_per_token, utilization
+from decentral.cost.step.model import CONSTANTS, Step, step
+from decentral.cost.step.optical import ProjectionHardware, RandomProjection, feedback
 from decentral.cost.stragglers import EVEN, Spread
-from decentral.hardware import optical_unit
+from decentral.cost.workload.models import Transformer, Workload
 
 CHECKPOINT_BYTES = 14
 """The size of a checkpoint in bytes per parameter: 2 for the parameter and 12 for Adam's state."""
@@ -254,7 +254,7 @@ def estimate(
     """Estimate the step time, model FLOPs utilization (MFU), memory, energy and price of a training configuration.
 
     The function does not check that its arguments are consistent. To get lists of error messages beforehand, call
-    ``decentral.cost.step_time.layout.problems`` for the layout and :meth:`Strategy.problems` for the algorithm.
+    ``decentral.cost.step.layout.problems`` for the layout and :meth:`Strategy.problems` for the algorithm.
 
     Two kinds of algorithm have their own pipeline schedule, which overrides ``layout.schedule``:
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.step_time.checks import check_numbers
+from decentral.cost.step.checks import check_numbers
 
 
 def checkpoint_interval_s(checkpoint_s: ArrayLike, worker_mtbf_s: ArrayLike, n: ArrayLike) -> np.ndarray:

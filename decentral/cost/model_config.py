@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from decentral.cost.config_tables import build_table, reporting_all
-from decentral.cost.huggingface import read_config, translate_config
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.workload import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
+from decentral.cost.step.layout import Layout
+from decentral.cost.workload.huggingface import read_config, translate_config
+from decentral.cost.workload.models import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
 from decentral.errors import Conflict, InvalidInput, RunWarning, check_choice, check_number
 
 MODELS: dict[str, Any] = json.loads(files("decentral.cost").joinpath("models.json").read_text("utf-8"))

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cost.energy import JOULES_PER_KWH, power_w
-from decentral.timing.cluster import Cluster
+from decentral.cluster.cluster import Cluster
+from decentral.cost.step.energy import JOULES_PER_KWH, power_w
 
 
 @dataclasses.dataclass(frozen=True)

@@ -9,7 +9,7 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
-from decentral.cost.step_time.checks import check_numbers
+from decentral.cost.step.checks import check_numbers
 from decentral.errors import Conflict, InvalidInput, check_choice, check_number
 
 KINDS: dict[str, dict[str, tuple[float, float, bool]]] = {

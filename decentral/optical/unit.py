@@ -18,10 +18,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from decentral.cost.optical import ProjectionHardware, RandomProjection, verdict
-from decentral.cost.step_time.cluster import of_device
+from decentral.cluster import device, optical_unit
+from decentral.cost.step.machine import of_device
+from decentral.cost.step.optical import ProjectionHardware, RandomProjection, verdict
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
-from decentral.hardware import device, optical_unit
 from decentral.optical.camera import Camera
 from decentral.optical.encoders import BitPlanes
 from decentral.optical.projection import Tiled, counters, fold, normals, product, vectors
@@ -67,7 +67,7 @@ class OpticalUnit(Tiled):
             calibrated. It is needed only to multiply by the transposed projection with :meth:`adjoint`. Each row may differ from
             the true row by a phase factor and a complex conjugation.
         camera: The model of the camera's noise, saturation and quantization.
-        hardware: The name of the OPU in :mod:`decentral.hardware` whose size limits, frame rate and power apply.
+        hardware: The name of the OPU in :mod:`decentral.cluster` whose size limits, frame rate and power apply.
         precision: The number of bits, not counting the sign, to which :meth:`apply` rounds each real input value.
 
     Raises:
@@ -314,7 +314,7 @@ class OpticalUnit(Tiled):
         The task is to compute the output intensities (see :meth:`intensity`) of ``batch`` input vectors.
 
         The GPU baselines are a dense matrix product and a fast Walsh-Hadamard transform. The values are estimates, not
-        measurements. :mod:`decentral.cost.optical` computes them and covers further cases.
+        measurements. :mod:`decentral.cost.step.optical` computes them and covers further cases.
 
         Args:
             batch: The number of input vectors.

@@ -18,6 +18,9 @@ from typing import Protocol as TypingProtocol
 
 import numpy as np
 
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.compute import LONGEST_NS, MOST_EVENTS
+from decentral.cluster.faults import Faults
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Replica, Trace
 from decentral.errors import (
@@ -32,9 +35,6 @@ from decentral.errors import (
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.observer import Observer
 from decentral.protocol.service import Service
-from decentral.timing.cluster import Cluster
-from decentral.timing.compute import LONGEST_NS, MOST_EVENTS
-from decentral.timing.faults import Faults
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 
 COMMUNICATION_PATTERNS = {

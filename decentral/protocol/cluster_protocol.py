@@ -12,6 +12,8 @@ from typing import ClassVar
 
 import numpy as np
 
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.compute import check_draws, to_ns
 from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import ProtocolError
 from decentral.protocol.base import (
@@ -24,8 +26,6 @@ from decentral.protocol.base import (
     until,
 )
 from decentral.protocol.service import gradient_rate
-from decentral.timing.cluster import Cluster
-from decentral.timing.compute import check_draws, to_ns
 from decentral.topology import DirectedTopology, Topology
 
 PIECE_EVENTS = 2**18

@@ -15,13 +15,13 @@ from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.faults import Partitions
+from decentral.cluster.random_streams import Purpose, four_uniforms
+from decentral.cluster.transport import Link, LinkTable, Transport
 from decentral.engine.ops import DROP, RECEIVE, SEND, Op
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment
-from decentral.timing.compute import LONGEST_NS
-from decentral.timing.faults import Partitions
-from decentral.timing.random_streams import Purpose, four_uniforms
-from decentral.timing.transport import Link, LinkTable, Transport
 from decentral.topology import neighbors
 
 Slot = int | str

@@ -15,16 +15,16 @@ from typing import Any
 
 import numpy as np
 
+from decentral.cluster.bulk import AFTER_ANY_RUN_NS, IndependentLosses, Transfers
+from decentral.cluster.compute import LONGEST_NS, check_surprise, duration_ns
+from decentral.cluster.faults import Faults
+from decentral.cluster.links import Links
 from decentral.engine.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT_COMMIT, GRADIENT_START, Op
 from decentral.engine.trace import Trace
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.context import Context, ProtocolRules
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
-from decentral.timing.bulk import AFTER_ANY_RUN_NS, IndependentLosses, Transfers
-from decentral.timing.compute import LONGEST_NS, check_surprise, duration_ns
-from decentral.timing.faults import Faults
-from decentral.timing.links import Links
 
 _BLOCK_TICKS = 1024
 """The number of ticks that the coordinator draws at a time, unless the graph has more edges."""
@@ -110,7 +110,7 @@ def bulk_pieces(
         protocol: The protocol, which gives the links and the event types.
         environment: The topology, the cluster and the edge rates.
         seed: The seed of the run's random streams.
-        clocks: The edge clocks, which are read like :class:`~decentral.timing.PoissonClocks`.
+        clocks: The edge clocks, which are read like :class:`~decentral.cluster.PoissonClocks`.
         horizon_s: The end of the run in simulated seconds.
         events: The approximate number of events in each part.
 

@@ -9,6 +9,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from decentral.cluster import Cluster, Purpose
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.transport import LinkTable
 from decentral.engine.ops import (
     ABANDON,
     ACCEPT,
@@ -33,9 +36,6 @@ from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.server import server_place, star_links
-from decentral.timing import Cluster, Purpose
-from decentral.timing.compute import LONGEST_NS
-from decentral.timing.transport import LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 STEPS = ("equal", "speed")

@@ -10,12 +10,12 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from decentral.cluster import Cluster, Purpose
 from decentral.errors import Conflict, InvalidInput, check_number, suggest
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
-from decentral.timing import Cluster, Purpose
 from decentral.topology import DirectedTopology, Topology
 
 PEERS = ("random", "cyclic")

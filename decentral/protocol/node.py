@@ -10,6 +10,8 @@ import traceback
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, ClassVar
 
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.transport import LinkTable
 from decentral.engine.ops import (
     ABANDON,
     COPY,
@@ -27,8 +29,6 @@ from decentral.protocol.base import Environment, Requirements, RoundIncomplete, 
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.context import Context, Message
 from decentral.protocol.simulator import Simulator
-from decentral.timing.cluster import Cluster
-from decentral.timing.transport import LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 GRADIENT_OPS = (GRADIENT_START, GRADIENT_COMMIT, ABANDON, COPY, RESET)

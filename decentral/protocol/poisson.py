@@ -14,6 +14,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
+from decentral.cluster.edge_links import EdgeLinks
 from decentral.engine.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
 from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest
@@ -24,8 +26,6 @@ from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, bulk_piece
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
-from decentral.timing import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
-from decentral.timing.edge_links import EdgeLinks
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.topology.rates import optimal_rates_within
 
@@ -460,7 +460,7 @@ class _Ticks:
 class _TimeVaryingClocks:
     """The Poisson clocks that trigger gossip exchanges on the edges of a time-varying graph.
 
-    The ticks are drawn in advance and read in order of time with :meth:`until`, as with :class:`~decentral.timing.PoissonClocks`.
+    The ticks are drawn in advance and read in order of time with :meth:`until`, as with :class:`~decentral.cluster.PoissonClocks`.
 
     Args:
         draw: A function that takes a time in seconds, and returns the times and the edges of all ticks from 0 up to it.

@@ -10,12 +10,12 @@ from functools import cached_property
 import numpy as np
 
 from decentral import files
+from decentral.cluster.cluster import Cluster
 from decentral.engine.import_trace import read_log
 from decentral.engine.ops import COPY, GRADIENT_START, PULL, RESET, SEND
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
 from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtTime
-from decentral.timing.cluster import Cluster
 from decentral.topology import Topology
 
 

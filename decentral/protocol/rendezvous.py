@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, ClassVar
 
+from decentral.cluster import Cluster, Links, Purpose
 from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_flag, check_number, suggest
 from decentral.protocol.base import Environment, Requirements, StepCosts
@@ -18,7 +19,6 @@ from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
-from decentral.timing import Cluster, Links, Purpose
 from decentral.topology import DirectedTopology, Topology
 
 COUNTS = ("poisson", "fixed")

@@ -6,9 +6,9 @@ import dataclasses
 import math
 from typing import NamedTuple
 
-from decentral.cost.optical import RandomProjection, frame_requirements
+from decentral.cluster.cluster import Cluster
+from decentral.cost.step.optical import RandomProjection, frame_requirements
 from decentral.errors import Conflict, check_number
-from decentral.timing.cluster import Cluster
 from decentral.topology import DirectedTopology, OpticalUnitNode, Topology
 
 

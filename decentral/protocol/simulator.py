@@ -24,6 +24,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral.cluster.compute import LONGEST_NS, check_surprise, to_ns
+from decentral.cluster.durations import ComputeTimes
+from decentral.cluster.saturation import LockstepMonitor, SaturationMonitor
+from decentral.cluster.transport import Link
 from decentral.engine.groups import NO_GROUPS, Groups
 from decentral.engine.ops import (
     ABANDON,
@@ -48,10 +52,6 @@ from decentral.protocol.context import Context, Message, ProtocolRules, SharedCo
 from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
 from decentral.protocol.recovery import StateDownloads
 from decentral.protocol.service import Service, request_cost
-from decentral.timing.compute import LONGEST_NS, check_surprise, to_ns
-from decentral.timing.durations import ComputeTimes
-from decentral.timing.saturation import LockstepMonitor, SaturationMonitor
-from decentral.timing.transport import Link
 from decentral.topology import OpticalUnitNode
 
 # The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap

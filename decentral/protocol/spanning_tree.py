@@ -13,15 +13,15 @@ from typing import Any, ClassVar
 import numpy as np
 import scipy  # loads its parts when they are first used
 
+from decentral.cluster import Cluster
+from decentral.cluster.bounds import batch_times, link_seconds
+from decentral.cluster.transport import Link, LinkTable
 from decentral.engine.ops import HOP, STEP, WORK, Op
 from decentral.errors import Conflict, Needs, check_flag, check_integer
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.synchronous.collectives import GLOBAL_MODEL_NEEDS
-from decentral.timing import Cluster
-from decentral.timing.bounds import batch_times, link_seconds
-from decentral.timing.transport import Link, LinkTable
 from decentral.topology import DirectedTopology, Topology
 
 MOST_GRADIENTS = 2**28
@@ -291,7 +291,7 @@ class SpanningTree(NodeProtocol):
         everyone: Whether every step waits for all workers and weights them equally (Amelie SGD). Otherwise it uses the first
             gradients to arrive (Fragile SGD).
         root: The rank of the root. None takes the worker that can collect a batch soonest
-            (:func:`decentral.timing.bounds.batch_times`).
+            (:func:`decentral.cluster.bounds.batch_times`).
 
     References:
         Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous optimization, NeurIPS 2024,

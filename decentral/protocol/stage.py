@@ -10,10 +10,10 @@ import math
 from collections import Counter
 from dataclasses import dataclass, field
 
+from decentral.cluster.durations import ComputeTimes
 from decentral.engine.ops import Op
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node
-from decentral.timing.durations import ComputeTimes
 
 
 @dataclass(frozen=True, eq=False)

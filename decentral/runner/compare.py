@@ -13,6 +13,7 @@ import numpy as np
 
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm
+from decentral.cluster import Cluster
 from decentral.config.overrides import addressed, flat
 from decentral.errors import InvalidInput, InvalidInputs
 from decentral.problem import Problem
@@ -38,7 +39,6 @@ from decentral.simulation.tables import (
 from decentral.spec.objects import Method, ObjectSpec, PerSeed
 from decentral.spec.spec import grid_errors
 from decentral.spec.tune import Tune
-from decentral.timing import Cluster
 from decentral.topology import Topology
 
 if TYPE_CHECKING:

@@ -20,6 +20,7 @@ from typing import Any
 import jax
 
 from decentral.analysis.tables import comparison_table
+from decentral.cluster import MeasuredTime
 from decentral.config.grid import Point, points_of
 from decentral.config.overrides import changed, check_not_tuned, read_tables
 from decentral.config.plugins import named_in
@@ -35,7 +36,6 @@ from decentral.simulation.memory import Size
 from decentral.spec.build import Shared, build_setups
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import Spec, validate
-from decentral.timing import MeasuredTime
 
 ID_DIGITS = 12
 GROUP_RUNS = 16

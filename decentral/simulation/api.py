@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from decentral.algorithm import Algorithm
+from decentral.cluster import Cluster
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
 from decentral.problem import Problem
@@ -23,7 +24,6 @@ from decentral.simulation.shapes import (
 )
 from decentral.simulation.sharding import Devices
 from decentral.simulation.simulation import Simulation
-from decentral.timing import Cluster
 from decentral.topology import Topology
 
 if TYPE_CHECKING:

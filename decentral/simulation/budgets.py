@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import name_in_messages
+from decentral.cluster.compute import MOST_EVENTS
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Stop, StopAtEpochs, StopAtGradients, StopAtTokens
 from decentral.protocol.base import Budget
-from decentral.timing.compute import MOST_EVENTS
 
 _OTHER_STOP = "Set the stop to a simulated time or a number of gradients instead."
 

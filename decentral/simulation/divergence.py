@@ -12,11 +12,11 @@ import numpy as np
 
 from decentral.algorithm import DADAO, Algorithm
 from decentral.algorithm.base import innermost
+from decentral.cluster import Cluster, Faults
 from decentral.errors import RunFailed
 from decentral.protocol import Environment
 from decentral.results.result import Result
 from decentral.simulation.sharding import fetched
-from decentral.timing import Cluster, Faults
 
 GROWTH = 1e3
 """The factor by which an error must grow for its run to count as diverged."""

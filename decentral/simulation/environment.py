@@ -11,11 +11,13 @@ import dataclasses
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.optimizer import as_optimizer
-from decentral.cost.optimizers import OptimizerCost
+from decentral.cluster import Cluster, device
+from decentral.cluster.cluster import linked
+from decentral.cluster.compute import DeviceTime, MeasuredTime
 from decentral.cost.simulated_cluster import CostModelCluster
-from decentral.cost.step_time.cluster import MEMORY_FRACTION
+from decentral.cost.step.machine import MEMORY_FRACTION
+from decentral.cost.step.optimizers import OptimizerCost
 from decentral.errors import Conflict
-from decentral.hardware import device
 from decentral.optical.feedback import as_feedback
 from decentral.problem import Problem
 from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops
@@ -30,9 +32,6 @@ from decentral.simulation.shapes import (
     slot_shapes,
     wire_bytes,
 )
-from decentral.timing import Cluster
-from decentral.timing.cluster import linked
-from decentral.timing.compute import DeviceTime, MeasuredTime
 from decentral.topology import DirectedTopology, Topology
 
 

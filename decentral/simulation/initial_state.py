@@ -18,6 +18,7 @@ from decentral.algorithm.optimizer import bound_to, own_noise
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
+from decentral.cluster import Purpose, uniforms
 from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.engine.edge_weights import EdgeWeights
 from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, ExecutionContext, Program
@@ -31,7 +32,6 @@ from decentral.problem.conversion import as_array
 from decentral.protocol import Environment
 from decentral.simulation.shapes import Shapes, check_trains_model, shapes_of
 from decentral.simulation.sharding import compiled
-from decentral.timing import Purpose, uniforms
 
 
 @dataclass(frozen=True)

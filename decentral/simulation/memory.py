@@ -8,6 +8,7 @@ from typing import NamedTuple
 import jax
 
 from decentral.algorithm import Algorithm
+from decentral.cluster.compute import MOST_EVENTS
 from decentral.engine.stream import window_events
 from decentral.errors import Conflict, check_integer
 from decentral.host_memory import available_bytes, release_unused_memory
@@ -15,7 +16,6 @@ from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Recorded, Stop, StopAtTime
 from decentral.simulation.record import Record
 from decentral.simulation.shapes import size_of
-from decentral.timing.compute import MOST_EVENTS
 
 BYTES_PER_EVENT = 200
 """The bytes of trace and execution plan per event with up to four operands, and per gradient in an all-reduce."""

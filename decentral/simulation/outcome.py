@@ -16,6 +16,7 @@ from decentral.analysis.link_load import link_load, traffic_routes
 from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.statistics import AXES, time_to_target_summary
+from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.cost.simulated_cluster import CostModelCluster, DescribedCluster
 from decentral.engine.batching import assign_slots
 from decentral.engine.metrics import DECIDING, require_direction
@@ -37,7 +38,6 @@ from decentral.simulation.initial_state import unequal_samples
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, hyperparameters
 from decentral.simulation.simulation import Simulation
-from decentral.timing import DeviceTime, MeasuredTime
 
 LEAST_IMPROVEMENT = 0.25
 """The share of the best method's improvement below which a method does not set the default target."""

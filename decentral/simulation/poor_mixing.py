@@ -17,11 +17,11 @@ import scipy.sparse.linalg as sla
 from scipy.sparse.csgraph import connected_components
 from scipy.special import xlogy
 
+from decentral.cluster.transport import LinkTable
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
 from decentral.protocol import Environment, Poisson, Recorded, Rounds
-from decentral.timing.transport import LinkTable
 from decentral.topology import Topology, spectra
 
 SHORTFALL = 10.0

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from decentral.cluster.compute import MOST_EVENTS
 from decentral.engine.metrics import require_direction, require_recorded
 from decentral.engine.stream import Marks, Stream
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, as_tuples, check_choice, check_integer, suggest
 from decentral.problem import ModelProblem, Problem
-from decentral.timing.compute import MOST_EVENTS
 
 SPACINGS = ("linear", "log")
 

@@ -17,6 +17,7 @@ import numpy as np
 from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
 from decentral.algorithm.base import as_algorithm
 from decentral.algorithm.choco import for_unequal_starts
+from decentral.cluster import Cluster
 from decentral.engine.batching import BatchShapes
 from decentral.engine.kernel import shapes_like
 from decentral.engine.stream import Stream
@@ -50,7 +51,6 @@ from decentral.simulation.tables import (
 )
 from decentral.simulation.unused_settings import warn_of_unused
 from decentral.simulation.worker_scales import check_rescalable
-from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
 
 CONSTANTS = ("assumed", "realized")

@@ -18,6 +18,7 @@ import numpy as np
 import scipy.sparse as sp
 
 from decentral.algorithm.base import Algorithm, name_in_messages
+from decentral.cluster.cluster import CLUSTERS, Cluster
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -32,7 +33,6 @@ from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
 from decentral.simulation.record import Record
-from decentral.timing.cluster import CLUSTERS, Cluster
 from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named, named_directed
 
 Table = Mapping[str, Any]

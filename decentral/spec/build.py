@@ -14,7 +14,8 @@ import numpy as np
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import OPTIMIZERS
 from decentral.algorithm.optimizer import as_optimizer
-from decentral.cost.step_time.workload import Measured, Workload
+from decentral.cluster import MeasuredTime
+from decentral.cost.workload.models import Measured, Workload
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
 from decentral.problem import Problem
@@ -30,7 +31,6 @@ from decentral.simulation.unused_settings import warn_of_unused
 from decentral.spec.objects import ObjectSpec
 from decentral.spec.spec import Spec, precision, validate
 from decentral.spec.tune import deciding
-from decentral.timing import MeasuredTime
 from decentral.topology import DirectedTopology, Topology, named
 
 

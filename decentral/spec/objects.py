@@ -11,13 +11,13 @@ import optax
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.optimizer import LearningRateSchedule, as_optimizer
+from decentral.cluster import Cluster
 from decentral.errors import Conflict, suggest
 from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.simulation.tables import as_problem, as_protocol, as_topology, takes_seed
 from decentral.spec.registry import REGISTRIES
 from decentral.spec.spec import Spec
-from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
 
 

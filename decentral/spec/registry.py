@@ -7,13 +7,13 @@ from typing import Any, TypeVar
 
 from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.optimizer import optimizers
+from decentral.cluster.cluster import CLUSTERS
 from decentral.config.plugins import NAMED, registered, remember
 from decentral.errors import Conflict, check_choice
 from decentral.protocol import PROTOCOLS, STOPS
 from decentral.simulation.sharding import DEVICES
 from decentral.simulation.tables import ALL_PROBLEMS, ALL_TOPOLOGIES, RECORDS
 from decentral.spec.tune import Tune
-from decentral.timing.cluster import CLUSTERS
 
 REGISTRIES: dict[str, MutableMapping[str, Any]] = {
     "topology": ALL_TOPOLOGIES,

@@ -21,6 +21,7 @@ import jax
 
 from decentral.algorithm import ALGORITHMS, Algorithm
 from decentral.algorithm.base import OPTIMIZERS, as_algorithm
+from decentral.cluster.cluster import Cluster
 from decentral.config import schema as grammar
 from decentral.config.grid import points
 from decentral.config.overrides import algorithm_names, algorithm_tables, read_tables, set_in
@@ -46,7 +47,6 @@ from decentral.simulation.sharding import Devices
 from decentral.simulation.tables import as_cluster, as_problem, as_topology, protocol_for
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.tune import Tune
-from decentral.timing.cluster import Cluster
 from decentral.topology import DIRECTED, DirectedTopology, Topology
 from decentral.topology.cluster_file import KEYS as CLUSTER_KEYS
 

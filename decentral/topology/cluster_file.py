@@ -20,12 +20,12 @@ from pydantic import Field
 from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
 from decentral import files
+from decentral.cluster import HARDWARE
+from decentral.cluster.devices import WIRE_FRACTION
 from decentral.config import schema
 from decentral.config.overrides import packaged, read_tables
 from decentral.config.schema import Count, Int32, MaybeInfinite, NotNegative, Positive
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt, check_choice, shown, suggest
-from decentral.hardware import HARDWARE
-from decentral.hardware.devices import WIRE_FRACTION
 from decentral.topology.graphs import TOPOLOGIES
 from decentral.topology.measurements import MOST_SITES, read_bandwidths, read_latencies, warn_if_implausible
 from decentral.topology.nodes import require_connected

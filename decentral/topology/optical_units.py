@@ -11,8 +11,8 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from decentral.cluster import OpticalDevice, optical_unit
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number, function_of
-from decentral.hardware import OpticalDevice, optical_unit
 
 LINK = ("latency_s", "bandwidth_bytes_per_s")
 
@@ -68,7 +68,7 @@ class OpticalUnitNode:
 
     Args:
         name: The name shown in tables and charts.
-        device: A key of ``decentral.hardware.OPTICAL_UNITS``, or a prefix that matches only one key.
+        device: A key of ``decentral.cluster.OPTICAL_UNITS``, or a prefix that matches only one key.
         serves: The indices of the workers that use this OPU, without duplicates.
         latency_s: The one-way latency of the link in seconds.
         bandwidth_bytes_per_s: The bandwidth of the link in each direction. The default is that of the device's own interface.
@@ -88,7 +88,7 @@ class OpticalUnitNode:
             raise InvalidInput(
                 "topology.optical_units.device",
                 self.device,
-                "a string that names an optical processing unit in decentral.hardware.OPTICAL_UNITS",
+                "a string that names an optical processing unit in decentral.cluster.OPTICAL_UNITS",
             )
         device, rate = optical_unit(self.device), self.bandwidth_bytes_per_s
         serves = sorted(check_integer("topology.optical_units.serves", worker, 0) for worker in self.serves)

@@ -16,9 +16,13 @@ from sphinx.application import Sphinx
 from sphinx.util.logging import getLogger
 
 NESTED = {
-    "cluster.compute": ("decentral.timing", "COMPUTE", "The distribution of the time that a gradient takes."),
-    "cluster.links": ("decentral.timing", "LINKS", "The latencies and bandwidths of the links and NICs."),
-    "cluster.faults": ("decentral.timing", "Faults", "Message loss, crashes and network partitions."),
+    "cluster.compute": (
+        "decentral.cluster",
+        "COMPUTE",
+        "The distribution of the time that a gradient takes.",
+    ),
+    "cluster.links": ("decentral.cluster", "LINKS", "The latencies and bandwidths of the links and NICs."),
+    "cluster.faults": ("decentral.cluster", "Faults", "Message loss, crashes and network partitions."),
     "topology.optical_units": (
         "decentral.topology.optical_units",
         "optical_units_from",

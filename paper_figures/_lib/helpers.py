@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import time_to_target
+from decentral.cluster import Cluster
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace
 from decentral.plotting.canvas import curve
@@ -16,7 +17,6 @@ from decentral.plotting.metrics import AXES
 from decentral.plotting.style import INK, styles
 from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, StepCosts, Stop
 from decentral.results.result import RunFolder
-from decentral.timing import Cluster
 from decentral.topology import named
 
 if TYPE_CHECKING:

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cluster import Cluster
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, ORANGE
 from decentral.protocol import AllReduce, Overlapped, StopAtGradients
-from decentral.timing import Cluster
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import (
     all_reduce_trace,

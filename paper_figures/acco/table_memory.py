@@ -2,15 +2,15 @@
 
 import numpy as np
 
+from decentral.cluster import device
+from decentral.cost import SimulatedStrategy
 from decentral.cost.algorithms import JOB_KINDS, Strategy
-from decentral.cost.memory_usage import memory
-from decentral.cost.step_time.cluster import of_device
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.workload import Measured
-from decentral.hardware import device
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.machine import of_device
+from decentral.cost.step.memory import memory
+from decentral.cost.workload.models import Measured
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, BROWN, GRAY, INK, ORANGE, PURPLE, SKY
-from decentral.pricing import SimulatedStrategy
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, bars, ticks
 

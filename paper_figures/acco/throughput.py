@@ -10,12 +10,11 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.analysis.activity import throughput
-from decentral.hardware import HARDWARE, device
+from decentral.cluster import HARDWARE, Cluster, NodeLinks, device
+from decentral.cluster.compute import Constant, LogNormal
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, BROWN, GRAY, GREEN, INK, KHAKI, ORANGE, PURPLE, RED
 from decentral.protocol import AllReduce, Overlapped, StopAtGradients, StopAtTime
-from decentral.timing import Cluster, NodeLinks
-from decentral.timing.compute import Constant, LogNormal
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, all_reduce_trace, legend_above, series, ticks
 

@@ -3,8 +3,8 @@
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.step_time.checks import check_numbers
-from decentral.cost.step_time.moe import imbalance
+from decentral.cost.step.checks import check_numbers
+from decentral.cost.step.moe import imbalance
 from decentral.errors import check_integer
 
 

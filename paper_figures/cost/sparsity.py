@@ -14,16 +14,16 @@ import numpy as np
 from scipy.special import betainc
 
 from decentral.analysis.statistics import mean_interval
+from decentral.cluster import DEVICES
 from decentral.cost.algorithms import Strategy
 from decentral.cost.estimation import estimate
-from decentral.cost.step_time import kernels
-from decentral.cost.step_time.cluster import of_device
-from decentral.cost.step_time.layout import Layout
-from decentral.cost.step_time.model import CONSTANTS
-from decentral.cost.step_time.moe import routing_shares
-from decentral.cost.step_time.workload import MoE, Transformer
+from decentral.cost.step import kernels
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.machine import of_device
+from decentral.cost.step.model import CONSTANTS
+from decentral.cost.step.moe import routing_shares
 from decentral.cost.trust import trust
-from decentral.hardware import DEVICES
+from decentral.cost.workload.models import MoE, Transformer
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, GREEN, INK, KHAKI, ORANGE, PURPLE, SKY
 from paper_figures._lib.claims import Claims, over_seeds

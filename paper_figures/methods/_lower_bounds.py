@@ -9,6 +9,8 @@ import jax
 import numpy as np
 from matplotlib.axes import Axes
 
+from decentral.cluster import Cluster, Faults
+from decentral.cluster.bounds import batch_times, link_seconds
 from decentral.errors import Conflict
 from decentral.plotting.style import INK
 from decentral.problem import Problem
@@ -18,8 +20,6 @@ from decentral.results.result import RunFolder
 from decentral.runner.batch import precision
 from decentral.simulation.environment import environment_of
 from decentral.spec.spec import load_spec
-from decentral.timing import Cluster, Faults
-from decentral.timing.bounds import batch_times, link_seconds
 
 BATCHES = np.geomspace(1e-9, 1e15, 2401)
 """The batch sizes (gradient variance over squared gradient norm) at which the bounds are computed, spaced 2 % apart."""

@@ -11,9 +11,9 @@ from numpy.typing import ArrayLike
 
 from decentral import load_cluster
 from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, paired, time_to_target
+from decentral.cluster.transport import LinkTable
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import INK, colors
-from decentral.timing.transport import LinkTable
 from decentral.topology import load_network
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import edge_of_tuning, final, legend_above

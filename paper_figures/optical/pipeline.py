@@ -10,8 +10,8 @@ import numpy as np
 
 from decentral.analysis.activity import activity, throughput
 from decentral.analysis.pipeline import batch_ends_s
-from decentral.cost.step_time.pipeline import bubble_s, dfa_times
-from decentral.hardware import optical_unit
+from decentral.cluster import optical_unit
+from decentral.cost.step.pipeline import bubble_s, dfa_times
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, INK, PURPLE, RED
 from decentral.protocol import Pipeline, StopAtGradients, StopAtTime
@@ -175,7 +175,7 @@ def draw(runs):
 def claims(runs):
     targets = "simulated with an independent implementation"
     hand = "k F / 2 f, at which the frames of a token take as long as the skipped pass"
-    own = "closed form of decentral.cost.step_time.pipeline"
+    own = "closed form of decentral.cost.step.pipeline"
     checked = Claims("Optical", origin="ours", source=targets, tag="derived", tier="exact")
     every = [(p, m) for p in STAGES for m in MICRO_BATCHES]
     for text, schedule, right in (

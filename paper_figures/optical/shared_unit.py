@@ -7,13 +7,13 @@ was measured.
 import numpy as np
 
 from decentral.analysis.activity import throughput
-from decentral.cost.optical import RandomProjection
+from decentral.cluster import Cluster
+from decentral.cluster.compute import LogNormal
+from decentral.cost.step.optical import RandomProjection
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, ORANGE, PURPLE
 from decentral.protocol import Mailbox, Requirements, StepCosts, StopAtTime
 from decentral.protocol.service import Service, gradient_rate, request_cost
-from decentral.timing import Cluster
-from decentral.timing.compute import LogNormal
 from decentral.topology import named
 from paper_figures._lib.helpers import ticks
 

@@ -5,10 +5,10 @@ from functools import cache
 import numpy as np
 
 from decentral.analysis.activity import throughput
+from decentral.cluster import Cluster, Links
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
 from decentral.protocol import Pipeline, StopAtGradients
-from decentral.timing import Cluster, Links
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks
 

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 import decentral
 from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, replay, simulate
+from decentral.cluster import Cluster, Faults, Links
+from decentral.cluster.compute import Constant, LogNormal
 from decentral.errors import DivergenceWarning, RunFailed
 from decentral.problem import Quadratic
 from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime, rounds_of_counts
-from decentral.timing import Cluster, Faults, Links
-from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import named
 from tests.helpers.cases import durations_ns, unfolded
 from tests.helpers.errors import raises_invalid, raises_with

@@ -24,10 +24,10 @@ from decentral import (
     Record,
     Rounds,
 )
+from decentral.cluster import Cluster, Links
 from decentral.problem import least_squares, logistic, quadratic
 from decentral.protocol import Environment
 from decentral.simulation.environment import environment_of
-from decentral.timing import Cluster, Links
 from decentral.topology import SCHEDULES, named
 from tests.helpers.errors import raises_invalid
 

@@ -8,14 +8,14 @@ import pytest
 import decentral
 from decentral import DFA, PETRA, Pipeline, Record, problem, replay, simulate, topology
 from decentral.algorithm.optimizer import as_optimizer
+from decentral.cluster import Cluster, Links
+from decentral.cluster.compute import LogNormal
 from decentral.optical.feedback import Feedback
 from decentral.problem import Stage, from_stages
 from decentral.protocol import StopAtGradients, StopAtTime
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
-from decentral.timing import Cluster, Links
-from decentral.timing.compute import LogNormal
 from tests.helpers.chains import model, reversible_mlp
 from tests.helpers.errors import raises_invalid
 

@@ -10,9 +10,9 @@ import pytest
 import decentral as d
 from decentral import Cluster, DecoupledDiLoCo, Faults, Federated, Links, Rounds, StreamingDiLoCo
 from decentral.analysis.activity import utilization
-from decentral.pricing import price
+from decentral.cluster.compute import LogNormal
+from decentral.cost import price
 from decentral.problem import Quadratic
-from decentral.timing.compute import LogNormal
 from tests.helpers.errors import raises_invalid
 
 N, SIZE, RATE = 4, 7, 0.1

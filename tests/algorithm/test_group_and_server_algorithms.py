@@ -28,10 +28,10 @@ from decentral.algorithm import (
     SparseLoCo,
 )
 from decentral.algorithm.optimizer import as_optimizer
+from decentral.cluster import Cluster, Faults, Links
 from decentral.engine.groups import Groups
 from decentral.problem import Problem, Quadratic
 from decentral.protocol import Mailbox, Rendezvous, Requirements, Rounds
-from decentral.timing import Cluster, Faults, Links
 from decentral.topology import named
 from decentral.topology.directed import named_directed
 from tests.helpers.errors import raises_invalid, warns_with

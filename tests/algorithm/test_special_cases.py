@@ -12,8 +12,8 @@ import pytest
 import decentral as d
 from decentral import AllReduce, Federated, Mailbox, Overlapped, Poisson, Rendezvous, Rounds, Server
 from decentral.algorithm import ALGORITHMS
+from decentral.cluster.compute import LogNormal
 from decentral.problem import Quadratic
-from decentral.timing.compute import LogNormal
 
 N, H, RATE, STEPS = 4, 3, 0.1, 12
 ROWS = np.arange(6.0 * N).reshape(N, 6)

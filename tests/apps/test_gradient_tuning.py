@@ -22,9 +22,9 @@ from decentral import (
     pytree,
 )
 from decentral.apps.gradient_tuning import tune_by_gradient
+from decentral.cluster.compute import LogNormal
 from decentral.problem import from_sample_loss, quadratic
 from decentral.protocol import Requirements
-from decentral.timing.compute import LogNormal
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 

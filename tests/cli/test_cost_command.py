@@ -6,11 +6,11 @@ import re
 import pytest
 
 from decentral.cli.main import main
+from decentral.cluster import device
 from decentral.config.overrides import packaged
-from decentral.hardware import device
+from decentral.cost.report import PART_LABELS, data, evaluate_scenario, text, why
+from decentral.cost.scenario import load_scenario
 from decentral.plotting.cost import COLORS
-from decentral.pricing.report import PART_LABELS, data, evaluate_scenario, text, why
-from decentral.pricing.scenario import load_scenario
 from decentral.spec.build import measured_workload
 from decentral.topology.cluster_file import KNOWN_CLUSTERS
 from tests.helpers.errors import raises_invalid

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 from scipy.special import ndtri
 
+from decentral.cluster import HARDWARE, device
 from decentral.cost import energy, failures, scaling
-from decentral.cost.step_time import moe
-from decentral.cost.step_time.checks import check_numbers
+from decentral.cost.step import moe
+from decentral.cost.step.checks import check_numbers
 from decentral.cost.stragglers import (
     KINDS,
     Spread,
@@ -16,7 +17,6 @@ from decentral.cost.stragglers import (
     k_of_n,
 )
 from decentral.errors import InvalidInput
-from decentral.hardware import HARDWARE, device
 from paper_figures.cost._expert_placement import packed_imbalance, scattered_imbalance
 from tests.helpers.errors import raises_invalid
 

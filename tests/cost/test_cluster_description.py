@@ -19,8 +19,8 @@ from decentral.apps.planner.candidates import Candidate
 from decentral.apps.planner.question import ask
 from decentral.cli.main import main
 from decentral.config.overrides import flat, set_in
+from decentral.cost import load_scenario
 from decentral.errors import InvalidInputs
-from decentral.pricing import load_scenario
 from decentral.spec.build import build_setups
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from decentral import cost
+from decentral.cost.scenario import load_scenario
 from decentral.errors import RunWarning
-from decentral.pricing.scenario import load_scenario
 from tests.helpers.errors import mentions, raises_invalid, warns_with
 
 

@@ -7,9 +7,11 @@ import published
 import pytest
 import validate_cost
 
-from decentral import cost, hardware
+import decentral
+from decentral import cost
 from decentral.cost.cluster_config import cluster_of_run
-from decentral.pricing.scenario import load_scenario
+from decentral.cost.scenario import load_scenario
+from decentral.cost.step.model import step
 from tests.helpers.errors import mentions, raises_invalid
 
 TEN_KV_HEADS = {
@@ -131,10 +133,10 @@ def test_memory_of_other_rows_is_scored_without_a_throughput_or_a_known_device(m
 
 def test_a_small_model_waits_for_its_host():
     """An eager run of this model took 26.3 ms per step (diloco-measured in validation/published.json)."""
-    device = cost.of_device(hardware.device("L40S"), 1, 1, 1e9)
+    device = cost.of_device(decentral.cluster.device("L40S"), 1, 1, 1e9)
 
     def seconds(**settings):
-        return float(cost.step(SMALL, cost.Layout(global_batch=4, micro_batch=4, **settings), device).total_s)
+        return float(step(SMALL, cost.Layout(global_batch=4, micro_batch=4, **settings), device).total_s)
 
     assert seconds(fused=False) == pytest.approx(26.3e-3, rel=0.15)
     assert seconds(cuda_graph="full") < 26.3e-3 / 2 < seconds() < seconds(fused=False)
@@ -147,7 +149,9 @@ def test_torchtitans_convention_counts_the_window_but_not_causality():
 
 
 def test_dualpipe_keeps_two_stages_on_a_device():
-    machine = cost.of_device(hardware.device("H100-SXM5"), devices=8, node_size=8, node_bytes_per_s=400e9)
+    machine = cost.of_device(
+        decentral.cluster.device("H100-SXM5"), devices=8, node_size=8, node_bytes_per_s=400e9
+    )
     plain, dual = (
         cost.memory(
             cost.model_from("llama3_8b"),

@@ -13,19 +13,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from published import convention_of, measurements, read
 
-from decentral import cost, hardware, problem
-from decentral.cost import trust
+import decentral
+from decentral import cost, problem
+from decentral.cost import SimulatedStrategy, trust
 from decentral.cost.algorithms import between
 from decentral.cost.model_config import MODELS
-from decentral.cost.step_time import kernels, network
-from decentral.cost.step_time.layout import problems
-from decentral.cost.step_time.model import step
-from decentral.cost.step_time.pipeline import bubble_s
-from decentral.pricing import SimulatedStrategy
-from decentral.pricing.scenario import load_scenario
+from decentral.cost.scenario import load_scenario
+from decentral.cost.step import kernels, network
+from decentral.cost.step.layout import problems
+from decentral.cost.step.model import step
+from decentral.cost.step.pipeline import bubble_s
 from tests.helpers.errors import raises_invalid
 
-H100 = hardware.device("H100-SXM5")
+H100 = decentral.cluster.device("H100-SXM5")
 CLUSTER = cost.of_device(H100, devices=64, node_size=8, node_bytes_per_s=400e9)
 GPT = cost.Transformer(layers=48, hidden=4096, heads=32, ffn=16384, vocab=51200, sequence=2048, flash=False)
 LLAMA = cost.Transformer(
@@ -237,7 +237,7 @@ def test_parts_add_up_and_work_is_conserved(name):
     model, layout = LAYOUTS[name]
     cluster = machine(layout)
     assert problems(model, layout, 64) == []
-    done = cost.step(model, layout, cluster)
+    done = step(model, layout, cluster)
     assert all(np.all(np.asarray(seconds) >= -1e-12) for seconds in done.parts.values()), done.parts
     assert float(done.total_s) == pytest.approx(sum(float(s) for s in done.parts.values()))
     # All devices together compute what the model needs, whatever the layout.
@@ -278,14 +278,14 @@ def test_better_hardware_is_never_slower(name, number):
     factors = {number: getattr(cluster, number) * 2}
     if number == "ceiling_flops" and layout.precision == "fp8":
         factors["low_ceiling_flops"] = cluster.low_ceiling_flops * 2
-    before, after = cost.step(model, layout, cluster), cost.step(model, layout, replace(cluster, **factors))
+    before, after = step(model, layout, cluster), step(model, layout, replace(cluster, **factors))
     assert float(after.total_s) <= float(before.total_s) * (1 + 1e-9)
 
 
 def test_recomputation_costs_a_forward_pass_and_saves_memory():
     layout = cost.Layout(dp=64, workers=1, global_batch=128, micro_batch=1)
     whole = replace(layout, recompute="full")
-    done, again = cost.step(LLAMA, layout, CLUSTER), cost.step(LLAMA, whole, CLUSTER)
+    done, again = step(LLAMA, layout, CLUSTER), step(LLAMA, whole, CLUSTER)
     assert float(again.hardware_flops / done.hardware_flops) == pytest.approx(4 / 3, rel=0.02)
     assert float(again.total_s) > 1.25 * float(done.total_s)
     first, second = (
@@ -358,7 +358,7 @@ def test_utilization_of_intellect_1():
 
 def test_islands_send_their_own_part_of_the_model_and_share_the_nics():
     layout = cost.Layout(tp=4, dp=16, global_batch=64)  # 16 workers of 4 devices, two to a node
-    done = cost.step(LLAMA, layout, CLUSTER)
+    done = step(LLAMA, layout, CLUSTER)
     islands = between(layout, CLUSTER, done)
     assert (float(islands.n), float(islands.per_node)) == (16, 2)
     assert float(islands.parameters) == pytest.approx(float(LLAMA.parameters) / 4)
@@ -372,14 +372,14 @@ def test_experts_are_shared_once(sharding):
         parts = cost.memory(MOE, layout, CLUSTER, cost.Strategy("ddp")).parts
         assert float(parts["optimizer"]) * 64 == pytest.approx(12 * float(MOE.parameters))
         islands = replace(layout, workers=8, ep=min(ep, 8))
-        sent = between(islands, CLUSTER, cost.step(MOE, islands, CLUSTER)).parameters
+        sent = between(islands, CLUSTER, step(MOE, islands, CLUSTER)).parameters
         assert float(sent) * 8 == pytest.approx(float(MOE.parameters))
 
 
 @pytest.mark.parametrize("cp", [1, 2, 4])
 def test_what_an_island_sends_does_not_depend_on_how_it_is_cut(cp):
     layout = cost.Layout(cp=cp, dp=64 // cp, workers=8, global_batch=64, sharding="zero_1")
-    sent = between(layout, CLUSTER, cost.step(LLAMA, layout, CLUSTER)).parameters
+    sent = between(layout, CLUSTER, step(LLAMA, layout, CLUSTER)).parameters
     assert float(sent) * 8 == pytest.approx(float(LLAMA.parameters))
 
 
@@ -412,19 +412,19 @@ def test_the_stages_of_direct_feedback_alignment_wait_for_the_forward_pass_alone
     layout = cost.Layout(pp=8, dp=8, global_batch=256, micro_batch=1)
     feedback, chain = (cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy(kind)) for kind in ("dfa", "ddp"))
     saved = float(chain.parts["bubble"] - feedback.parts["bubble"])
-    backward = float(cost.step(LLAMA, layout, CLUSTER).total_s) / 32 - float(feedback.step.forward_s)
+    backward = float(step(LLAMA, layout, CLUSTER).total_s) / 32 - float(feedback.step.forward_s)
     assert 0.5 * 7 * backward < saved < 7 * backward
 
 
 def test_sends_between_stages_cost_what_the_network_makes_them_cost():
     layout = cost.Layout(tp=8, pp=8, global_batch=64)
     slow = replace(CLUSTER, node_bytes_per_s=1.25e8)
-    parts = cost.step(LLAMA, layout, slow).parts
+    parts = step(LLAMA, layout, slow).parts
     sent = 2 * 64 * 2 * 8192 * 4096 / 8 * 8 / 1.25e8  # All ranks of a node send at the same time.
-    assert float(parts["sends"]) > 0.9 * sent - float(cost.step(LLAMA, layout, CLUSTER).total_s)
+    assert float(parts["sends"]) > 0.9 * sent - float(step(LLAMA, layout, CLUSTER).total_s)
     together = cost.Layout(pp=8, dp=1, global_batch=8)
     node = replace(slow, devices=8)
-    assert float(cost.step(LLAMA, together, node).parts["sends"]) < 0.1
+    assert float(step(LLAMA, together, node).parts["sends"]) < 0.1
 
 
 def test_a_barrier_is_one_barrier_however_replicas_are_grouped():
@@ -440,12 +440,12 @@ def test_a_barrier_is_one_barrier_however_replicas_are_grouped():
 def test_masked_and_recomputed_work_counts_for_hfu_alone():
     layout = cost.Layout(dp=64, workers=1, global_batch=128, micro_batch=1)
     stored = replace(LLAMA, flash=False)
-    plain, masked = (cost.step(model, layout, CLUSTER) for model in (LLAMA, stored))
+    plain, masked = (step(model, layout, CLUSTER) for model in (LLAMA, stored))
     assert float(plain.hardware_flops) == float(plain.model_flops) == float(masked.model_flops)
     assert float(masked.hardware_flops) > float(masked.model_flops)
     capacity = replace(MOE, moe=replace(MOE.moe, capacity_factor=2.0))
     spread = cost.Layout(dp=64, workers=1, ep=8, global_batch=128, micro_batch=1)
-    dropless, padded = (cost.step(model, spread, CLUSTER) for model in (MOE, capacity))
+    dropless, padded = (step(model, spread, CLUSTER) for model in (MOE, capacity))
     assert float(padded.hardware_flops) > 1.1 * float(dropless.hardware_flops)
     assert float(padded.sent_bytes["expert parallel"]) == pytest.approx(
         2 * float(dropless.sent_bytes["expert parallel"])
@@ -467,20 +467,16 @@ def test_fields_of_sparse_models_broadcast_too():
         {"skew": [0, 0.5]},
     ):
         ((name, values),) = change.items()
-        both = cost.step(
-            replace(MOE, moe=replace(MOE.moe, **{name: np.array(values)})), layout, CLUSTER
-        ).total_s
+        both = step(replace(MOE, moe=replace(MOE.moe, **{name: np.array(values)})), layout, CLUSTER).total_s
         for index, value in enumerate(values):
-            one = cost.step(replace(MOE, moe=replace(MOE.moe, **{name: value})), layout, CLUSTER).total_s
+            one = step(replace(MOE, moe=replace(MOE.moe, **{name: value})), layout, CLUSTER).total_s
             assert np.broadcast_to(both, (2,))[index] == pytest.approx(float(one), rel=1e-12), change
 
 
 def test_small_convolutions_reach_a_good_part_of_the_ceiling():
     """ResNet-50 on an A100 in 16 bits typically reaches 2,000 to 3,000 images/s (not checked against a source)."""
-    cluster = cost.of_device(hardware.device("A100-SXM4-80GB"), 1, 1, 1e9)
-    rate = 256 / float(
-        cost.step(cost.ResNet(50), cost.Layout(global_batch=256, micro_batch=256), cluster).total_s
-    )
+    cluster = cost.of_device(decentral.cluster.device("A100-SXM4-80GB"), 1, 1, 1e9)
+    rate = 256 / float(step(cost.ResNet(50), cost.Layout(global_batch=256, micro_batch=256), cluster).total_s)
     assert 1000 < rate < 4000
 
 
@@ -572,20 +568,20 @@ def test_a_window_counts_the_pairs_it_lets_through():
 def test_expert_settings_change_the_step_time():
     """DeepEP dispatch, overlap, CUDA graphs and a capacity limit each save time, but splitting experts in two does not."""
     layout = cost.Layout(tp=2, dp=32, ep=16, global_batch=64, workers=1, sequence_parallel=True)
-    plain = cost.step(MOE, layout, CLUSTER)
+    plain = step(MOE, layout, CLUSTER)
     for better in (
         {"dispatcher": "deepep"},
         {"exchange_overlap": True},
         {"cuda_graph": "partial"},
         {"cuda_graph": "full"},
     ):
-        assert cost.step(MOE, replace(layout, **better), CLUSTER).total_s < plain.total_s, better
+        assert step(MOE, replace(layout, **better), CLUSTER).total_s < plain.total_s, better
     dropped = replace(MOE, moe=replace(MOE.moe, capacity_factor=1.0))
-    assert cost.step(dropped, layout, CLUSTER).parts["routing"] < plain.parts["routing"]
+    assert step(dropped, layout, CLUSTER).parts["routing"] < plain.parts["routing"]
     cut = replace(layout, etp=2)
-    assert cost.step(MOE, cut, CLUSTER).total_s > plain.total_s
-    assert cost.step(MOE, cut, CLUSTER).held.experts == plain.held.experts / 2
-    assert cost.step(MOE, cut, CLUSTER).sent_bytes["expert parallel"] > plain.sent_bytes["expert parallel"]
+    assert step(MOE, cut, CLUSTER).total_s > plain.total_s
+    assert step(MOE, cut, CLUSTER).held.experts == plain.held.experts / 2
+    assert step(MOE, cut, CLUSTER).sent_bytes["expert parallel"] > plain.sent_bytes["expert parallel"]
 
 
 def test_stored_errors_are_those_of_this_code(found):
@@ -716,7 +712,7 @@ def test_stragglers_slow_a_barrier_more_than_gossip_and_averaging_rarely_less_st
         kind: float(
             cost.estimate(cost.ResNet(50), layout, CLUSTER, strategy(kind), spread).parts["stragglers"]
         )
-        / float(cost.step(cost.ResNet(50), layout, CLUSTER).total_s)
+        / float(step(cost.ResNet(50), layout, CLUSTER).total_s)
         for kind in ("ddp", "local_sgd", "dpsgd", "a2cid2")
     }
     assert steps["ddp"] == pytest.approx(0.953, abs=0.01)  # E[max of 64], sigma 0.3, mean 1: 1.953
@@ -765,16 +761,16 @@ def test_bad_workloads():
     with raises_invalid("convention"):
         cost.flops_per_token(LLAMA, "7N")
     with raises_invalid("device.dtype", got="fp8"):
-        cost.of_device(hardware.device("A100-SXM4-80GB"), 8, 8, 1e9, precision="fp8")
+        cost.of_device(decentral.cluster.device("A100-SXM4-80GB"), 8, 8, 1e9, precision="fp8")
     with raises_invalid("parallelism.precision", "nvfp4", "H100"):
-        cost.of_device(hardware.device("H100-SXM5-80GB"), 8, 8, 1e9, precision="nvfp4")
+        cost.of_device(decentral.cluster.device("H100-SXM5-80GB"), 8, 8, 1e9, precision="nvfp4")
 
 
 def test_four_bits_save_half_of_what_eight_bits_saved_at_peak():
     """The layers' products take 1, 1/2 and 1/4 of the time; attention and the output stay in 16 bits."""
     peak_s = []
     for precision in ("bf16", "mxfp8", "nvfp4"):
-        cluster = cost.of_device(hardware.device("B200-SXM"), 8, 8, 1e9, precision=precision)
+        cluster = cost.of_device(decentral.cluster.device("B200-SXM"), 8, 8, 1e9, precision=precision)
         layout = cost.Layout(dp=8, global_batch=8, micro_batch=1, precision=precision)
         peak_s.append(step(LLAMA, layout, cluster).parts["peak"])
     assert 0 < peak_s[1] - peak_s[2] == pytest.approx((peak_s[0] - peak_s[1]) / 2)

@@ -5,11 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from decentral.cost import optical as cost
-from decentral.cost.optical import OpticalHost, ProjectionHardware, RandomProjection
-from decentral.cost.step_time.cluster import of_device
-from decentral.cost.step_time.kernels import Constants, product
-from decentral.hardware import (
+from decentral.cluster import (
     CPUS,
     HARDWARE,
     OPTICAL_UNITS,
@@ -20,7 +16,11 @@ from decentral.hardware import (
     optical_unit,
     storage,
 )
-from decentral.pricing.scenario import _storage
+from decentral.cost import optical as cost
+from decentral.cost.scenario import _storage
+from decentral.cost.step.kernels import Constants, product
+from decentral.cost.step.machine import of_device
+from decentral.cost.step.optical import OpticalHost, ProjectionHardware, RandomProjection
 from tests.helpers.errors import raises_invalid
 
 GEN2, GEN3 = optical_unit("LightOn OPU Gen-2"), optical_unit("LightOn OPU Gen-3")

@@ -281,7 +281,7 @@ def test_flow_counts_in_time_units_and_converts_to_seconds_as_documented():
         def flow(self, state, dt):
             return state | {"seen": state["seen"] + jnp.stack([dt, dt * self.unit_s])}
 
-    cluster = decentral.Cluster(decentral.timing.compute.Constant(0.1))
+    cluster = decentral.Cluster(decentral.cluster.compute.Constant(0.1))
     result = simulate(QUADRATIC, RING, Stopwatch(pattern="mix"), Rounds(), cluster=cluster, stop=1.05)
     np.testing.assert_allclose(result.final["seen"], [[10.0, 1.0]] * N)
 

@@ -30,6 +30,7 @@ from decentral import (
     Server,
     StopAtTime,
 )
+from decentral.cluster.compute import Exponential
 from decentral.engine.batching import make_plan
 from decentral.engine.execute import executor, scan_rows
 from decentral.engine.trace import Trace, merge
@@ -38,7 +39,6 @@ from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
-from decentral.timing.compute import Exponential
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid, raises_with
 

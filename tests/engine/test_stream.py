@@ -17,7 +17,9 @@ import pytest
 
 import decentral
 from decentral import problem, topology
-from decentral.cost.optical import RandomProjection
+from decentral.cluster import Cluster, Faults, Links, NodeLinks, durations
+from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
+from decentral.cost.step.optical import RandomProjection
 from decentral.engine import stream as streams
 from decentral.engine.batching import Carry, make_plan
 from decentral.engine.stream import Stream
@@ -41,8 +43,6 @@ from decentral.simulation.memory import check_memory
 from decentral.simulation.record import Record
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate
-from decentral.timing import Cluster, Faults, Links, NodeLinks, durations
-from decentral.timing.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
 from tests.helpers import golden
 from tests.helpers.cases import durations_ns, mostly_slow
 from tests.helpers.errors import raises_invalid, raises_with

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from decentral.cluster.transport import LinkTable
 from decentral.simulation.shapes import shapes_of, size_of
-from decentral.timing.transport import LinkTable
 from paper_figures.methods import regime_map
 
 

@@ -8,9 +8,9 @@ from collections.abc import Container, Iterable
 import numpy as np
 import pytest
 
+from decentral.cluster import Cluster
 from decentral.engine.groups import Groups
 from decentral.engine.trace import Trace
-from decentral.timing import Cluster
 
 
 def mostly_slow(cases: Iterable, fast: Container) -> list:

@@ -71,7 +71,9 @@ from decentral.algorithm import (
     SparseLoCo,
     StreamingDiLoCo,
 )
-from decentral.cost.optical import RandomProjection
+from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks
+from decentral.cluster.compute import Constant, LogNormal, Markov
+from decentral.cost.step.optical import RandomProjection
 from decentral.engine.ops import StageShape
 from decentral.problem import Quadratic
 from decentral.protocol import (
@@ -94,8 +96,6 @@ from decentral.protocol.service import Service
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.simulation import Simulation
-from decentral.timing import Cluster, Faults, Links, NodeLinks, TableLinks
-from decentral.timing.compute import Constant, LogNormal, Markov
 from decentral.topology import named, named_directed
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.paths import DATA

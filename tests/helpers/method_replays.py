@@ -17,7 +17,7 @@ import numpy as np
 
 import decentral
 from decentral import Cluster, Federated, Problem, Record, Result, Rounds, Trace
-from decentral.timing import NodeLinks
+from decentral.cluster import NodeLinks
 from decentral.topology import Schedule, named
 from tests.helpers.paths import DATA
 

@@ -3,10 +3,10 @@
 import numpy as np
 from hypothesis import strategies as st
 
+from decentral.cluster import Cluster, Faults, Links, NodeLinks
+from decentral.cluster.compute import Constant, Exponential, LogNormal
 from decentral.engine.batching import make_plan
 from decentral.protocol import StopAtTime
-from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, Exponential, LogNormal
 
 
 def rows(trace):

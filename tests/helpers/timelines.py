@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from hypothesis import strategies as st
 
+from decentral.cluster import Cluster, Faults, Links, NodeLinks
+from decentral.cluster.compute import Constant, Exponential, LogNormal
 from decentral.engine.batching import make_plan
 from decentral.protocol.base import Requirements, StepCosts, StopAtTime
-from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, Exponential, LogNormal
 from decentral.topology import Topology, named
 
 

@@ -10,12 +10,12 @@ import pytest
 import decentral
 from decentral import Cluster, problem, topology
 from decentral.algorithm.optimizer import Optimizer
+from decentral.cluster.compute import Constant, DeviceTime
 from decentral.cost import optimizers as cost
 from decentral.learned.meta_parameters import initial_meta_parameters
 from decentral.problem.workload import parameters_of, product_flops
 from decentral.protocol import PROTOCOLS, StopAtGradients
 from decentral.simulation.environment import environment_of
-from decentral.timing.compute import Constant, DeviceTime
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 

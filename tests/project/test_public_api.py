@@ -132,10 +132,11 @@ def is_public(name: str) -> bool:
 
 def test_private_names_are_recognized():
     code = """
-from decentral import Setup, timing
-from decentral.timing.compute import Gamma
+import decentral
+from decentral import Setup
+from decentral.cluster.compute import Gamma
 from decentral.engine.ops import Op
-timing.LogNormal(timing.links.JITTERS, decentral.Trace.load)
+decentral.cluster.LogNormal(timing.links.JITTERS, decentral.Trace.load)
 """
     private = {"Setup", "timing.compute.Gamma", "timing.links", "timing.links.JITTERS"}
     assert {name.removeprefix("decentral.") for name in names_used(code) if not is_public(name)} == private

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from scipy.special import ndtri
 
 from decentral.analysis.activity import utilization
+from decentral.cluster import Cluster, Faults, Links, TableLinks
+from decentral.cluster.compute import Constant, Exponential, LogNormal, Normal
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
 from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.protocol.synchronous.all_reduce import AllReduce, shares
-from decentral.timing import Cluster, Faults, Links, TableLinks
-from decentral.timing.compute import Constant, Exponential, LogNormal, Normal
 from decentral.topology import named
 from tests.helpers.cases import durations_ns, unfolded
 from tests.helpers.errors import raises_invalid, raises_with

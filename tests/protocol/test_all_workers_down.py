@@ -7,8 +7,8 @@ import pytest
 
 import decentral
 from decentral import Cluster, Faults, InvalidInput, Links, StopAtGradients, StopAtTime
+from decentral.cluster.compute import Constant, LogNormal
 from decentral.protocol import Requirements
-from decentral.timing.compute import Constant, LogNormal
 from decentral.topology import named
 from tests.helpers import golden
 from tests.helpers.errors import raises_invalid

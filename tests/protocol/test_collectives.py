@@ -8,11 +8,11 @@ import pytest
 
 import decentral
 from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, StopAtTime
+from decentral.cluster import NodeLinks, Purpose, TableLinks
+from decentral.cluster.random_streams import four_uniforms
+from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.protocol import Requirements, StepCosts
 from decentral.protocol.synchronous.collectives import all_reduce_ns, step_ns
-from decentral.timing import NodeLinks, Purpose, TableLinks
-from decentral.timing.random_streams import four_uniforms
-from decentral.timing.transport import LinkTable, finish_times_ns
 from decentral.topology import named, named_directed
 from tests.helpers.errors import raises_with
 

@@ -16,9 +16,9 @@ from decentral import (
     simulate,
 )
 from decentral.analysis.activity import bytes_per_link, staleness
+from decentral.cluster.compute import LogNormal
 from decentral.problem import quadratic
 from decentral.protocol import Requirements
-from decentral.timing.compute import LogNormal
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 

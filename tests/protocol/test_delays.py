@@ -13,11 +13,11 @@ from scipy.optimize import minimize
 import decentral as d
 from decentral import problem, topology
 from decentral.algorithm import Monitored
+from decentral.cluster import NodeLinks, TableLinks
+from decentral.cluster.cluster import linked
+from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov
 from decentral.engine.trace import joined
 from decentral.protocol import Requirements, StepCosts
-from decentral.timing import NodeLinks, TableLinks
-from decentral.timing.cluster import linked
-from decentral.timing.compute import Constant, Exponential, LogNormal, Markov
 from tests.helpers.errors import raises_invalid, warns_with
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}

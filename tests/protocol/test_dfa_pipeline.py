@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from decentral.analysis import pipeline as pipeline_analysis
 from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
-from decentral.cost.step_time.pipeline import bubble_s, dfa_times
+from decentral.cluster import Cluster, Faults, Links, NodeLinks
+from decentral.cluster.compute import LogNormal
+from decentral.cost.step.pipeline import bubble_s, dfa_times
 from decentral.engine.batching import make_plan
 from decentral.engine.ops import feedback_ops, pipeline_ops
 from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure
 from decentral.protocol import Pipeline, Requirements, StepCosts, StopAtGradients, StopAtTime
-from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import LogNormal
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes

@@ -5,9 +5,9 @@ import pytest
 
 import decentral
 from decentral import Cluster, Faults, Federated, Links, Rounds, StopAtGradients, StopAtTime
+from decentral.cluster.compute import LogNormal
 from decentral.engine.trace import joined
 from decentral.protocol import Recorded, Requirements, StepCosts, cluster_protocol
-from decentral.timing.compute import LogNormal
 from decentral.topology import named
 
 SLOW = Cluster(compute=LogNormal(1.0, 0.5), links=Links(latency_s=0.3))

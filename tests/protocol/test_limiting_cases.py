@@ -8,6 +8,8 @@ import pytest
 import decentral
 from decentral import DADAO, A2CiD2, Gossip, Record, problem, topology
 from decentral.algorithm import DPSGD, EXTRA, MSDA, SGD, SGP, LocalSGD
+from decentral.cluster import Cluster, Faults, Links
+from decentral.cluster.compute import Exponential, LogNormal
 from decentral.problem import Quadratic
 from decentral.protocol import (
     AllReduce,
@@ -24,8 +26,6 @@ from decentral.protocol import (
 )
 from decentral.simulation.api import prepare
 from decentral.simulation.environment import environment_of
-from decentral.timing import Cluster, Faults, Links
-from decentral.timing.compute import Exponential, LogNormal
 from tests.helpers.errors import raises_invalid
 
 RATE = {"kind": "sgd", "learning_rate": 0.1}

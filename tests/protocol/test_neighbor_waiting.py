@@ -9,9 +9,9 @@ import pytest
 import decentral
 from decentral import Cluster, Faults, Links, Rounds, StopAtGradients, StopAtTime, Trace
 from decentral.analysis.activity import activity
+from decentral.cluster import NodeLinks, RecordedTimes
+from decentral.cluster.compute import Exponential
 from decentral.protocol import Requirements, StepCosts
-from decentral.timing import NodeLinks, RecordedTimes
-from decentral.timing.compute import Exponential
 
 MIXES = Requirements(patterns=("mix",))
 PAIRS = Requirements(patterns=("pairs",))

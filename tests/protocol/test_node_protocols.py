@@ -11,9 +11,9 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
+from decentral.cluster.compute import LogNormal
 from decentral.protocol import Requirements, simulator
 from decentral.simulation.api import prepare
-from decentral.timing.compute import LogNormal
 from tests.helpers.errors import raises_with, warns_with
 from tests.helpers.node_protocols import RING, SGD, Pull, protocol_of, times_of, trace_of
 

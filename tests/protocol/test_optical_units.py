@@ -13,9 +13,10 @@ import pytest
 from decentral import ADPSGD, Record, replay, simulate
 from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.optical_units import unit_accounts
-from decentral.cost.optical import RandomProjection
+from decentral.cluster import Cluster, Faults, optical_unit
+from decentral.cluster.compute import Constant, Exponential
+from decentral.cost.step.optical import RandomProjection
 from decentral.engine.trace import Trace
-from decentral.hardware import optical_unit
 from decentral.optical.feedback import Feedback
 from decentral.plotting import gantt_figure
 from decentral.protocol import (
@@ -32,8 +33,6 @@ from decentral.protocol.service import Service, gradient_rate, request_cost
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
-from decentral.timing import Cluster, Faults
-from decentral.timing.compute import Constant, Exponential
 from decentral.topology import OpticalUnitNode, Topology, load_network, named, network_names
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid

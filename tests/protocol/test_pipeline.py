@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 
 from decentral.analysis import pipeline as pipeline_analysis
 from decentral.analysis.activity import bytes_per_link, staleness, trace_table, utilization
-from decentral.cost.step_time.pipeline import bubble_s
+from decentral.cluster import Cluster, Faults, Links, NodeLinks
+from decentral.cluster.compute import LogNormal
+from decentral.cost.step.pipeline import bubble_s
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure
@@ -23,8 +25,6 @@ from decentral.protocol import (
     StopAtGradients,
     StopAtTime,
 )
-from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import LogNormal
 from decentral.topology import DirectedTopology, Topology, named
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes

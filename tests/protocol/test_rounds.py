@@ -29,6 +29,8 @@ from decentral import (
     simulate,
 )
 from decentral.algorithm import ALGORITHMS
+from decentral.cluster import Cluster, Faults, Links, NodeLinks
+from decentral.cluster.compute import Constant, LogNormal, RecordedTimes
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
 from decentral.problem import Quadratic
@@ -44,8 +46,6 @@ from decentral.protocol import (
     StopAtTime,
 )
 from decentral.protocol.synchronous.rounds import Rounds
-from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, LogNormal, RecordedTimes
 from decentral.topology import SCHEDULES, Schedule, Topology, named, named_directed
 from tests.helpers.cases import durations_ns
 from tests.helpers.errors import raises_invalid, raises_with, warns_with

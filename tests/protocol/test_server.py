@@ -6,6 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.analysis.activity import bytes_per_link, utilization
+from decentral.cluster import Cluster, Faults, Links, NodeLinks
+from decentral.cluster.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
 from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
@@ -13,8 +15,6 @@ from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.rendezvous import Rendezvous
 from decentral.protocol.server import Server
 from decentral.protocol.synchronous.all_reduce import AllReduce
-from decentral.timing import Cluster, Faults, Links, NodeLinks
-from decentral.timing.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.topology import named
 from tests.helpers.cases import durations_ns
 from tests.helpers.errors import raises_invalid

@@ -20,10 +20,10 @@ from decentral import (
     simulate,
 )
 from decentral.analysis.activity import bytes_per_link, utilization
+from decentral.cluster.bounds import batch_times, link_seconds
+from decentral.cluster.compute import LogNormal
 from decentral.engine.trace import joined
 from decentral.protocol import Requirements, StepCosts
-from decentral.timing.bounds import batch_times, link_seconds
-from decentral.timing.compute import LogNormal
 from decentral.topology import named, named_directed
 from paper_figures.methods._lower_bounds import bounds_of
 from tests.helpers.errors import raises_invalid

@@ -5,11 +5,11 @@ import tracemalloc
 import numpy as np
 import pytest
 
+from decentral.cluster import Cluster, Faults
+from decentral.cluster.compute import Constant, Exponential, Markov
 from decentral.engine.trace import joined
 from decentral.protocol import AllReduce, Overlapped, Requirements, Rounds, StopAtTime
 from decentral.protocol.synchronous import base as synchronous
-from decentral.timing import Cluster, Faults
-from decentral.timing.compute import Constant, Exponential, Markov
 from decentral.topology import named
 
 

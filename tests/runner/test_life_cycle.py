@@ -28,7 +28,7 @@ SGD = {"kind": "sgd", "learning_rate": 0.02}
 RING = topology.named("ring", n=4)
 QUADRATIC = problem.quadratic(n=4, d=3, noise=0.1)
 LINKS = {"latency_s": 0.2, "bandwidth_bytes_per_s": 1e3}
-CLUSTER = decentral.Cluster(decentral.timing.compute.LogNormal(1.0, 0.3), decentral.Links(**LINKS))
+CLUSTER = decentral.Cluster(decentral.cluster.compute.LogNormal(1.0, 0.3), decentral.Links(**LINKS))
 
 
 def tables(**changes):
@@ -405,7 +405,7 @@ def test_a_saved_state_in_bfloat16_is_continued(tmp_path):
 @pytest.mark.slow
 def test_a_restarted_run_has_its_own_records():
     """The other run has fewer events, and their number must not limit the events before a record."""
-    other = gossip(SGD, 200.0, cluster=decentral.Cluster(decentral.timing.compute.LogNormal(10.0, 0.3)))
+    other = gossip(SGD, 200.0, cluster=decentral.Cluster(decentral.cluster.compute.LogNormal(10.0, 0.3)))
     with pytest.warns(RestartWarning):
         restarted = gossip(SGD, 300.0, resume_from=other)
     assert_extends(restarted, gossip(SGD, 200.0), gossip(SGD, 300.0))

@@ -12,7 +12,7 @@ from tests.helpers.paths import ROOT
 COMPILE = "import numba; numba.njit(lambda: 0)(); assert not numba.config.CHROME_TRACE"
 USE_BOTH = f"{COMPILE}; import matplotlib; assert not matplotlib.rcParams['text.usetex']"
 PROGRAMS = {
-    "library": f"import decentral.timing.random_streams; {COMPILE}",
+    "library": f"import decentral.cluster.random_streams; {COMPILE}",
     "command": f"from decentral.cli.main import main; main(['compare', 'absent']); {USE_BOTH}",
     "worker": f"""
 from decentral.runner.launchers import launcher_from, submit

@@ -16,6 +16,8 @@ import tomli_w
 from decentral import files
 from decentral.analysis.tables import comparison_table
 from decentral.cli.main import main
+from decentral.cluster import read_outages
+from decentral.cluster.compute import RecordedTimes
 from decentral.config.grid import read_points
 from decentral.config.overrides import read_tables
 from decentral.engine.import_trace import import_trace
@@ -28,8 +30,6 @@ from decentral.results import folder as folders
 from decentral.runner import resume as resuming
 from decentral.runner import run as running
 from decentral.spec.spec import load_spec
-from decentral.timing import read_outages
-from decentral.timing.compute import RecordedTimes
 from decentral.topology import load_network
 from tests.helpers.errors import raises_invalid
 from tests.helpers.run_folders import make_run

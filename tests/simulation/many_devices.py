@@ -8,12 +8,12 @@ import numpy as np
 
 import decentral
 from decentral import Cluster, Faults, InvalidInput, Links, Record, problem
+from decentral.cluster.compute import Exponential
 from decentral.engine.execute import executor
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
-from decentral.timing.compute import Exponential
 from decentral.topology import named
 
 SGD = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}

@@ -43,7 +43,7 @@ COMPRESSORS = ("int8", "bf16", "int4", "sign", "top_k", {"kind": "random_k", "fr
 CLUSTERS = {
     "none": None,
     "unequal speeds": Cluster(speeds=(1.0, 0.25)),
-    "random times": Cluster(decentral.timing.Exponential(1.0), Links(latency_s=0.05)),
+    "random times": Cluster(decentral.cluster.Exponential(1.0), Links(latency_s=0.05)),
     "unequal links": Cluster(links=Links(latency_s=0.2, latency_sigma=1.0), speed_sigma=0.3),
     "slow NICs": Cluster(links=Links(nic_bytes_per_s=500.0)),
     "distant": Cluster(links=Links(latency_s=2.0)),

@@ -125,7 +125,7 @@ def test_an_optimum_is_found_once(tmp_path):
 EVENTS = """
 import decentral
 gossip, ring = decentral.Gossip({"kind": "sgd", "learning_rate": 0.1}), decentral.topology.named("ring", n=4)
-cluster = decentral.Cluster(decentral.timing.compute.Exponential(), faults=decentral.Faults(loss=0.2, crash_every_s=3.0))
+cluster = decentral.Cluster(decentral.cluster.compute.Exponential(), faults=decentral.Faults(loss=0.2, crash_every_s=3.0))
 quadratic = decentral.problem.quadratic(n=4, d=2, dtype="float32")
 result = decentral.simulate(quadratic, ring, gossip, decentral.Rendezvous(), cluster=cluster, stop=5.0)
 print(result.trace.hash, result.metrics["loss"][0, -1])

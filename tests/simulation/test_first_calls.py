@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import decentral
-from decentral import Cluster, Gossip, Rounds, pricing, progress, simulate
+from decentral import Cluster, Gossip, Rounds, cost, progress, simulate
 from decentral.errors import NotHeld
 from decentral.protocol import Requirements
 from decentral.spec.spec import load_spec
@@ -46,7 +46,7 @@ def test_a_shorthand_gives_the_result_of_the_full_form(shorthand):
         "topology": decentral.topology.named("ring", n=4),
         "algorithm": Gossip(SGD),
         "protocol": decentral.Poisson(),
-        "cluster": Cluster(decentral.timing.Constant(0.5)),
+        "cluster": Cluster(decentral.cluster.Constant(0.5)),
     }
     expected = simulate(PROBLEM, **full, stop=5.0)
     np.testing.assert_array_equal(simulate(PROBLEM, **full | shorthand, stop=5.0).model(), expected.model())
@@ -86,7 +86,7 @@ def test_runs_specs_and_prices_use_the_same_default_protocol(kind, protocol):
     result = simulate(PROBLEM, "ring", algorithm, stop=10.0)
     assert result.info["protocol"] == protocol
     assert load_spec(SPEC | {"algorithm": algorithm}).protocols()[kind] == result.protocol
-    assert pricing.price(algorithm, Cluster(), workers=4, parameters=10).protocol == result.protocol
+    assert cost.price(algorithm, Cluster(), workers=4, parameters=10).protocol == result.protocol
 
 
 def test_settings_without_a_kind_change_the_default_protocol():

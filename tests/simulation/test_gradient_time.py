@@ -13,8 +13,8 @@ import pytest
 
 import decentral
 from decentral import Cluster, Gossip, Problem, Record, Rendezvous, StopAtGradients, simulate
+from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.runner.sweep import plan_sweep
-from decentral.timing import DeviceTime, MeasuredTime
 from tests.helpers.errors import raises_invalid, warns_with
 
 pytestmark = pytest.mark.slow

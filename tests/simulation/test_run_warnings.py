@@ -17,11 +17,11 @@ from decentral import Cluster, Faults, Gossip, Record, Rendezvous, RunWarning, p
 from decentral.apps.leaderboard.run import leaderboard
 from decentral.apps.report.document import report
 from decentral.cli.main import main
+from decentral.cluster.compute import LogNormal
 from decentral.engine import stream
 from decentral.errors import DivergenceWarning
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
-from decentral.timing.compute import LogNormal
 from paper_figures._lib.runs import Experiment
 from tests.helpers.errors import mentions, raises_with
 

@@ -11,10 +11,10 @@ import pytest
 import decentral
 from decentral import Cluster, Gossip, InvalidInput, problem, topology
 from decentral.algorithm import ALGORITHMS, DiLoCo, Faulty, Monitored
+from decentral.cluster.compute import Exponential
 from decentral.config.overrides import algorithm_tables, packaged, read_tables
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.spec import load_spec
-from decentral.timing.compute import Exponential
 
 EXPERIMENTS = [name for name in packaged("experiments") if "pes" not in read_tables(name)]
 TABLES = {
@@ -60,7 +60,7 @@ def test_nested_tables_become_objects():
     links = {"kind": "table", "latency_s": [[0.0, 1.0], [1.0, 0.0]]}
     cluster = Cluster(compute={"kind": "exponential", "mean_s": 2.0}, links=links, faults={"loss": 0.1})
     same = Cluster(
-        Exponential(2.0), decentral.timing.TableLinks(((0.0, 1.0), (1.0, 0.0))), decentral.Faults(loss=0.1)
+        Exponential(2.0), decentral.cluster.TableLinks(((0.0, 1.0), (1.0, 0.0))), decentral.Faults(loss=0.1)
     )
     assert {cluster} == {same}
     wrapped = Faulty(inner={"kind": "monitored", "inner": "gossip"})

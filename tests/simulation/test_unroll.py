@@ -10,6 +10,7 @@ import pytest
 import decentral
 from decentral import Cluster, Faults, Links, Poisson, Record, StopAtGradients
 from decentral.apps.meta_training.tasks import trace_task
+from decentral.cluster.compute import LogNormal
 from decentral.engine.trace import merge
 from decentral.learned.meta_parameters import load_meta_parameters
 from decentral.problem import from_sample_loss, quadratic
@@ -18,7 +19,6 @@ from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Unroll
-from decentral.timing.compute import LogNormal
 from decentral.topology import named
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid

@@ -30,6 +30,9 @@ from decentral.apps.live.log import Kept, merged
 from decentral.apps.live.replay import Elements, place_of
 from decentral.apps.live.roles import check_protocol, roles_of
 from decentral.apps.live.wire import Wire, new_key
+from decentral.cluster import Cluster
+from decentral.cluster.faults import Partitions
+from decentral.cluster.links import NodeLinks
 from decentral.engine.groups import Groups
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.trace import Trace, merge
@@ -58,9 +61,6 @@ from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.simulation import Simulation
-from decentral.timing import Cluster
-from decentral.timing.faults import Partitions
-from decentral.timing.links import NodeLinks
 from decentral.topology import Topology
 
 PROCESS_BYTES = 400e6

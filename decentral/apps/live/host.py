@@ -15,11 +15,11 @@ from decentral.apps.live.job import Tensors
 from decentral.apps.live.kernels import parts_of, weighted_sum
 from decentral.apps.live.process import Process
 from decentral.apps.live.worker import Holder, Worker
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.transport import Link
 from decentral.engine.ops import EVALUATE, OFFER, PUSH, RESET, SEND, STEP, Op
 from decentral.errors import ProtocolError
 from decentral.protocol.context import Context, Message, Slot, plain_copy
-from decentral.timing.compute import LONGEST_NS
-from decentral.timing.transport import Link
 
 _CONTAINERS: dict[str, Callable] = {"tuple": tuple, "list": list, "set": set, "dict": dict}
 _CANNOT_OBSERVE = (

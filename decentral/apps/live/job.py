@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral.cluster import Cluster
+from decentral.cluster.compute import LONGEST_NS
 from decentral.protocol import Environment, Stop, StopAtTime
-from decentral.timing import Cluster
-from decentral.timing.compute import LONGEST_NS
 
 Tensors = list[np.ndarray]
 """The leaves of a state, a gradient or a message."""

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from decentral.apps.live.process import Process
-from decentral.timing.sharing import NEVER
-from decentral.timing.transport import Link, Transport
+from decentral.cluster.sharing import NEVER
+from decentral.cluster.transport import Link, Transport
 
 
 @dataclass

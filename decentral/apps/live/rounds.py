@@ -19,6 +19,7 @@ from decentral.apps.live.job import Tensors
 from decentral.apps.live.kernels import COMBINE, DECODE, total, weighted_sum
 from decentral.apps.live.log import APPLIED
 from decentral.apps.live.worker import Worker
+from decentral.cluster.transport import LinkTable
 from decentral.engine.ops import (
     AVERAGE,
     CANCEL,
@@ -38,7 +39,6 @@ from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.protocol.node import GRADIENT_OPS
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
-from decentral.timing.transport import LinkTable
 
 Row = tuple[list[int], list[float]]
 """The senders and the weights in one row of a mixing matrix."""

@@ -18,10 +18,10 @@ from decentral.apps.live.links import EmulatedLinks
 from decentral.apps.live.log import checksums, read_lines
 from decentral.apps.live.process import LEASE_S, SILENT_S, Disconnected, Over, Peer, Process
 from decentral.apps.live.wire import Wire
+from decentral.cluster.durations import ComputeTimes
+from decentral.cluster.random_streams import four_uniforms
 from decentral.engine.ops import ABANDON, COPY, EVALUATE, FETCH, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
 from decentral.protocol.context import COORDINATOR
-from decentral.timing.durations import ComputeTimes
-from decentral.timing.random_streams import four_uniforms
 
 PING_S = 2.0
 """The interval in seconds at which a process checks that its messages reach the other workers."""

@@ -12,6 +12,7 @@ import numpy as np
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.optimizer import as_optimizer
+from decentral.cluster import Cluster
 from decentral.engine.instructions import Draw
 from decentral.errors import InvalidInput, check_integer
 from decentral.learned.meta_parameters import MetaParameters
@@ -24,7 +25,6 @@ from decentral.simulation.record import Record
 from decentral.simulation.setup import user_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Chunk, Moment, Unroll
-from decentral.timing import Cluster
 from decentral.topology import Topology
 
 PyTree = Any

@@ -15,15 +15,15 @@ import numpy as np
 from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.base import as_algorithm
 from decentral.apps.planner.question import Question
+from decentral.cluster.sharing import NO_RESOURCE
+from decentral.cluster.transport import LinkTable
 from decentral.cost.cluster_config import TooLarge
+from decentral.cost.communication import extra_memory
 from decentral.errors import InvalidInput, check_choice, check_integer
-from decentral.pricing.algorithms import extra_memory
 from decentral.protocol.base import kind_of
 from decentral.protocol.synchronous.collectives import all_reduce_ns
 from decentral.simulation.shapes import bytes_per_parameter
 from decentral.simulation.tables import protocol_for
-from decentral.timing.sharing import NO_RESOURCE
-from decentral.timing.transport import LinkTable
 from decentral.topology import Topology, named
 
 GRAPHS = {

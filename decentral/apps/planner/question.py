@@ -17,7 +17,7 @@ from decentral.cost.cluster_config import TooLarge, with_model
 from decentral.cost.cluster_description import ClusterDescription, describe
 from decentral.cost.model_config import COUNTS, amount, expand_model, is_config_path, model_from
 from decentral.cost.simulated_cluster import CostModelCluster
-from decentral.cost.step_time.workload import Transformer
+from decentral.cost.workload.models import Transformer
 from decentral.errors import Conflict, InvalidInput, check_integer
 
 TIMES = {"s": 1, "min": 60, "h": 3600, "d": 86400}

@@ -17,10 +17,10 @@ from decentral.apps.planner.candidates import GRAPHS, Candidate, CandidateEstima
 from decentral.apps.planner.question import PROXY_FEWEST_STEPS, Question
 from decentral.apps.planner.race import Finalist, WhatIf, leaders
 from decentral.apps.planner.trials import Trial
+from decentral.cost.communication import price as price_of
 from decentral.cost.simulated_cluster import Prices
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GREEN, INK, ORANGE, PURPLE, RED
-from decentral.pricing.algorithms import price as price_of
 
 WIDTH = 120
 BASELINE = Candidate("all_reduce")

@@ -10,6 +10,7 @@ from typing import ClassVar, NamedTuple
 
 import numpy as np
 
+from decentral.cluster import Cluster
 from decentral.engine.ops import FETCH, STEP, WORK
 from decentral.engine.trace import Trace
 from decentral.errors import (
@@ -34,7 +35,6 @@ from decentral.protocol.synchronous.collectives import (
     check_times,
     exposed_ns,
 )
-from decentral.timing import Cluster
 from decentral.topology import DirectedTopology, Topology
 
 BATCHES = ("equal", "speed")

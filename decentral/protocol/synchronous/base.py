@@ -14,6 +14,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.compute import LONGEST_NS, check_surprise, duration_ns
+from decentral.cluster.faults import Faults, Partitions
 from decentral.engine.ops import COPY, FETCH, Op
 from decentral.engine.trace import Trace
 from decentral.errors import RunFailed
@@ -22,9 +25,6 @@ from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.observer import EndOfEvents
 from decentral.protocol.recovery import StateDownloads
 from decentral.protocol.synchronous.round_log import CRASH, RECOVERY, ObservedLog, RoundLog
-from decentral.timing.cluster import Cluster
-from decentral.timing.compute import LONGEST_NS, check_surprise, duration_ns
-from decentral.timing.faults import Faults, Partitions
 
 NEVER = LONGEST_NS + 1
 """A time that is later than every horizon. It also serves as an unlimited number of gradients."""

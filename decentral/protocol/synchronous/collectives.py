@@ -6,11 +6,11 @@ from collections import deque
 
 import numpy as np
 
+from decentral.cluster import Cluster, LinkModel, Links
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.sharing import NO_RESOURCE
+from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.errors import Needs, check_number
-from decentral.timing import Cluster, LinkModel, Links
-from decentral.timing.compute import LONGEST_NS
-from decentral.timing.sharing import NO_RESOURCE
-from decentral.timing.transport import LinkTable, finish_times_ns
 
 COLLECTIVES = ("ring", "ring_by_rank", "tree")
 _CACHED_RANKS = 2**18
@@ -75,7 +75,7 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     """Return the duration in nanoseconds of a communication step, in which equally large messages are sent at once.
 
     The step ends when the last message arrives. The messages share links and network interfaces (NICs) with max-min fairness. A
-    closed form gives the time in most cases, and :func:`~decentral.timing.transport.finish_times_ns` gives it in all others.
+    closed form gives the time in most cases, and :func:`~decentral.cluster.transport.finish_times_ns` gives it in all others.
 
     Args:
         table: Links whose messages all have the same size.

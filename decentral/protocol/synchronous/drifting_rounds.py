@@ -20,6 +20,9 @@ import numpy as np
 import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components
 
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.sharing import FairSharing
+from decentral.cluster.transport import Link, LinkTable
 from decentral.engine.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, GRADIENT_START, MIX, Op
 from decentral.errors import Conflict
 from decentral.protocol.base import RoundIncomplete
@@ -28,9 +31,6 @@ from decentral.protocol.synchronous.base import NEVER
 from decentral.protocol.synchronous.mixing import MixingStep
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, SYNC, RoundLog
 from decentral.protocol.synchronous.rounds_run import RoundsRun
-from decentral.timing.compute import LONGEST_NS
-from decentral.timing.sharing import FairSharing
-from decentral.timing.transport import Link, LinkTable
 
 
 class _HeldEvent(NamedTuple):

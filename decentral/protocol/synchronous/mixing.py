@@ -10,6 +10,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cluster import Cluster, Purpose
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.random_streams import uniform_runs
+from decentral.cluster.sharing import NO_RESOURCE, FairSharing
+from decentral.cluster.transport import Link, LinkTable, finish_times_ns
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
@@ -21,11 +26,6 @@ from decentral.protocol.synchronous.collectives import (
     step_ns,
 )
 from decentral.protocol.synchronous.round_log import RoundLog
-from decentral.timing import Cluster, Purpose
-from decentral.timing.compute import LONGEST_NS
-from decentral.timing.random_streams import uniform_runs
-from decentral.timing.sharing import NO_RESOURCE, FairSharing
-from decentral.timing.transport import Link, LinkTable, finish_times_ns
 from decentral.topology import Schedule
 
 _MOST_COMPETING_PAIRS = 50_000

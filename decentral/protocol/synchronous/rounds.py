@@ -14,6 +14,8 @@ from typing import ClassVar
 import numpy as np
 import scipy.sparse as sp
 
+from decentral.cluster import Cluster
+from decentral.cluster.compute import LONGEST_NS, ComputeModel
 from decentral.engine.trace import Trace
 from decentral.errors import (
     Conflict,
@@ -31,8 +33,6 @@ from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS
 from decentral.protocol.synchronous.drifting_rounds import DriftingRoundsRun
 from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
-from decentral.timing import Cluster
-from decentral.timing.compute import LONGEST_NS, ComputeModel
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 
 ON_GRAPH = ("metropolis", "uniform_neighbors", "laplacian", "push_sum", "matchings", "matcha")
@@ -65,7 +65,7 @@ class Rounds(ClusterProtocol):
     *Timing.* In a ``mix`` or an ``exchange``, a worker sends as soon as it has finished its gradients. It begins the next round
     when its messages have been transmitted and those of its neighbors have arrived, as with ``isend`` and ``irecv``. Messages
     share links and network interfaces (NICs) with max-min fairness, also across rounds (see
-    :class:`~decentral.timing.LinkModel`). An ``average`` waits for all workers, and its duration is given by
+    :class:`~decentral.cluster.LinkModel`). An ``average`` waits for all workers, and its duration is given by
     :class:`~decentral.protocol.synchronous.collectives.Collective`.
 
     *What a run reports.* The trace records each communication step once, when the last worker ends it. A faster worker may by

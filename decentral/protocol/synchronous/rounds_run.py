@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cluster import Purpose
+from decentral.cluster.compute import LONGEST_NS
 from decentral.engine.ops import (
     ABANDON,
     AVERAGE,
@@ -28,8 +30,6 @@ from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
 from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
-from decentral.timing import Purpose
-from decentral.timing.compute import LONGEST_NS
 
 
 class RoundOptions(NamedTuple):

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from decentral.apps.live.links import EmulatedLinks
-from decentral.timing import Cluster, Links
-from decentral.timing.transport import LinkTable, Transport, finish_times_ns
+from decentral.cluster import Cluster, Links
+from decentral.cluster.transport import LinkTable, Transport, finish_times_ns
 from decentral.topology import named
 
 

@@ -30,9 +30,9 @@ from decentral.apps.live import Processes, live, verify
 from decentral.apps.live.process import Clock
 from decentral.apps.live.wire import Wire, new_key
 from decentral.cli.main import main
+from decentral.cluster.compute import Constant, Gamma
+from decentral.cluster.links import TableLinks
 from decentral.protocol.exchange import ExchangeCoordinator
-from decentral.timing.compute import Constant, Gamma
-from decentral.timing.links import TableLinks
 from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
 from tests.helpers.paths import ROOT
 

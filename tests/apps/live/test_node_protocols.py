@@ -5,7 +5,7 @@ import pytest
 import decentral as d
 from decentral import problem, topology
 from decentral.apps.live import live, verify
-from decentral.timing.compute import Constant
+from decentral.cluster.compute import Constant
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.node_protocols import SGD, Pull, protocol_of, times_of, trace_of
 

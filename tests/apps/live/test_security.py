@@ -27,11 +27,11 @@ from decentral.apps.live.completeness import required_states
 from decentral.apps.live.saved_arrays import saved_difference
 from decentral.apps.live.watchdog import Watchdog
 from decentral.cli.main import main
+from decentral.cluster.compute import Constant
 from decentral.config import plugins as imports
 from decentral.engine import ops
 from decentral.engine.groups import Groups
 from decentral.runner.launchers import launcher_from, run_tasks, submit
-from decentral.timing.compute import Constant
 from tests.helpers.errors import raises_invalid
 
 slow = pytest.mark.slow

@@ -14,14 +14,14 @@ from decentral.apps.planner.question import SMALL, ask
 from decentral.apps.planner.race import Finalist, Race, leaders
 from decentral.apps.planner.trials import Trial, slowdown
 from decentral.cli.main import main
+from decentral.cluster.compute import Constant
 from decentral.cost.cluster_config import cost_model_cluster
 from decentral.cost.model_config import model_from
-from decentral.pricing.scenario import load_scenario
+from decentral.cost.scenario import load_scenario
 from decentral.problem import Quadratic
 from decentral.runner.launchers import launcher_from
 from decentral.runner.run import checked_setups
 from decentral.spec.spec import validate
-from decentral.timing.compute import Constant
 from decentral.topology import network_names
 from tests.helpers.errors import raises_invalid
 

@@ -1,0 +1,130 @@
+"""Losses and transfer times of many messages at once, for protocols whose send times do not depend on arrivals.
+
+The results equal those of the discrete-event simulator, which uses the same random streams, queues and sharing model.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.faults import Faults
+from decentral.cluster.random_streams import Purpose, uniform_runs
+from decentral.cluster.saturation import SaturationMonitor
+from decentral.cluster.transport import Link, LinkTable, Transport
+
+AFTER_ANY_RUN_NS = LONGEST_NS + 1
+"""A time that no run reaches, and that fits in 64 bits."""
+_DRAWS_PER_MESSAGE = 4
+
+
+class IndependentLosses:
+    """The message losses of the links from ``source`` to ``target``, under faults that have no bursts."""
+
+    def __init__(self, faults: Faults, source: np.ndarray, target: np.ndarray, seed: int) -> None:
+        self._faults = faults
+        self._source = source
+        self._target = target
+        self._seed = seed
+        self._drawn = np.zeros(len(source), np.int64)
+
+    def draw(self, links: np.ndarray) -> np.ndarray:
+        """Return whether each of the next messages is lost, given their links in the order of sending."""
+        counts = _DRAWS_PER_MESSAGE * np.bincount(links, minlength=len(self._drawn))
+        draws = uniform_runs(self._seed, Purpose.LOSS, self._source, self._target, self._drawn, counts)
+        self._drawn += counts
+        draws = draws.reshape(-1, _DRAWS_PER_MESSAGE).T
+        is_lost_by_link, _ = self._faults.step_losses(draws, is_first=False, in_burst=False)
+        is_lost = np.empty(len(links), bool)
+        is_lost[np.argsort(links, kind="stable")] = is_lost_by_link
+        return is_lost
+
+
+class TransferEnds(NamedTuple):
+    """Transfers whose end times have become known, as int64 arrays of shape ``(messages,)``.
+
+    Attributes:
+        number: The serial number of each message.
+        time_ns: The time at which its last byte is sent, at most ``AFTER_ANY_RUN_NS``.
+        substep: The substep of that instant in which the transfer ends, as defined by ``FairSharing.advance``.
+    """
+
+    number: np.ndarray
+    time_ns: np.ndarray
+    substep: np.ndarray
+
+
+class Transfers:
+    """The messages of one run on links of limited bandwidth.
+
+    Attributes:
+        saturation: The monitor that watches the queues of the links and NICs.
+    """
+
+    def __init__(
+        self, table: LinkTable, cluster: Cluster, seed: int, n_workers: int, horizon_ns: int
+    ) -> None:
+        self._transport = Transport(table, cluster, seed)
+        self._has_jitter = cluster.links.jitter != "none"
+        self.saturation = SaturationMonitor(self._transport, n_workers, horizon_ns, pushes=False)
+
+    def until(
+        self, border_ns: int, sent_ns: np.ndarray, rows: np.ndarray, numbers: np.ndarray
+    ) -> TransferEnds:
+        """Send messages and advance to ``border_ns``.
+
+        Args:
+            border_ns: The time up to which the network is simulated, inclusive.
+            sent_ns: The ascending send times of all messages since the previous call.
+            rows: The row of each message's link in the link table.
+            numbers: The serial number of each message.
+
+        Returns:
+            The ends that have become known, including all up to ``border_ns`` that no earlier call returned.
+        """
+        messages = np.stack([sent_ns, rows, numbers])
+        ends: list[int] = []
+        first = 0
+        while (sample_ns := self.saturation.next_sample_ns) <= border_ns:
+            last = np.searchsorted(sent_ns, sample_ns, side="right")
+            ends += self._advance(messages[:, first:last], sample_ns)
+            first = last
+            if self.saturation.sample():
+                break
+        ends += self._advance(messages[:, first:], border_ns)
+        return TransferEnds(*np.array(ends, np.int64).reshape(-1, len(TransferEnds._fields)).T)
+
+    def _advance(self, messages: np.ndarray, until_ns: int) -> list[int]:
+        """Send messages, and return the fields of each new end in one flat list, which NumPy converts fastest."""
+        rows = messages[1]
+        used_rows, counts = np.unique(rows, return_counts=True)
+        links = {row: self._transport.link_at(row) for row in used_rows.tolist()}
+        for link, count in zip(links.values(), counts.tolist(), strict=True):
+            link.transmissions += count
+        can_contend = self._transport.sharing.can_contend[rows]
+        queued_ends = self._enqueue(links, messages[:, ~can_contend])
+        return queued_ends + self._share(links, messages[:, can_contend], until_ns)
+
+    def _enqueue(self, links: dict[int, Link], messages: np.ndarray) -> list[int]:
+        """Send messages that wait only for earlier ones on their own link, so that their ends are known at once."""
+        ends: list[int] = []
+        for sent_ns, row, number in zip(*messages.tolist(), strict=True):
+            link = links[row]
+            transmission_ns = link.draw()[0] if self._has_jitter else link.steady_transmission_ns
+            end_ns = link.enqueue(sent_ns, transmission_ns) + transmission_ns
+            ends += number, min(end_ns, AFTER_ANY_RUN_NS), 0
+        return ends
+
+    def _share(self, links: dict[int, Link], messages: np.ndarray, until_ns: int) -> list[int]:
+        """Send messages that compete for NICs, and return the ends up to ``until_ns``."""
+        sent_ns, rows, numbers = messages.tolist()
+        if self._has_jitter:
+            sizes_bytes = [links[row].size_bytes(links[row].draw()[0]) for row in rows]
+        else:
+            sizes_bytes = self._transport.table.message_bytes[messages[1]].tolist()
+        sends = zip(rows, sizes_bytes, numbers, sent_ns, strict=True)
+        return list(itertools.chain.from_iterable(self._transport.sharing.advance(sends, until_ns)))

@@ -1,0 +1,258 @@
+"""The description of a simulated cluster: the compute times of its workers, its network links and its faults."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from numbers import Real
+from typing import Any, ClassVar
+
+import numpy as np
+
+from decentral.cluster.compute import (
+    COMPUTE,
+    LONGEST_NS,
+    WIDEST_SIGMA,
+    ComputeModel,
+    Constant,
+    log_normal,
+)
+from decentral.cluster.faults import Faults
+from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
+from decentral.cluster.random_streams import Purpose, uniform_runs
+from decentral.errors import Conflict, InvalidInput, Needs, as_tuples, check_integer, check_number, made
+from decentral.topology import DirectedTopology, Topology, neighbors
+
+NANOSECOND_S = 1e-9
+_PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
+    "compute": (COMPUTE, ComputeModel, None),
+    "links": (LINKS, LinkModel, "uniform"),
+    "faults": ({"uniform": Faults}, Faults, "uniform"),
+}
+"""The arguments of a cluster that may be given as dicts, each with ``(classes by kind, base class, default kind)``."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Cluster:
+    """A simulated cluster, which determines how long gradients and messages take and which faults occur.
+
+    By default, every gradient takes one second, messages arrive instantly, and there are no faults. The number of workers comes
+    from the topology of the run. To read a cluster from a TOML file, use :func:`decentral.load_cluster`.
+
+    Args:
+        compute: The model of the time that one gradient takes on a worker of speed 1. Like ``links`` and ``faults``, it may be an
+            object or a dict of settings, such as ``{"kind": "exponential", "mean_s": 0.5}``. A number is a constant time in
+            seconds.
+        links: The latencies and bandwidths between the workers, such as :class:`~decentral.Links` or
+            :class:`~decentral.cluster.NodeLinks`.
+        faults: The message losses, worker outages and network partitions. See :class:`~decentral.Faults`.
+        speeds: The relative speeds of the workers. A worker of speed 2 needs half the time for a gradient. A list that is shorter
+            than the number of workers is repeated. If the workers have names, you can build the list with
+            ``topology.in_order({"Oslo": 1.0, ...})``.
+        slow_workers: The number of permanent stragglers. They are chosen at random from the seed of the run.
+        slow_factor: The factor, at least 1, by which the speed of each straggler is divided.
+        speed_sigma: The spread of the workers' speeds. Each speed is multiplied by a log-normal factor of mean 1, which is drawn
+            once per run and whose logarithm has this standard deviation.
+        server_site: The location of the parameter server in the protocol :class:`~decentral.Server`, or of the global server in
+            :class:`~decentral.Federated`. It is the index of a site, which is a machine or a location in ``links``. The site need
+            not have workers. To see the sites of the workers, call
+            :meth:`LinkModel.site_of <decentral.cluster.LinkModel.site_of>`.
+        server_nic_bytes_per_s: The capacity of a dedicated network interface (NIC) for each server, which may be infinite. All
+            messages of the server pass through this NIC. With None, the server's NIC depends on ``links``:
+
+            - With :class:`~decentral.cluster.NodeLinks`, the server shares the NIC of its machine.
+            - With other link models, the server gets a NIC as fast as that of the first worker at its site.
+            - If the workers have different NIC capacities and the server's site has no worker, you must give a value.
+
+    Raises:
+        InvalidInput: An argument has the wrong type or is out of range.
+
+    Example:
+        Gradients take 0.1 s on average, every second worker is half as fast, and each worker has a NIC of 1 Gb/s:
+
+        >>> import decentral
+        >>> cluster = decentral.Cluster(
+        ...     compute=decentral.cluster.LogNormal(mean_s=0.1, sigma=0.3),
+        ...     links=decentral.Links(latency_s=0.01, nic_bytes_per_s=125e6),
+        ...     speeds=(1.0, 0.5),
+        ... )
+        >>> cluster.gradient_s(n=4, seed=0).tolist()
+        [0.1, 0.2, 0.1, 0.2]
+    """
+
+    needs: ClassVar[Needs] = {
+        "slow_workers": ("it applies only if slow_factor is above 1", lambda self, _: self.slow_factor > 1),
+        "slow_factor": ("it applies only if slow_workers is set", lambda self, _: self.slow_workers),
+        "server_site": ("this protocol has no server", lambda self, environment: environment.has_server),
+        "server_nic_bytes_per_s": (
+            "this protocol has no server",
+            lambda self, environment: environment.has_server,
+        ),
+    }
+    compute: ComputeModel = Constant(1.0)  # noqa: RUF009  frozen
+    links: LinkModel = Links()  # noqa: RUF009  frozen
+    faults: Faults = Faults()  # noqa: RUF009  frozen
+    speeds: tuple[float, ...] = (1.0,)
+    slow_workers: int = 0
+    slow_factor: float = 1.0
+    speed_sigma: float = 0.0
+    server_site: int = 0
+    server_nic_bytes_per_s: float | None = None
+
+    def __post_init__(self) -> None:
+        if isinstance(self.compute, list | tuple | np.ndarray):
+            advice = "For a time per worker, such as 1 s and 4 s, write compute=1.0 and speeds=(1.0, 0.25)."
+            raise InvalidInput(
+                "cluster.compute", self.compute, "a number of seconds, or a compute model", advice
+            )
+        if isinstance(self.compute, Real):
+            mean_s = check_number("cluster.compute", self.compute, above=True)
+            object.__setattr__(self, "compute", Constant(mean_s))
+        for name, (kinds, base, default) in _PARTS.items():
+            object.__setattr__(self, name, made(f"cluster.{name}", getattr(self, name), kinds, base, default))
+        if not isinstance(self.speeds, tuple | list | np.ndarray) or not len(self.speeds):
+            advice = (
+                "To convert a dict of speeds by node label to such a list, use topology.in_order(speeds)."
+            )
+            raise InvalidInput("cluster.speeds", self.speeds, "a list of at least one speed", advice)
+        object.__setattr__(self, "speeds", tuple(self.speeds))
+        for speed in self.speeds:
+            check_number("cluster.speeds", speed, 0, math.inf, above=True)
+        if not self.compute.needs_problem and not NANOSECOND_S <= self.compute.mean_s <= LONGEST_NS / 1e9:
+            message = (
+                f"The mean time of a gradient is {self.compute.mean_s:.3g} s, but the simulator supports only means from "
+                f"{NANOSECOND_S:g} to {LONGEST_NS / 1e9:.2g} seconds. Check the units of the compute model's settings."
+            )
+            raise Conflict("cluster.compute", message, self.compute.mean_s)
+        check_integer("cluster.slow_workers", self.slow_workers, 0)
+        check_number("cluster.slow_factor", self.slow_factor, 1, math.inf)
+        check_number("cluster.speed_sigma", self.speed_sigma, 0, WIDEST_SIGMA)
+        check_integer("cluster.server_site", self.server_site, 0)
+        if self.server_nic_bytes_per_s not in (None, math.inf):
+            check_number(
+                "cluster.server_nic_bytes_per_s", self.server_nic_bytes_per_s, 0, math.inf, above=True
+            )
+
+    @property
+    def unequal(self) -> bool:
+        """Whether some workers are permanently faster than others."""
+        return (
+            len(set(self.speeds)) > 1
+            or (self.slow_workers > 0 and self.slow_factor > 1)
+            or self.speed_sigma > 0
+        )
+
+    def faster(self, factor: float) -> Cluster:
+        """Return a copy of the cluster in which every worker computes gradients ``factor`` times as fast."""
+        return dataclasses.replace(self, speeds=tuple(speed * factor for speed in self.speeds))
+
+    def speed_of(self, n: int, seed: int) -> np.ndarray:
+        """Return the relative speed of each worker in one run. A gradient takes its drawn compute time divided by this speed.
+
+        A worker's speed is its entry in the setting ``speeds``, with two random adjustments:
+
+        - Every speed is multiplied by a log-normal factor, whose spread is the setting ``speed_sigma``.
+        - ``slow_workers`` workers are chosen at random as stragglers, and their speeds are divided by ``slow_factor``.
+
+        Args:
+            n: The number of workers.
+            seed: The seed of the run.
+
+        Returns:
+            A float64 array of shape ``(n,)``.
+
+        Raises:
+            InvalidInput: The number of stragglers, ``slow_workers``, is larger than ``n``.
+        """
+        check_integer("cluster.slow_workers", self.slow_workers, 0, n)
+        speeds = np.resize(np.array(self.speeds, np.float64), n)
+        workers, two = np.arange(n), np.full(n, 2)
+        drawn = uniform_runs(seed, int(Purpose.SPEED), workers, workers, 0 * workers, two).reshape(n, 2)
+        speeds *= log_normal(drawn[:, 0], self.speed_sigma)
+        speeds[np.argsort(drawn[:, 1], kind="stable")[: self.slow_workers]] /= self.slow_factor
+        return speeds
+
+    def gradient_s(self, n: int, seed: int) -> np.ndarray:
+        """Return the mean time that one gradient takes on each worker, given the workers' speeds in one run.
+
+        Args:
+            n: The number of workers.
+            seed: The seed of the run, which determines the random speeds and the stragglers.
+
+        Returns:
+            The times in seconds, shape ``(n,)``.
+        """
+        return self.compute.mean_s / self.speed_of(n, seed)
+
+    def gradient_rate(self, n: int) -> float:
+        """Return the expected number of gradients per worker and second in a cluster of ``n`` workers that are never idle.
+
+        The rate is the mean speed divided by the mean compute time. It is an average over workers and an expectation over seeds.
+
+        Raises:
+            InvalidInput: The number of stragglers, ``slow_workers``, is larger than ``n``.
+        """
+        check_integer("cluster.slow_workers", self.slow_workers, 0, n)
+        slow = self.slow_workers / n
+        mean_speed = float(np.resize(np.array(self.speeds, np.float64), n).mean())
+        return mean_speed * (1 - slow + slow / self.slow_factor) / self.compute.mean_s
+
+
+def linked(cluster: Cluster | None, topology: Topology | DirectedTopology) -> Cluster | None:
+    """Return a copy of a cluster that takes its latencies and bandwidths from the edges of a topology.
+
+    The cluster is returned unchanged in two cases:
+
+    - The edges have neither latencies nor bandwidths.
+    - The cluster already specifies its own links. A warning then says that the values on the edges are ignored.
+    """
+    if topology.links is None:
+        return cluster
+    cluster = cluster or Cluster()
+    if cluster.links != Links():
+        warnings.warn(
+            "latency_s and bandwidth_bytes_per_s of the graph's edges have no effect, because cluster.links is set.",
+            stacklevel=5,
+        )
+        return cluster
+    return dataclasses.replace(cluster, links=_links_of_graph(topology))
+
+
+@lru_cache(maxsize=4)  # All seeds and algorithms of a run use the same graph.
+def _links_of_graph(topology: Topology | DirectedTopology) -> LinkModel:
+    """Return the link model (latencies and bandwidths) that the edge attributes of a topology's graph specify."""
+    assert topology.links is not None
+    table = _hashable(topology.links)
+    if table.pop("kind") != "sites":
+        return Links(**table)
+    start, target = neighbors(topology)
+    source = np.repeat(np.arange(topology.n), np.diff(start))
+    return GraphLinks(**table, arcs=frozenset(zip(source.tolist(), target.tolist(), strict=True)))
+
+
+def links_from(table: Mapping[str, Any]) -> LinkModel:
+    """Create a link model (latencies and bandwidths) from the ``[links]`` section of a cluster file.
+
+    ``table`` is that section as a dict, such as ``RealNetwork.links``. If the file specifies the links by CSV files or by
+    distances, these must already have been converted to matrices.
+    """
+    table = _hashable(table)
+    if table["kind"] == "sites":
+        table["kind"] = "table"
+        if isinstance(table["nic_bytes_per_s"], tuple):
+            table["site_nic_bytes_per_s"] = table.pop("nic_bytes_per_s")
+    return made("cluster.links", table, LINKS, LinkModel)
+
+
+def _hashable(table: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        key: as_tuples(value.tolist() if isinstance(value, np.ndarray) else value)
+        for key, value in table.items()
+    }
+
+
+CLUSTERS: dict[str, Callable[..., Cluster]] = {"uniform": Cluster}
+"""The kinds of the table ``cluster`` in a spec. There is only one, so the key ``kind`` may be omitted."""

@@ -1,0 +1,667 @@
+"""Compute-time models, which give the time that each gradient takes on each worker.
+
+The k-th time of worker i is a pure function of (seed, ``Purpose.COMPUTE``, i, k). Most models apply their quantile function
+to the k-th uniform number of the worker's random stream. Runs with different means or models therefore use common random
+numbers. All times are in seconds and refer to a worker of speed 1.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from functools import cached_property
+from typing import ClassVar
+
+import numpy as np
+from scipy.special import gammaincinv, ndtri
+
+from decentral import files
+from decentral.cluster.devices import device
+from decentral.cluster.random_streams import LONGEST_S, Purpose, uniform_runs
+from decentral.errors import Conflict, InvalidInput, as_tuples, check_number
+
+LONGEST_NS = int(LONGEST_S / 2) * 10**9
+"""The upper limit on times and durations in nanoseconds (146 years), chosen so that the sum of two fits in 64 bits."""
+MOST_EVENTS = 2**31 - 1
+"""The maximum number of events in a run, because gradients and messages have 32-bit indices."""
+MAX_DRAWS = 500_000_000
+"""The maximum number of random draws in a run.
+
+More would not fit in the memory of most machines. The durations take 4 GB, and twice that while they are generated.
+"""
+MOST_SURPRISING = 4_000_000
+"""The number of gradients above which a run is stopped if it has also computed more than twice the expected number."""
+WIDEST_SIGMA = 5.0
+"""The largest allowed standard deviation of the logarithm of a log-normal distribution.
+
+Above it, half of the mean comes from draws that are rarer than one in three million.
+"""
+NORMAL_FLOOR = 0.01
+"""The lower limit on a normally distributed compute time, as a fraction of its mean."""
+_COMPUTE = int(Purpose.COMPUTE)
+
+
+def standard_normal(uniform: np.ndarray) -> np.ndarray:
+    """Convert uniform draws on [0, 1) to standard normal ones. A draw of 0 gives about -8.3 instead of minus infinity."""
+    return ndtri(np.maximum(uniform, 2.0**-54))
+
+
+def log_normal(uniform: np.ndarray, sigma: float) -> np.ndarray:
+    """Convert uniform draws on [0, 1) to log-normal factors of mean 1, whose logarithm has the standard deviation ``sigma``."""
+    return np.exp(sigma * standard_normal(uniform) - sigma**2 / 2)
+
+
+# -- models ------------------------------------------------------------------------------------------------------------
+
+
+def _runs(workers, first, draws) -> list[np.ndarray]:
+    arrays = np.broadcast_arrays(np.atleast_1d(workers), first, draws)
+    return [np.ascontiguousarray(array, np.int64) for array in arrays]
+
+
+class ComputeModel:
+    """The base class of compute-time models, which give the duration of each gradient.
+
+    To define your own model, write a subclass that is a frozen dataclass with a field or property ``mean_s``, the mean time of a
+    gradient in seconds. Override :meth:`draw` to make the times vary. Otherwise, every gradient takes exactly ``mean_s``.
+
+    The base class checks that every numeric field of your subclass is positive. To allow another range, set the class attribute
+    ``limits`` to a dict from field names to ``(minimum, maximum, whether the minimum is excluded)``. For example,
+    ``{"shift_s": (0, math.inf, False)}`` allows the field ``shift_s`` to be 0.
+    """
+
+    limits: ClassVar[dict[str, tuple[float, float, bool]]] = {}
+    """The allowed range of fields by name, as tuples ``(minimum, maximum, whether the minimum is excluded)``."""
+    mean_s: float
+    """The expected time in seconds of one gradient on a worker of speed 1."""
+
+    def __post_init__(self) -> None:
+        for field in fields(self):  # type: ignore[arg-type]
+            is_unset = field.default is None and getattr(self, field.name) is None
+            if field.type != "str" and not is_unset:
+                low, high, above = self.limits.get(field.name, (0, math.inf, True))
+                name = f"cluster.compute.{field.name}"
+                check_number(name, getattr(self, field.name), low, high, above=above)
+
+    @property
+    def needs_problem(self) -> bool:
+        """Whether the compute time is still unknown, because it depends on the optimization problem that will be run.
+
+        If so, reading ``mean_s`` raises an error. The simulator determines the time when a run starts, by counting the FLOPs of
+        the problem's gradient or by timing that gradient.
+        """
+        return False
+
+    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+        """Return the compute times of consecutive gradients of one or more workers, assuming a relative worker speed of 1.
+
+        Each worker's gradients are numbered from 0. The result covers ``draws`` of them, starting with the number ``first``.
+
+        Args:
+            seed: The seed of the random streams.
+            workers: The index of one worker, or an array of indices of shape ``(W,)``.
+            first: The index of the first gradient, either one integer or one per worker.
+            draws: The number of gradients, either one integer or one per worker.
+            n: The number of workers in the cluster. It affects the times only in :class:`RecordedTimes`, the model that replays
+                measured times.
+
+        Returns:
+            The durations in seconds, concatenated worker by worker, as float64 of shape ``(sum of draws,)``.
+        """
+        return np.full(_runs(workers, first, draws)[2].sum(), float(self.mean_s))
+
+
+class _Inverse(ComputeModel):
+    """The base class of models with independent compute times, which are drawn by inverse transform sampling."""
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+
+        Args:
+            uniform: An array of probabilities in [0, 1).
+
+        Returns:
+            The compute times in seconds, with the shape of ``uniform``.
+        """
+        raise NotImplementedError
+
+    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+        """Return independent random compute times, in seconds, for consecutive gradients of the given workers.
+
+        :meth:`ComputeModel.draw` describes the arguments and the shape of the result.
+        """
+        workers, first, draws = _runs(workers, first, draws)
+        return self.quantile(uniform_runs(seed, _COMPUTE, workers, workers, first, draws))
+
+
+@dataclass(frozen=True)
+class Constant(ComputeModel):
+    """A compute-time model in which every gradient takes the same time.
+
+    Args:
+        mean_s: The time of one gradient in seconds.
+    """
+
+    mean_s: float = 1.0
+
+
+@dataclass(frozen=True)
+class Exponential(_Inverse):
+    """A model with exponentially distributed compute times.
+
+    The gradients of a worker that is never idle then form a Poisson process, as many theory papers assume.
+
+    Args:
+        mean_s: The mean time of one gradient in seconds, which is also the standard deviation.
+    """
+
+    mean_s: float = 1.0
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+
+        Args:
+            uniform: An array of probabilities in [0, 1).
+
+        Returns:
+            The compute times in seconds, with the shape of ``uniform``.
+        """
+        return -self.mean_s * np.log1p(-uniform)
+
+
+@dataclass(frozen=True)
+class ShiftedExponential(_Inverse):
+    """A model in which a gradient takes a fixed minimum time plus an exponentially distributed delay.
+
+    Args:
+        shift_s: The minimum time in seconds.
+        mean_s: The mean of the total time in seconds, which must exceed ``shift_s``. The standard deviation is
+            ``mean_s - shift_s``.
+
+    References:
+        Lee, Lam, Pedarsani, Papailiopoulos, Ramchandran: Speeding up distributed machine learning using codes (IEEE
+        Trans. Information Theory, 2018).
+    """
+
+    limits: ClassVar = {"shift_s": (0, math.inf, False)}
+    shift_s: float
+    mean_s: float
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.mean_s <= self.shift_s:
+            allowed, advice = (
+                f"more than shift_s = {self.shift_s:g}",
+                "mean_s is the mean of the total compute time, which includes the fixed minimum time shift_s.",
+            )
+            raise InvalidInput("cluster.compute.mean_s", self.mean_s, allowed, advice)
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+
+        Args:
+            uniform: An array of probabilities in [0, 1).
+
+        Returns:
+            The compute times in seconds, with the shape of ``uniform``.
+        """
+        return self.shift_s - (self.mean_s - self.shift_s) * np.log1p(-uniform)
+
+
+@dataclass(frozen=True)
+class LogNormal(_Inverse):
+    """A model with log-normally distributed compute times.
+
+    Args:
+        mean_s: The mean time of one gradient in seconds. This is the mean of the time, not of its logarithm.
+        sigma: The standard deviation of the natural logarithm of the time, at most 5. The coefficient of variation is
+            ``sqrt(exp(sigma**2) - 1)``.
+    """
+
+    limits: ClassVar = {"sigma": (0, WIDEST_SIGMA, False)}
+    mean_s: float = 1.0
+    sigma: float = 0.3
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+
+        Args:
+            uniform: An array of probabilities in [0, 1).
+
+        Returns:
+            The compute times in seconds, with the shape of ``uniform``.
+        """
+        return self.mean_s * log_normal(uniform, self.sigma)
+
+
+@dataclass(frozen=True)
+class Gamma(_Inverse):
+    """A model with gamma-distributed compute times. With an integer ``shape``, a time is a sum of that many exponential stages.
+
+    Args:
+        mean_s: The mean time of one gradient in seconds.
+        shape: The shape parameter. The coefficient of variation is ``1 / sqrt(shape)``, and 1 gives the exponential distribution.
+    """
+
+    mean_s: float
+    shape: float
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+
+        Args:
+            uniform: An array of probabilities in [0, 1).
+
+        Returns:
+            The compute times in seconds, with the shape of ``uniform``.
+        """
+        return self.mean_s / self.shape * gammaincinv(self.shape, uniform)
+
+
+@dataclass(frozen=True)
+class Normal(_Inverse):
+    """A model with normally distributed compute times.
+
+    Times are clipped from below at 1% of the mean (``NORMAL_FLOOR``), which changes the mean by a relative 1e-5 at most.
+
+    Args:
+        mean_s: The mean time of one gradient in seconds.
+        std_s: The standard deviation in seconds. It is limited to ``mean_s / 4``, so that the clipping remains negligible.
+    """
+
+    limits: ClassVar = {"std_s": (0, math.inf, False)}
+    mean_s: float
+    std_s: float
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.std_s > self.mean_s / 4:
+            allowed = f"at most mean_s / 4 = {self.mean_s / 4:g}"
+            advice = (
+                "A wider normal distribution would too often give negative compute times. For a wider spread, set "
+                "cluster.compute.kind to log_normal or gamma."
+            )
+            raise InvalidInput("cluster.compute.std_s", self.std_s, allowed, advice)
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+
+        Args:
+            uniform: An array of probabilities in [0, 1).
+
+        Returns:
+            The compute times in seconds, with the shape of ``uniform``.
+        """
+        return np.maximum(self.mean_s + self.std_s * standard_normal(uniform), NORMAL_FLOOR * self.mean_s)
+
+
+@dataclass(frozen=True)
+class Pareto(_Inverse):
+    """A model with heavy-tailed compute times that follow a Pareto distribution.
+
+    The tail is ``P(T > t) = (t_min / t)**alpha`` for ``t >= t_min``, where ``t_min = mean_s * (alpha - 1) / alpha``.
+
+    Args:
+        mean_s: The mean time of one gradient in seconds.
+        alpha: The tail index. It must be above 1 for the mean to exist. The variance is infinite if it is at most 2.
+    """
+
+    limits: ClassVar = {"alpha": (1, math.inf, True)}
+    mean_s: float
+    alpha: float
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+
+        Args:
+            uniform: An array of probabilities in [0, 1).
+
+        Returns:
+            The compute times in seconds, with the shape of ``uniform``.
+        """
+        shortest = self.mean_s * (self.alpha - 1) / self.alpha
+        return shortest * np.exp(np.log1p(-uniform) / -self.alpha)
+
+
+@dataclass(frozen=True)
+class Markov(ComputeModel):
+    """A model of temporary stragglers, in which each worker switches at random between a fast and a slow state.
+
+    Each worker has its own two-state Markov chain, which takes one step per gradient. The chain starts in its stationary
+    distribution, so it is slow with probability ``to_slow / (to_slow + to_fast)``. A slow period lasts ``1 / to_fast`` gradients
+    on average.
+
+    Args:
+        fast_s: The time of a gradient in the fast state, in seconds.
+        slow_s: The time of a gradient in the slow state, in seconds.
+        to_slow: The probability per gradient that a fast worker becomes slow.
+        to_fast: The probability per gradient that a slow worker becomes fast.
+    """
+
+    limits: ClassVar = {"to_slow": (0, 1, False), "to_fast": (0, 1, False)}
+    fast_s: float
+    slow_s: float
+    to_slow: float
+    to_fast: float
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.to_slow + self.to_fast == 0:
+            message = (
+                "to_slow and to_fast are both 0.0, so a worker would never switch between its fast and its slow state. Make one "
+                "of these probabilities positive, or set cluster.compute.kind to constant."
+            )
+            raise Conflict("cluster.compute.to_slow", message, 0.0)
+
+    @property
+    def mean_s(self) -> float:  # type: ignore[override]
+        """The long-run mean time of a gradient in seconds, averaged over a worker's fast and slow states."""
+        return (self.fast_s * self.to_fast + self.slow_s * self.to_slow) / (self.to_slow + self.to_fast)
+
+    @cached_property
+    def _chains(self) -> dict[tuple[int, int], tuple[np.ndarray, np.ndarray]]:
+        """A cache of the current state of the workers' Markov chains, which switch each worker between fast and slow.
+
+        A run requests compute times in consecutive blocks. With this cache, each chain continues where the previous block ended.
+
+        The key is ``(seed, number of workers)``. The value is a pair of arrays with one entry per worker. They hold the number of
+        steps taken so far, and whether the worker is slow.
+        """
+        return {}
+
+    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+        """Return the compute times of consecutive gradients of one or more workers.
+
+        Each worker switches at random between a fast and a slow state. A gradient takes ``fast_s`` seconds in the fast state, and
+        ``slow_s`` seconds in the slow state.
+
+        Args:
+            seed: The seed of the run.
+            workers: The index of one worker, or an array of indices.
+            first: The index of the first requested gradient, either one integer or one per worker.
+            draws: The number of requested gradients, either one integer or one per worker.
+            n: The number of workers in the cluster.
+
+        Returns:
+            The times in seconds, concatenated worker by worker, shape ``(sum of draws,)``.
+        """
+        workers, first, draws = _runs(workers, first, draws)
+        if (seed, n) not in self._chains:
+            self._chains[seed, n] = np.zeros(n, np.int64), np.zeros(n, np.bool_)
+        stepped, slow = self._chains[seed, n]
+        begin, end = np.where(stepped[workers] <= first, stepped[workers], 0), first + draws
+        uniform = uniform_runs(seed, _COMPUTE, workers, workers, begin, end - begin)
+        stepped[workers] = end
+        steps, is_slow = iter(uniform.tolist()), []
+        for worker, stepped_from, wanted_from, until in zip(
+            *np.stack([workers, begin, first, end]).tolist(), strict=True
+        ):
+            state = bool(slow[worker])
+            for count, draw in zip(range(stepped_from, until), steps, strict=False):
+                if count == 0:
+                    state = draw < self.to_slow / (self.to_slow + self.to_fast)
+                else:
+                    state = draw >= self.to_fast if state else draw < self.to_slow
+                if count >= wanted_from:
+                    is_slow.append(state)
+            slow[worker] = state
+        return np.where(np.array(is_slow, bool), float(self.slow_s), float(self.fast_s))
+
+
+@dataclass(frozen=True)
+class RecordedTimes(ComputeModel):
+    """A compute-time model that replays a log of measured times in order, and wraps around when the log ends.
+
+    The log has one of two layouts:
+
+    - With one column per worker, worker i reads column i, starting at row 0.
+    - With a single column, all n workers read that column, but at different offsets. Worker i starts at row ``i * rows // n``, so
+      its times depend on the number of workers.
+
+    Args:
+        path: A ``.npy``, ``.npz`` (with one array) or ``.csv`` file of times in seconds, shape ``(rows,)`` or
+            ``(rows, workers)``.
+        values: The times in seconds, as an alternative to ``path``.
+
+    Raises:
+        InvalidInput: Both or neither of the arguments are given, or the log is empty or has a time that is not positive and
+            finite.
+    """
+
+    path: str | None = None
+    values: tuple[float, ...] | None = None
+
+    def __post_init__(self) -> None:
+        if (self.path is None) == (self.values is None):
+            given = (
+                "Neither path nor values is given"
+                if self.path is None
+                else f"Both path ({self.path}) and values are given"
+            )
+            message = (
+                f"{given}. Give the recorded compute times either as a file (path) or as a list (values)."
+            )
+            raise Conflict("cluster.compute.path", message, self.path)
+        if not isinstance(self.path, str | os.PathLike | None):
+            raise InvalidInput("cluster.compute.path", self.path, "the path of a file")
+        object.__setattr__(self, "values", as_tuples(self.values))
+        _ = self.log
+
+    @cached_property
+    def log(self) -> np.ndarray:
+        """The recorded compute times in seconds, as float64 of shape ``(rows, columns)``.
+
+        There is either one column per worker, or a single column that all workers share.
+        """
+        name = "cluster.compute." + ("values" if self.path is None else "path")
+        if self.path is not None:
+            log = files.read_numbers(self.path, name, "a readable file of numbers")
+        else:
+            try:
+                log = np.array(self.values, np.float64)
+            except (TypeError, ValueError):
+                raise InvalidInput(name, self.values, "a list of times in seconds") from None
+        if log.ndim not in (1, 2) or log.size == 0:
+            message = f"The recorded times have shape {log.shape}. Give a nonempty array of shape (rows,) or (rows, workers)."
+            raise Conflict(name, message, log.shape)
+        log = np.ascontiguousarray(log.reshape(len(log), -1))
+        bad = np.argwhere(~(np.isfinite(log) & (log > 0)))
+        if len(bad):
+            row, column = bad[0]
+            where = f"Row {row}, column {column} is the first of {len(bad)} invalid entries. A missing value is shown as nan."
+            raise InvalidInput(name, float(log[row, column]), "positive, finite times in seconds", where)
+        return log
+
+    @property
+    def mean_s(self) -> float:  # type: ignore[override]
+        """The mean of all recorded times, in seconds."""
+        return float(self.log.mean())
+
+    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+        """Return the compute times of consecutive gradients of one or more workers, read from the log of recorded times.
+
+        Args:
+            seed: The seed of the run, which this model ignores.
+            workers: The index of one worker, or an array of indices.
+            first: The index of the first requested gradient, either one integer or one per worker.
+            draws: The number of requested gradients, either one integer or one per worker.
+            n: The number of workers in the cluster.
+
+        Returns:
+            The times in seconds, concatenated worker by worker, shape ``(sum of draws,)``.
+        """
+        workers, first, draws = _runs(workers, first, draws)
+        rows, columns = self.log.shape
+        if 1 < columns < n:
+            message = (
+                f"The recorded times have {columns} columns, but the run has {n} workers. Give one column per worker, or a "
+                "single column that all workers share."
+            )
+            raise Conflict("cluster.compute.path", message, columns)
+        count = np.arange(draws.sum()) - np.repeat(draws.cumsum() - draws - first, draws)
+        if columns > 1:
+            return self.log[count % rows, np.repeat(workers, draws)]
+        return self.log[(count + np.repeat(workers * rows // n, draws)) % rows, 0]
+
+
+@dataclass(frozen=True)
+class DeviceTime(ComputeModel):
+    """A constant compute time, calculated as ``flops / (peak FLOP/s * efficiency)`` for a device of the hardware catalog.
+
+    Args:
+        name: The name of a device in :data:`decentral.cluster.DEVICES`, or a prefix that matches only one device.
+        flops: The FLOPs of one gradient. By default, they are counted from the matrix products and convolutions in the gradient
+            of the optimization problem.
+        efficiency: The fraction of the device's peak FLOP/s that is reached (model FLOPs utilization), in (0, 1].
+        dtype: The number format whose peak FLOP/s is used, such as ``"bf16"``, ``"fp16"``, ``"fp32"``, ``"tf32"`` or ``"fp8"``.
+
+    Raises:
+        InvalidInput: The device is unknown, or the catalog has no peak for ``dtype``.
+    """
+
+    limits: ClassVar = {"efficiency": (0, 1, True)}
+    name: str
+    flops: float | None = None
+    efficiency: float = 0.4
+    dtype: str = "bf16"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._peak_flops_per_s()
+
+    @property
+    def needs_problem(self) -> bool:
+        """Whether ``flops`` is unset, so that a run must first count the FLOPs of one gradient of its optimization problem."""
+        return self.flops is None
+
+    @property
+    def mean_s(self) -> float:  # type: ignore[override]
+        """The time of one gradient in seconds."""
+        if self.flops is None:
+            raise _needs_problem("flops")
+        return self.flops / (self._peak_flops_per_s() * self.efficiency)
+
+    def _peak_flops_per_s(self) -> float:
+        try:
+            return device(self.name).peak_flops(self.dtype)
+        except InvalidInput as error:
+            key = error.name.replace("device.", "cluster.compute.")
+            raise error.renamed(key) from None
+
+
+@dataclass(frozen=True)
+class MeasuredTime(ComputeModel):
+    """A compute-time model that times a real gradient on this machine, and uses that time for every simulated gradient.
+
+    The gradient is timed once, after a warm-up. The time covers all micro-batches of a gradient. It does not cover reading the
+    data or the optimizer's step.
+
+    If you pass the same problem object to several runs, only the first run measures the time, and the others reuse it.
+
+    Args:
+        speedup: The speed of a simulated worker relative to this machine. The measured time is divided by it.
+        measured_s: The result of an earlier measurement, in seconds. By default, the run measures it. The value is saved in the
+            run's ``spec.toml``, so that resuming or repeating the run gives the same simulated timing.
+    """
+
+    speedup: float = 1.0
+    measured_s: float | None = None
+
+    @property
+    def needs_problem(self) -> bool:
+        """Whether ``measured_s`` is unset, so that a run must first measure the time of a gradient on this machine."""
+        return self.measured_s is None
+
+    @property
+    def mean_s(self) -> float:  # type: ignore[override]
+        """The time of one gradient in seconds, which is ``measured_s / speedup``."""
+        if self.measured_s is None:
+            raise _needs_problem("measured_s")
+        return self.measured_s / self.speedup
+
+
+def _needs_problem(key: str) -> InvalidInput:
+    message = (
+        f"The time of a gradient is unknown because {key} is not set. Set {key}, or pass the cluster to a function "
+        f"such as decentral.simulate, which derives {key} from the optimization problem."
+    )
+    return Conflict(f"cluster.compute.{key}", message)
+
+
+COMPUTE: dict[str, Callable[..., ComputeModel]] = {
+    "constant": Constant,
+    "exponential": Exponential,
+    "shifted_exponential": ShiftedExponential,
+    "log_normal": LogNormal,
+    "gamma": Gamma,
+    "normal": Normal,
+    "pareto": Pareto,
+    "markov": Markov,
+    "recorded": RecordedTimes,
+    "device": DeviceTime,
+    "measured": MeasuredTime,
+}
+"""The kinds of ``cluster.compute`` in a spec."""
+
+
+# -- integer nanoseconds ------------------------------------------------------------------------------------------------
+
+
+def duration_ns(seconds: np.ndarray, speed: np.ndarray | float, factor: float = 1.0) -> np.ndarray:
+    """Convert compute times in seconds to integer nanoseconds on a worker with the relative speed ``speed``.
+
+    The result is ``factor * seconds / speed`` as int64, clipped to the range from 1 ns to the simulator's limit ``LONGEST_NS``.
+    """
+    return np.clip(np.rint(factor * (seconds / speed * 1e9)), 1, LONGEST_NS).astype(np.int64)
+
+
+def to_ns(name: str, seconds: float) -> int:
+    """Convert a simulated time from seconds to integer nanoseconds.
+
+    Raises:
+        InvalidInput: The time is negative or above the limit of 146 years. The error refers to the setting ``name``.
+    """
+    if not 0 <= seconds * 1e9 <= LONGEST_NS:
+        raise InvalidInput(name, seconds, f"0 to {LONGEST_NS // 10**9:,} simulated seconds")
+    return round(seconds * 1e9)
+
+
+def check_draws(name: str, got: object, draws: float, further: str = "") -> None:
+    """Raise ``InvalidInput`` if a run needs more than ``MAX_DRAWS`` random numbers, because they would not fit in memory.
+
+    Args:
+        name: The setting that the error reports as the cause.
+        got: The value of that setting.
+        draws: The number of random numbers that the run needs.
+        further: An optional sentence of advice for the end of the message.
+    """
+    if draws > MAX_DRAWS:
+        message = (
+            f"With the value {got}, the run needs {draws:,.0f} random draws, but the limit is {MAX_DRAWS:,}. Stop earlier, or "
+            f"use fewer or slower workers. {further}"
+        )
+        raise Conflict(name, message.rstrip(), got)
+
+
+def check_surprise(compute: ComputeModel, speeds: np.ndarray, gradients: float, horizon_s: float) -> None:
+    """Raise ``InvalidInput`` if the workers have computed far more gradients than their mean compute time predicts.
+
+    This happens with very heavy-tailed distributions, in which most compute times are far below the mean. Call the function
+    periodically while the events of a run are generated.
+
+    Args:
+        compute: The compute-time model.
+        speeds: The relative speed of each worker.
+        gradients: The number of gradients that all workers have computed so far.
+        horizon_s: The length of the whole run in simulated seconds.
+    """
+    expected = horizon_s * speeds.sum() / compute.mean_s
+    if gradients > max(MOST_SURPRISING, 2 * expected):
+        message = (
+            f"The workers have already computed {gradients:,.0f} gradients, but only about {expected:,.3g} were expected in the "
+            f"whole run from the mean compute time of {compute}. The distribution is so heavy-tailed that most compute times "
+            "are far below its mean. Use a distribution with a lighter tail, or stop earlier."
+        )
+        raise Conflict("cluster.compute", message, compute)

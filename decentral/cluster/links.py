@@ -1,0 +1,698 @@
+"""Link models: the latency and the capacity of each directed link, and the capacities of the NICs.
+
+The latency of a link i -> j is drawn once and kept, so the messages on a link stay in order. How messages share the
+capacities is defined in :mod:`decentral.cluster.sharing`.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Iterable
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from functools import cached_property
+from typing import Any, ClassVar
+
+import numpy as np
+
+from decentral.cluster.compute import WIDEST_SIGMA, log_normal
+from decentral.cluster.random_streams import Purpose, uniform_runs
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    Needs,
+    check_choice,
+    check_flag,
+    check_integer,
+    check_number,
+)
+from decentral.topology.optical_units import link_numbers
+
+JITTERS = ("none", "exponential", "log_normal")
+"""The distributions of the factor on a message's transmission time."""
+
+
+def _each(value: float | tuple[float, ...], workers: np.ndarray) -> np.ndarray:
+    """Return the value of a per-worker setting, such as a NIC capacity, for each worker index in ``workers``.
+
+    ``value`` is either one number for all workers, or a tuple. With a tuple, worker w gets ``value[w % len(value)]``.
+    """
+    values = np.atleast_1d(np.asarray(value, np.float64))
+    return values[workers % len(values)]
+
+
+def _is_set(endings: str | tuple[str, ...], default: float) -> Callable[[LinkModel, Any], bool]:
+    """Build a test for whether a network model uses a feature, such as latency or a bandwidth limit.
+
+    Such tests detect options that have no effect. For example, ``latency_sigma`` matters only if some latency is nonzero, which
+    ``_is_set("latency_s", 0)`` tests.
+
+    Args:
+        endings: The suffix or suffixes of the names of the settings to inspect.
+        default: The value that these settings have if the feature is unused.
+
+    Returns:
+        A function ``test(link_model, _)`` that is true if any of these settings differs from ``default``.
+    """
+
+    def needed(self: LinkModel, _: Any) -> bool:
+        values = [value for name, value in vars(self).items() if name.endswith(endings)]
+        return any(bool((np.asarray(value) != default).any()) for value in values)
+
+    return needed
+
+
+_MOST_SITES = 2**31
+_NIC_RATES = ("nic_bytes_per_s", "up_bytes_per_s", "down_bytes_per_s", "port_bytes_per_s")
+
+
+@dataclass(frozen=True)
+class LinkModel:
+    """The base class of link models, which give the latencies and bandwidths of the links between a cluster's workers.
+
+    A message passes through the sender's network interface (NIC), a directed link and the receiver's NIC. Each of the three has a
+    capacity, which concurrent messages share max-min fairly. After the last byte is sent, the message is further delayed by the
+    link's latency and by the processing time of the sending and the receiving machine (the hosts).
+
+    A link model also places each worker at a *site*, which can hold several workers. By default, consecutive workers share a
+    site. The meaning of a site depends on the subclass:
+
+    - In :class:`NodeLinks`, a site is a node (machine).
+    - In :class:`TableLinks`, a site is a location, such as a data center.
+    - In :class:`Links`, all workers are at a single site.
+
+    The simulator uses the sites to group workers into regions, to place servers, and to order the workers in collective
+    operations. :meth:`site_of` returns the site of each worker.
+
+    Args:
+        latency_sigma: The standard deviation of the logarithm of the latency. Each directed link draws its latency once from a
+            log-normal distribution whose mean is the given latency.
+        duplex: ``"full"`` if a NIC can send and receive at full capacity at once, or ``"half"`` if both directions share the
+            capacity.
+        jitter: The distribution of random variations in transmission time, which is ``"none"``, ``"exponential"`` or
+            ``"log_normal"``. The size of each message is multiplied by a random factor of mean 1 from this distribution.
+        jitter_sigma: The standard deviation of the logarithm of a log-normal jitter.
+        tcp_window_bytes: The bytes that one TCP stream can have in flight. It limits the capacity of a link to
+            ``tcp_streams * tcp_window_bytes / round-trip time``, where the round-trip time is the sum of the latencies in
+            both directions.
+        tcp_streams: The number of parallel TCP streams on each link.
+        host_s_per_message: The processing time of each message in seconds, summed over the sending and the receiving host. This
+            time delays the message, but occupies neither the network nor the workers.
+        host_s_per_byte: Further processing time in seconds for each byte of a message, for example to serialize and copy it.
+        handshake: Whether a sender waits for the receiver's notice that it is ready, as in gloo. Each message then also takes
+            the latency of the opposite direction. Leave it False for programs that post their receives in advance.
+
+    Raises:
+        InvalidInput: A setting is out of range.
+    """
+
+    needs: ClassVar[Needs] = {
+        "latency_sigma": ("it applies only if latency_s is above 0", _is_set("latency_s", 0.0)),
+        "duplex": ("it applies only if nic_bytes_per_s is finite", _is_set(_NIC_RATES, math.inf)),
+        "jitter": (
+            "it applies only to links with a finite bandwidth",
+            _is_set(("bytes_per_s", "window_bytes"), math.inf),
+        ),
+        "jitter_sigma": (
+            "it applies only if jitter = 'log_normal'",
+            lambda self, _: self.jitter == "log_normal",
+        ),
+        "tcp_window_bytes": ("it applies only if latency_s is above 0", _is_set("latency_s", 0.0)),
+        "handshake": ("it applies only if latency_s is above 0", _is_set("latency_s", 0.0)),
+        "tcp_streams": ("it applies only if tcp_window_bytes is finite", _is_set("window_bytes", math.inf)),
+    }
+    _: KW_ONLY
+    latency_sigma: float = 0.0
+    duplex: str = "full"
+    jitter: str = "none"
+    jitter_sigma: float = 0.3
+    tcp_window_bytes: float = math.inf
+    tcp_streams: int = 1
+    host_s_per_message: float = 0.0
+    host_s_per_byte: float = 0.0
+    handshake: bool = False
+
+    def __post_init__(self) -> None:
+        for name in ("latency_sigma", "jitter_sigma"):
+            check_number(f"cluster.links.{name}", getattr(self, name), 0, WIDEST_SIGMA)
+        check_choice("cluster.links.duplex", self.duplex, ("full", "half"))
+        check_choice("cluster.links.jitter", self.jitter, JITTERS)
+        if self.tcp_window_bytes != math.inf:
+            check_number("cluster.links.tcp_window_bytes", self.tcp_window_bytes, 1)
+        check_integer("cluster.links.tcp_streams", self.tcp_streams, 1)
+        check_flag("cluster.links.handshake", self.handshake)
+        for name in ("host_s_per_message", "host_s_per_byte"):
+            check_number(f"cluster.links.{name}", getattr(self, name), 0)
+        for setting in fields(self):
+            if setting.name.endswith(("latency_s", "bytes_per_s")):
+                value = getattr(self, setting.name)
+                several = isinstance(value, tuple) and "tuple" in str(setting.type)
+                link_numbers(f"cluster.links.{setting.name}", value, *([] if several else [()]))
+
+    def jitter_factor(self, uniforms):
+        """Return the random factor (jitter), of mean 1, by which the transmission time of a message is multiplied.
+
+        Args:
+            uniforms: Uniform random numbers in [0, 1), from which the factor is computed. Only ``uniforms[0]`` and
+                ``uniforms[1]`` are used. Each is a scalar for one message, or an array with one entry per message. The simulator
+                takes them from the random stream ``Purpose.LINK_JITTER``.
+        """
+        if self.jitter == "none":
+            return 1.0
+        exponential = -np.log1p(-uniforms[0])
+        if self.jitter == "exponential":
+            return exponential
+        normal = np.sqrt(2 * exponential) * np.cos(2 * np.pi * uniforms[1])  # Box-Muller transform
+        return np.exp(self.jitter_sigma * normal - self.jitter_sigma**2 / 2)
+
+    @property
+    def n_sites(self) -> float:
+        """The number of sites (machines or locations) at which the link model can place workers.
+
+        Some sites may have no worker. The number is infinite if the model adds sites as workers need them.
+        """
+        return 1
+
+    def site_of(self, workers: np.ndarray) -> np.ndarray:
+        """Return the site (node or location) at which each of the given workers is placed.
+
+        Args:
+            workers: The indices of the workers, shape ``(workers,)``.
+
+        Returns:
+            The index of each worker's site, counted from 0, with the same shape.
+        """
+        return np.zeros(len(workers), np.int64)
+
+    def placed(self, sites: Iterable[int]) -> LinkModel:
+        """Return a copy of the link model in which worker w is at the site (node or location) with the index ``sites[w]``.
+
+        A link model that has only one site returns itself.
+        """
+        return self
+
+    def for_workers(self, n: int) -> LinkModel:
+        """Return a version of the link model in which each of ``n`` workers is assigned to a site (node or location).
+
+        Raises:
+            InvalidInput: The setting ``placement``, which lists the site of each worker, does not have ``n`` entries.
+        """
+        return self
+
+    def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+
+        Args:
+            sources: The index of the sending worker of each link, shape ``(links,)``.
+            targets: The index of the receiving worker of each link, shape ``(links,)``.
+
+        Returns:
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
+            is that of the link alone, without the limits of the NICs and of the TCP window.
+        """
+        raise NotImplementedError
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the capacities of the network interfaces (NICs) that the given workers use.
+
+        Args:
+            workers: The indices of the workers, shape ``(workers,)``.
+
+        Returns:
+            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+        """
+        unlimited = np.full(len(workers), math.inf)
+        return unlimited, unlimited
+
+    def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
+        """Return the index of the network interface (NIC) that each of the given workers or servers uses.
+
+        By default, every worker and server has a NIC of its own. A subclass may let several of them share one, as the workers of
+        a machine do. Messages between the users of a shared NIC do not pass through that NIC.
+
+        Args:
+            ranks: The indices of the workers or servers, shape ``(ranks,)``. Servers are numbered after the workers.
+            places: The location of each entry of ``ranks``, given as a worker index, shape ``(ranks,)``. For a worker, this is
+                its own index. For a server, it is the index of a worker at the server's location.
+        """
+        return ranks
+
+    def port_rate(self) -> float:
+        """Return the capacity, in bytes per second, of a worker's connection to the other workers of its node (machine).
+
+        This connection is the worker's port to an interconnect such as NVLink. By default, its capacity is unlimited.
+        """
+        return math.inf
+
+    def check_routes(self, sources: np.ndarray, targets: np.ndarray) -> None:
+        """Warn if the link model cannot accurately simulate messages between the given pairs of workers.
+
+        The base class never warns.
+
+        Args:
+            sources: The index of the sending worker of each pair, shape ``(links,)``.
+            targets: The index of the receiving worker of each pair, shape ``(links,)``.
+        """
+
+    def latency_and_capacity(
+        self, sources: np.ndarray, targets: np.ndarray, seed: int
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return the latency and the capacity that the directed links from ``sources[k]`` to ``targets[k]`` have in one run.
+
+        Args:
+            sources: The index of the sending worker of each link, shape ``(links,)``.
+            targets: The index of the receiving worker of each link, shape ``(links,)``.
+            seed: The seed of the run, from which the latencies are drawn if ``latency_sigma`` is positive.
+
+        Returns:
+            The latencies in seconds and the capacities in bytes per second, as two arrays of shape ``(links,)``. A latency
+            includes any handshake, but not the time in which the hosts process a message. A capacity is the link's bandwidth,
+            lowered to the rate that the TCP window allows. It ignores the limits of the network interfaces (NICs).
+        """
+        latency_s, bytes_per_s = self._draw(sources, targets, seed)
+        if self.tcp_window_bytes == math.inf and not self.handshake:
+            return latency_s, bytes_per_s
+        round_trip_s = latency_s + self._draw(targets, sources, seed)[0]
+        with np.errstate(divide="ignore"):
+            bytes_per_s = np.minimum(bytes_per_s, self.tcp_streams * self.tcp_window_bytes / round_trip_s)
+        return (round_trip_s if self.handshake else latency_s), bytes_per_s
+
+    def _draw(self, sources: np.ndarray, targets: np.ndarray, seed: int) -> tuple[np.ndarray, np.ndarray]:
+        latency_s, bytes_per_s = self.base(sources, targets)
+        if self.latency_sigma:
+            nil = np.zeros(len(sources), np.int64)
+            uniform = uniform_runs(seed, int(Purpose.LINK_LATENCY), sources, targets, nil, nil + 1)
+            latency_s = latency_s * log_normal(uniform, self.latency_sigma)
+        return latency_s, bytes_per_s
+
+
+@dataclass(frozen=True)
+class Links(LinkModel):
+    """A communication network in which all links have the same latency and bandwidth.
+
+    :class:`~decentral.cluster.LinkModel` describes further keyword arguments, such as jitter and the TCP window.
+
+    Args:
+        latency_s: The mean time in seconds from the last byte sent to the last byte received.
+        bandwidth_bytes_per_s: The capacity of each directed link. It does not limit a worker's total over several links.
+        nic_bytes_per_s: The capacity of each worker's network interface (NIC), which all links of the worker share. Give one
+            number for all workers, or a tuple with one number per worker. A tuple that is too short is repeated.
+        up_bytes_per_s: A further limit on the total rate at which a worker sends, in the same format as ``nic_bytes_per_s``.
+        down_bytes_per_s: A further limit on the total rate at which a worker receives, in the same format as ``nic_bytes_per_s``.
+
+    Raises:
+        InvalidInput: A setting is out of range, or ``duplex="half"`` is combined with ``up_bytes_per_s`` or ``down_bytes_per_s``.
+
+    Example:
+        Worker 0 sends 125 MB to each of two workers. The messages share its NIC of 1 Gb/s, so both take two seconds to send:
+
+        >>> import decentral
+        >>> from decentral.cluster import LinkTable, finish_times_ns
+        >>> links = decentral.Links(latency_s=0.01, nic_bytes_per_s=125e6)
+        >>> cluster = decentral.Cluster(links=links)  # Pass this to decentral.simulate.
+        >>> table = LinkTable.between(links, source=[0, 0], target=[1, 2], message_bytes=125e6, seed=0)
+        >>> ((finish_times_ns(table, [0, 1]) + table.latency_ns) / 1e9).tolist()  # Arrival times in seconds.
+        [2.01, 2.01]
+    """
+
+    latency_s: float = 0.0
+    bandwidth_bytes_per_s: float = math.inf
+    nic_bytes_per_s: float | tuple[float, ...] = math.inf
+    up_bytes_per_s: float | tuple[float, ...] = math.inf
+    down_bytes_per_s: float | tuple[float, ...] = math.inf
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.duplex == "half" and _is_set(("up_bytes_per_s", "down_bytes_per_s"), math.inf)(self, None):
+            message = (
+                "duplex = 'half' gives a NIC one capacity for both directions, so it cannot be combined with up_bytes_per_s or "
+                "down_bytes_per_s. Set the capacity with nic_bytes_per_s, or use duplex = 'full'."
+            )
+            raise Conflict("cluster.links.duplex", message, self.duplex)
+
+    def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+
+        Args:
+            sources: The index of the sending worker of each link, shape ``(links,)``.
+            targets: The index of the receiving worker of each link, shape ``(links,)``.
+
+        Returns:
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
+            is that of the link alone, without the limits of the NICs and of the TCP window.
+        """
+        links = len(sources)
+        return np.full(links, float(self.latency_s)), np.full(links, float(self.bandwidth_bytes_per_s))
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the capacities of the network interfaces (NICs) that the given workers use.
+
+        Args:
+            workers: The indices of the workers, shape ``(workers,)``.
+
+        Returns:
+            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+        """
+        both = _each(self.nic_bytes_per_s, workers)
+        up, down = _each(self.up_bytes_per_s, workers), _each(self.down_bytes_per_s, workers)
+        return np.minimum(both, up), np.minimum(both, down)
+
+
+@dataclass(frozen=True)
+class _SitedLinks(LinkModel):
+    """The base class of link models whose workers are spread over several sites (nodes or locations).
+
+    It adds the optional setting ``placement``, which lists the site of each worker.
+    """
+
+    _: KW_ONLY
+    placement: tuple[int, ...] | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.placement is not None:
+            name = "cluster.links.placement"
+            if not isinstance(self.placement, tuple | list | np.ndarray):
+                raise InvalidInput(
+                    name, self.placement, "a list with the index of each worker's site (node or location)"
+                )
+            last = min(self.n_sites, _MOST_SITES) - 1
+            sites = tuple(check_integer(name, site, 0, int(last)) for site in self.placement)
+            object.__setattr__(self, "placement", sites)
+
+    def placed(self, sites: Iterable[int]) -> LinkModel:
+        """Return a copy of the link model in which worker w is at the site ``sites[w]``."""
+        return replace(self, placement=tuple(sites))
+
+    def for_workers(self, n: int) -> LinkModel:
+        """Return the link model unchanged, after checking that it can be used with ``n`` workers.
+
+        The setting ``placement``, which lists the site of each worker, must be unset or have ``n`` entries.
+        """
+        if self.placement is not None and len(self.placement) != n:
+            message = f"The list has length {len(self.placement)}, but the run has {n} workers. Give one site for each worker."
+            raise Conflict("cluster.links.placement", message, self.placement)
+        return self
+
+
+@dataclass(frozen=True)
+class NodeLinks(_SitedLinks):
+    """A link model of a data center whose workers are grouped into nodes (machines).
+
+    Links within a node have one latency and bandwidth, and links between nodes have another.
+
+    :class:`LinkModel` describes further keyword arguments, such as jitter and the TCP window.
+
+    Args:
+        node_size: The number of workers per node. Worker w is in node ``w // node_size``.
+        intra_latency_s: The mean latency within a node.
+        intra_bytes_per_s: The capacity of each directed link within a node.
+        inter_latency_s: The mean latency between nodes.
+        inter_bytes_per_s: The capacity of each directed link between two workers of different nodes.
+        nic_bytes_per_s: The total capacity of a node's network interfaces (NICs), which the node's workers share. Messages within
+            a node do not use the NICs.
+        port_bytes_per_s: The capacity of each worker's port to the interconnect of its node, such as NVLink or PCIe. A worker's
+            messages within the node share this capacity. Messages between nodes do not use the port.
+        placement: A list with the index of each worker's node, as an alternative to ``node_size``.
+
+    Raises:
+        InvalidInput: A setting is out of range, or neither or both of ``node_size`` and ``placement`` are given.
+
+    Example:
+        Each node has four workers. A message of 1 GB takes 0.04 s within a node, and 0.32 s between nodes:
+
+        >>> from decentral.cluster import LinkTable, NodeLinks
+        >>> links = NodeLinks(node_size=4, port_bytes_per_s=25e9, nic_bytes_per_s=3.125e9)
+        >>> links.site_of([0, 3, 4]).tolist()
+        [0, 0, 1]
+        >>> table = LinkTable.between(links, source=[0, 0], target=[3, 4], message_bytes=1e9, seed=0)
+        >>> (table.transmission_ns / 1e9).round(2).tolist()
+        [0.04, 0.32]
+    """
+
+    node_size: int | None = None
+    intra_latency_s: float = 0.0
+    intra_bytes_per_s: float = math.inf
+    inter_latency_s: float = 0.0
+    inter_bytes_per_s: float = math.inf
+    nic_bytes_per_s: float = math.inf
+    port_bytes_per_s: float = math.inf
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if (self.node_size is None) == (self.placement is None):
+            given = (
+                "Neither node_size nor placement is given"
+                if self.node_size is None
+                else f"Both node_size = {self.node_size} and placement are given"
+            )
+            message = f"{given}. Give exactly one of them to assign the workers to nodes."
+            raise Conflict("cluster.links.node_size", message, self.node_size)
+        if self.node_size is not None:
+            check_integer("cluster.links.node_size", self.node_size, 1)
+
+    @property
+    def n_sites(self) -> float:
+        """The number of nodes in the data center. It is infinite, because the model adds identical nodes as workers need them."""
+        return math.inf
+
+    def site_of(self, workers: np.ndarray) -> np.ndarray:
+        """Return the index of the node (machine) that holds each of the given workers.
+
+        Args:
+            workers: The indices of the workers, shape ``(workers,)``.
+
+        Returns:
+            The indices of the nodes, counted from 0, with the same shape.
+        """
+        if self.node_size is None:
+            return np.array(self.placement)[workers]
+        return np.asarray(workers) // self.node_size
+
+    def placed(self, sites: Iterable[int]) -> LinkModel:
+        """Return a copy of the link model with an explicit assignment of the workers to nodes (machines).
+
+        Args:
+            sites: The index of each worker's node. In the copy, this list replaces the setting ``node_size``.
+        """
+        return replace(self, node_size=None, placement=tuple(sites))
+
+    def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+
+        Args:
+            sources: The index of the sending worker of each link, shape ``(links,)``.
+            targets: The index of the receiving worker of each link, shape ``(links,)``.
+
+        Returns:
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
+            is that of the link alone, without the limits of the NICs and of the TCP window.
+        """
+        same = self.site_of(sources) == self.site_of(targets)
+        return (
+            np.where(same, float(self.intra_latency_s), float(self.inter_latency_s)),
+            np.where(same, float(self.intra_bytes_per_s), float(self.inter_bytes_per_s)),
+        )
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the capacities of the network interfaces (NICs) that the given workers use.
+
+        Args:
+            workers: The indices of the workers, shape ``(workers,)``.
+
+        Returns:
+            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+        """
+        rates = _each(self.nic_bytes_per_s, workers)
+        return rates, rates
+
+    def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
+        """Return the index of the network interface (NIC) that each of the given workers or servers uses.
+
+        Each node (machine) has one NIC, so this is the index of the node.
+
+        Args:
+            ranks: The indices of the workers or servers, shape ``(ranks,)``. Servers are numbered after the workers.
+            places: The location of each entry of ``ranks``, given as a worker index, shape ``(ranks,)``. For a worker, this is
+                its own index. For a server, it is the index of a worker in the server's node.
+        """
+        return self.site_of(places)
+
+    def port_rate(self) -> float:
+        """Return the capacity, in bytes per second, of a worker's connection to the other workers of its node (machine).
+
+        This is the worker's port to an interconnect such as NVLink or PCIe.
+        """
+        return self.port_bytes_per_s
+
+
+@dataclass(frozen=True)
+class TableLinks(_SitedLinks):
+    """A communication network of several sites (locations, such as data centers), with a table of the latencies between them.
+
+    By default, the workers are divided into consecutive blocks, one per site. With n workers and S sites, worker w is at site
+    ``w * S // n``. If there are more sites than workers, worker w is at site w.
+
+    :class:`LinkModel` describes further keyword arguments, such as jitter and the TCP window.
+
+    Args:
+        latency_s: The mean latency in seconds from the site of each row to the site of each column, shape (sites, sites). The
+            diagonal must be zero or equal to ``same_latency_s``.
+        bandwidth_bytes_per_s: The capacity of each directed link between workers of different sites. It is one number or a
+            table of shape (sites, sites), whose diagonal is not used.
+        same_latency_s: The mean latency in seconds between two workers of the same site.
+        same_bytes_per_s: The capacity of each directed link between two workers of the same site.
+        nic_bytes_per_s: The capacity of each worker's network interface (NIC). Give one number for all workers, or a tuple with
+            one number per worker. A tuple that is too short is repeated.
+        site_nic_bytes_per_s: An upper limit on the NIC capacity of each individual worker at a site. Give one number for all
+            sites, or one number per site.
+        placement: A list with the index of each worker's site, which replaces the default assignment.
+
+    Raises:
+        InvalidInput: A setting is out of range or has the wrong shape, or the diagonal of ``latency_s`` is neither zero nor
+            ``same_latency_s``.
+    """
+
+    latency_s: tuple[tuple[float, ...], ...]
+    bandwidth_bytes_per_s: float | tuple[tuple[float, ...], ...] = math.inf
+    same_latency_s: float = 0.0
+    same_bytes_per_s: float = math.inf
+    nic_bytes_per_s: float | tuple[float, ...] = math.inf
+    site_nic_bytes_per_s: float | tuple[float, ...] = math.inf
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        link_numbers("cluster.links.site_nic_bytes_per_s", self.site_nic_bytes_per_s, (), (self.n_sites,))
+
+    @property
+    def n_sites(self) -> int:
+        """The number of sites (locations), which is the number of rows of ``latency_s``. Some sites may have no worker."""
+        return len(self._tables[0])
+
+    def site_of(self, workers: np.ndarray) -> np.ndarray:
+        """Return the site (location) at which each of the given workers is placed.
+
+        Args:
+            workers: The indices of the workers, shape ``(workers,)``.
+
+        Returns:
+            The index of each worker's site, which is its row in the table ``latency_s``, shape ``(workers,)``.
+
+        Raises:
+            InvalidInput: There are more workers than sites, and the workers have not been assigned to sites. Set ``placement`` or
+                call :meth:`for_workers` first.
+        """
+        if self.placement is not None:
+            return np.array(self.placement)[workers]
+        if np.max(workers, initial=0) >= self.n_sites:
+            message = (
+                f"There are more workers than the {self.n_sites} sites (locations) of the latency table, and the workers have "
+                "not been assigned to sites. Set placement to a list with the site of each worker, or call for_workers(n) on "
+                "the link model to divide the n workers evenly among the sites."
+            )
+            raise Conflict("cluster.links.placement", message)
+        return np.asarray(workers)
+
+    def for_workers(self, n: int) -> LinkModel:
+        """Return a version of the link model in which each of ``n`` workers is assigned to a site (location).
+
+        The setting ``placement`` lists the site of each worker. If it is unset and there are more workers than sites, the workers
+        are divided into consecutive blocks, one per site.
+
+        Raises:
+            InvalidInput: ``placement`` is set, but does not have ``n`` entries.
+        """
+        if self.placement is None and n > self.n_sites:
+            return self.placed(worker * self.n_sites // n for worker in range(n))
+        return super().for_workers(n)
+
+    @cached_property
+    def _tables(self) -> tuple[np.ndarray, np.ndarray]:
+        """The latencies in seconds and the bandwidths in bytes per second between sites, both of shape ``(sites, sites)``."""
+        latency = np.array(self.latency_s, np.float64)
+        bandwidth = np.array(self.bandwidth_bytes_per_s, np.float64)
+        allowed = "a square table with one row and one column per site"
+        if latency.ndim != 2 or len(set(latency.shape)) > 1:
+            raise InvalidInput("cluster.links.latency_s", self.latency_s, allowed)
+        if bandwidth.shape not in ((), latency.shape):
+            raise InvalidInput("cluster.links.bandwidth_bytes_per_s", self.bandwidth_bytes_per_s, allowed)
+        if not np.isin(latency.diagonal(), (0.0, self.same_latency_s)).all():
+            message = (
+                f"The diagonal of the table is {latency.diagonal().tolist()}, but it must be zero. Set the latency between the "
+                "workers of one site with same_latency_s."
+            )
+            raise Conflict("cluster.links.latency_s", message, self.latency_s)
+        bandwidth = np.broadcast_to(bandwidth, latency.shape).copy()
+        np.fill_diagonal(latency, self.same_latency_s)
+        np.fill_diagonal(bandwidth, self.same_bytes_per_s)
+        return latency, bandwidth
+
+    def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+
+        Args:
+            sources: The index of the sending worker of each link, shape ``(links,)``.
+            targets: The index of the receiving worker of each link, shape ``(links,)``.
+
+        Returns:
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
+            is that of the link alone, without the limits of the NICs and of the TCP window.
+        """
+        latency, bandwidth = self._tables
+        arc = self.site_of(sources), self.site_of(targets)
+        return latency[arc], bandwidth[arc]
+
+    def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the capacities of the network interfaces (NICs) that the given workers use.
+
+        Args:
+            workers: The indices of the workers, shape ``(workers,)``.
+
+        Returns:
+            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+        """
+        of_site = _each(self.site_nic_bytes_per_s, self.site_of(workers))
+        rates = np.minimum(_each(self.nic_bytes_per_s, workers), of_site)
+        return rates, rates
+
+
+@dataclass(frozen=True)
+class GraphLinks(TableLinks):
+    """A link model that is built from the attributes ``latency_s`` and ``bandwidth_bytes_per_s`` of a graph's edges.
+
+    Two workers without an edge get the latency and the bandwidth of the shortest path between them.
+
+    This class is a :class:`TableLinks` in which each worker is a site of its own, so its tables of latencies and bandwidths have
+    one row and one column per worker.
+
+    Args:
+        arcs: The pairs of workers ``(source, target)`` that are joined by an edge of the graph.
+    """
+
+    arcs: frozenset[tuple[int, int]] = field(default=frozenset(), repr=False)
+
+    def check_routes(self, sources: np.ndarray, targets: np.ndarray) -> None:
+        """Warn if messages are sent between workers that have no edge in the graph, because their timing is optimistic.
+
+        Such messages would really travel over a path of several edges and share them with other messages. The model instead gives
+        each pair of workers a private link, so the simulated run can be too fast. There is no warning if the path has unlimited
+        bandwidth.
+
+        Args:
+            sources: The senders, shape ``(links,)``.
+            targets: The receivers, shape ``(links,)``.
+        """
+        limited = np.isfinite(self.base(sources, targets)[1])
+        if not self.arcs.issuperset(zip(sources[limited].tolist(), targets[limited].tolist(), strict=True)):
+            # The text and the location are constant, so that Python shows the warning only once.
+            warnings.warn(
+                "This protocol sends messages between workers that have no edge in the graph. Each such pair gets a private "
+                "link with the bandwidth of the slowest edge on its path, so an edge can carry more than its "
+                "bandwidth_bytes_per_s and the run can be too fast. Use a protocol that sends only along edges, such as "
+                "SpanningTree or gossip, add the missing edges, or describe the network with cluster.links and its NICs.",
+                stacklevel=1,
+            )
+
+
+LINKS: dict[str, Callable[..., LinkModel]] = {"uniform": Links, "nodes": NodeLinks, "table": TableLinks}
+"""The kinds of ``cluster.links`` in a spec."""

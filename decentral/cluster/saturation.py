@@ -1,0 +1,212 @@
+"""Detection of links and NICs whose queues keep growing during a simulation, and of clients that stay in lockstep."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from decentral.cluster.transport import Link, Transport
+
+_SAMPLES = 16
+_NEW_HIGHS = 5
+_GOLDEN_RATIO = (1 + 5**0.5) / 2
+_LOCKSTEP_CYCLES = 4
+"""The number of cycles (a download and an upload) after which lockstep is reported. Real clients also start in lockstep."""
+_LOCKSTEP_TOLERANCE = 0.1
+"""The fraction of a run's time that lockstep may cost without a warning."""
+
+
+class SaturationMonitor:
+    """A monitor that detects overloaded links and NICs by sampling their backlogs during a run.
+
+    Below, a *resource* is a link or a NIC. Its *backlog* is the number of messages that it has not transmitted completely. Its
+    *threshold* is ``3 * sqrt(m)``, where m is the number of messages sent through it so far. For comparison, a queue at exactly
+    full load typically has a backlog of ``sqrt(m)``.
+
+    A resource is *saturated* if all of the following hold:
+
+    * In the second half of the run, the senders submitted more bytes per second than its capacity.
+    * Its backlog was larger throughout the last quarter of the run than at any sample of the first half.
+    * The growth is not a random fluctuation. Either the backlog grew from each sample to the next, or it ends above the
+      threshold.
+    * A link that uses the resource has more than one unfinished message. This excludes senders that wait for a reply before
+      they send again.
+
+    These conditions miss overloads that end early, and overloads that are spread over so many links that no link holds two
+    messages. If ``pushes`` is true, a second test finds these. It marks a resource as saturated if all of the following hold at
+    any one sample:
+
+    * Since the start of the run, the senders have submitted more bytes per second than its capacity.
+    * Its backlog is at a new maximum for at least the fifth time, and is above the threshold.
+    * One of its senders has more than one unfinished message.
+
+    Args:
+        transport: The links of the run.
+        n_workers: The number of workers. Senders and receivers with an index of ``n_workers`` or more are servers.
+        horizon_ns: The simulated time at which the run ends, in nanoseconds.
+        pushes: Whether the workers send one-sided (push) messages to each other, which enables the second test. That test does
+            not suit other protocols, such as pipelines, whose long but bounded bursts must not count as saturation.
+
+    Attributes:
+        next_sample_ns: The time of the next sample. Call :meth:`sample` once all events up to this time have been processed. The
+            last sample is at ``horizon_ns``.
+    """
+
+    def __init__(self, transport: Transport, n_workers: int, horizon_ns: int, pushes: bool) -> None:
+        self._transport, self._n_workers, self._pushes = transport, n_workers, pushes
+        resources = len(transport.table.capacity_bytes_per_s)
+        # Uneven intervals keep a periodic backlog from looking like a trend.
+        fractions = [(k - k * _GOLDEN_RATIO % 1 / 2) / _SAMPLES for k in range(1, _SAMPLES) if resources]
+        self._times_ns = [*(int(horizon_ns * fraction) for fraction in fractions), horizon_ns]
+        self._taken, self.next_sample_ns = 0, self._times_ns[0]
+        self._backlog, self._early_maximum = np.zeros(resources), np.zeros(resources)
+        self._late_minimum, self._always_grew = np.full(resources, np.inf), np.ones(resources, bool)
+        self._sent_at_half = self._sent = self._queued = np.zeros(0)
+        self._maximum, self._new_highs = np.zeros(resources), np.zeros(resources, int)
+        # The offered bytes per second and the backlog at the last sample at which the rule for pushed messages held.
+        self._peak_offered, self._peak_backlog = np.zeros(resources), np.zeros(resources)
+
+    def sample(self) -> bool:
+        """Record the number of queued messages at each link and NIC, and return whether this was the run's last sample.
+
+        Call it when the simulation has reached the time ``next_sample_ns``, which it then advances.
+        """
+        self._taken += 1
+        if len(self._backlog):
+            self._sent, self._queued = self._transport.message_counts(self.next_sample_ns)
+            backlog = self._transport.table.sum_by_resource(self._queued)
+            self._always_grew &= backlog > self._backlog
+            self._backlog = backlog
+            if self._pushes:
+                self._note_peaks()
+            if self._taken <= _SAMPLES // 2:
+                self._early_maximum, self._sent_at_half = np.maximum(self._early_maximum, backlog), self._sent
+            elif self._taken > 3 * _SAMPLES // 4:
+                self._late_minimum = np.minimum(self._late_minimum, backlog)
+        if self._taken == len(self._times_ns):
+            return True
+        self.next_sample_ns = self._times_ns[self._taken]
+        return False
+
+    def _note_peaks(self) -> None:
+        """Remember which links and network interfaces are overloaded right now, with their load and their queue length.
+
+        The monitor calls this during the run, so that its final warning also covers overloads that have ended by then. A link or
+        interface is overloaded if it is offered more bytes per second than its capacity, and its queue keeps growing.
+        :class:`SaturationMonitor` lists the exact conditions.
+        """
+        table, is_new_high = self._transport.table, self._backlog > self._maximum
+        self._maximum, self._new_highs = (
+            np.maximum(self._maximum, self._backlog),
+            self._new_highs + is_new_high,
+        )
+        grows = is_new_high & (self._new_highs >= _NEW_HIGHS)
+        if not grows.any():
+            return
+        offered = table.sum_by_resource(self._sent * table.message_bytes) / (
+            max(self.next_sample_ns, 1) / 1e9
+        )
+        sends_ahead = np.bincount(table.source, self._queued)[table.source] > 1
+        saturated = (
+            grows
+            & (offered > table.capacity_bytes_per_s)
+            & (self._backlog > 3 * np.sqrt(table.sum_by_resource(self._sent)))
+            & (table.sum_by_resource(self._queued * sends_ahead) > 0)
+        )
+        self._peak_offered[saturated], self._peak_backlog[saturated] = (
+            offered[saturated],
+            self._backlog[saturated],
+        )
+
+    def warning(self) -> str | None:
+        """Return the text of a warning about the most overloaded link or NIC, or None if none is saturated.
+
+        Call it only after the run has ended.
+        """
+        if not (self._backlog.any() or self._peak_backlog.any()):
+            return None
+        table = self._transport.table
+        seconds = max(self._times_ns[-1] - self._times_ns[_SAMPLES // 2 - 1], 1) / 1e9
+        offered = table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes) / seconds
+        load = offered / table.capacity_bytes_per_s
+        saturated = (
+            (load > 1)
+            & (self._late_minimum > self._early_maximum)
+            & (self._always_grew | (self._backlog > 3 * np.sqrt(table.sum_by_resource(self._sent))))
+            & (table.sum_by_resource(self._queued > 1) > 0)
+        )
+        backlog = self._backlog
+        if not saturated.any():
+            offered, backlog, saturated = self._peak_offered, self._peak_backlog, self._peak_backlog > 0
+            load = offered / table.capacity_bytes_per_s
+        if not saturated.any():
+            return None
+        worst = int(np.where(saturated, load, 0).argmax())
+        name, remedy = self._describe(worst)
+        others = int(saturated.sum()) - 1
+        return (
+            f"{name} is saturated. It is offered {offered[worst]:.3g} bytes/s, which is {load[worst]:.3g} times its "
+            f"capacity of {table.capacity_bytes_per_s[worst]:.3g} bytes/s. Its queue has grown to "
+            f"{backlog[worst]:.0f} messages, so messages arrive later and later. "
+            + (f"Other saturated links and NICs: {others}. " if others else "")
+            + f"Send fewer messages, compress them, or raise {remedy}."
+        )
+
+    def _describe(self, resource: int) -> tuple[str, str]:
+        """Return two phrases for a warning: the name of an overloaded link or NIC, and the setting that raises its capacity."""
+        table = self._transport.table
+        as_link, outgoing, incoming = (table.resources == resource).T
+        if as_link.any():
+            source, target = (self._name(int(ends[as_link][0])) for ends in (table.source, table.target))
+            return (
+                f"The link from {source} to {target}",
+                "the link's bandwidth in cluster.links (or tcp_streams, if a TCP window limits it)",
+            )
+        users = np.union1d(table.source[outgoing], table.target[incoming]).tolist()
+        kind = "incoming" if not outgoing.any() else "outgoing" if not incoming.any() else "half-duplex"
+        shared = f" (shared with {len(users) - 1} more)" if len(users) > 1 else ""
+        return f"The {kind} NIC of {self._name(users[0])}{shared}", "the NIC's rate in cluster.links"
+
+    def _name(self, rank: int) -> str:
+        return f"worker {rank}" if rank < self._n_workers else f"server {rank - self._n_workers}"
+
+
+class LockstepMonitor:
+    """A monitor that detects clients that slow each other down only because they are exactly alike.
+
+    Under fair sharing, equal messages that start together end together. Identical clients of a server therefore all download,
+    then all compute, and then all upload, and each direction of the server's NIC is idle for much of the time.
+
+    Args:
+        transport: The links of the run.
+        n_workers: The number of workers.
+    """
+
+    def __init__(self, transport: Transport, n_workers: int) -> None:
+        self._transport = transport
+        self._n_workers = n_workers
+        self._messages = 0
+        self._delay_ns = 0.0
+
+    def record(self, link: Link, took_ns: int) -> None:
+        """Record a transmission that took ``took_ns`` and ended at the same instant as another one."""
+        self._messages += 1
+        self._delay_ns += took_ns - link.transmission_ns
+
+    def warning(self, end_ns: int) -> str | None:
+        """Return the text of a warning if lockstep has slowed a run that ended at ``end_ns``, and otherwise None."""
+        if self._messages < 2 * _LOCKSTEP_CYCLES * self._n_workers or end_ns == 0:
+            return None
+        table = self._transport.table
+        sent, queued = self._transport.message_counts(end_ns)
+        busy_s = table.sum_by_resource((sent - queued) * table.message_bytes) / table.capacity_bytes_per_s
+        idle_fraction = 1 - busy_s.max() / (end_ns / 1e9)
+        delayed_fraction = self._delay_ns / (self._n_workers * end_ns)
+        # Clients that drift apart can gain neither more than they lose now, nor more than the bottleneck has left.
+        gain = min(idle_fraction, delayed_fraction)
+        if gain <= _LOCKSTEP_TOLERANCE:
+            return None
+        return (
+            "Identical clients stay in lockstep: they all download at once and all upload at once, and the server's NIC is idle "
+            f"in between. Real clients drift apart, and may need up to {gain:.0%} less time. "
+            "Set cluster.links.jitter = 'log_normal', or use random compute times (cluster.compute)."
+        )

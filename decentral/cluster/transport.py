@@ -1,0 +1,328 @@
+"""The directed links of one run and the resources that they share.
+
+The simulator and live runs both take the delay and the loss of each message from the classes in this module.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.links import LinkModel
+from decentral.cluster.random_streams import Purpose, four_uniforms
+from decentral.cluster.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
+from decentral.topology import DirectedTopology, Topology, neighbors
+
+_LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
+_FIRST_PORT = 2**32
+"""The offset that is added to a worker's index to number its port, through which it reaches workers on the same node.
+
+Ports and NICs share one range of indices, and no NIC has an index this high.
+"""
+
+
+@dataclass(frozen=True, eq=False)
+class LinkTable:
+    """A table of directed network links, with the latency of each link and the capacities that limit its messages.
+
+    The table calls anything of finite capacity that messages share a *resource*. There are three kinds of resources:
+
+    - A link. Each row of the table is a separate link, even if another row has the same sender and receiver.
+    - One direction of a network interface (NIC), or both directions together if the NIC is half-duplex.
+    - A worker's port to the interconnect of its machine. Messages within a machine use these ports instead of the NICs.
+
+    Attributes:
+        source: The index of the sending worker or server, shape ``(links,)``. The pair ``(source, target)`` also selects the
+            random streams for the link's latency, jitter and losses.
+        target: The index of the receiving worker or server, shape ``(links,)``.
+        message_bytes: The size of a message, float64 of shape ``(links,)``.
+        latency_ns: The time from the last byte sent to the arrival, including the hosts' processing time and any handshake,
+            int64 of shape ``(links,)``.
+        empty_latency_ns: The latency of an empty message. It is ``latency_ns`` without the processing time that grows with the
+            size of a message.
+        transmission_ns: The mean time to transmit one message without contention, float64 of shape ``(links,)``.
+        resources: The three resources that each link's messages use, int64 of shape ``(links, 3)``. The columns are the link
+            itself, the sender's NIC and the receiver's NIC. Each entry is an index in ``capacity_bytes_per_s``. It is
+            :data:`NO_RESOURCE` if the capacity is unlimited or the link's messages are empty.
+        capacity_bytes_per_s: The capacity of each resource, float64 of shape ``(resources,)``.
+    """
+
+    source: np.ndarray
+    target: np.ndarray
+    message_bytes: np.ndarray
+    latency_ns: np.ndarray
+    empty_latency_ns: np.ndarray
+    transmission_ns: np.ndarray
+    resources: np.ndarray
+    capacity_bytes_per_s: np.ndarray
+
+    def __len__(self) -> int:
+        return len(self.source)
+
+    def sum_by_resource(self, per_link: np.ndarray) -> np.ndarray:
+        """Sum a quantity of shape ``(links,)`` over the links that use each resource, giving the shape ``(resources,)``."""
+        rows, columns = np.nonzero(self.resources != NO_RESOURCE)
+        return np.bincount(self.resources[rows, columns], per_link[rows], len(self.capacity_bytes_per_s))
+
+    @classmethod
+    def between(
+        cls,
+        links: LinkModel,
+        source: np.ndarray,
+        target: np.ndarray,
+        message_bytes: float | np.ndarray,
+        seed: int,
+        *,
+        places: np.ndarray | None = None,
+        dedicated_nics: Mapping[int, float] | None = None,
+    ) -> LinkTable:
+        """Create the table of the directed links from each worker in ``source`` to the corresponding worker in ``target``.
+
+        Args:
+            links: The cluster's link model, which gives the latencies and bandwidths.
+            source: The index of each link's sender, shape ``(links,)``. Servers are numbered after the workers.
+            target: The index of each link's receiver, shape ``(links,)``.
+            message_bytes: The size of a message, either one number or one for each link.
+            seed: The seed of the random latencies.
+            places: An array that locates each worker and server, which is needed only if there are servers. The link model knows
+                only workers, so ``places[k]`` is the index of a worker that stands in for worker or server k. The stand-in
+                determines the location and the capacity of the network interface (NIC).
+            dedicated_nics: A dict that gives some workers or servers a NIC of their own. It maps their indices to the capacities
+                in bytes per second. Such a NIC carries all messages of its owner, and replaces the NIC in the link model.
+        """
+        source, target = np.asarray(source, np.int64), np.asarray(target, np.int64)
+        origin, destination = (source, target) if places is None else (places[source], places[target])
+        sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
+        links.check_routes(origin[sizes > 0], destination[sizes > 0])
+        latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
+        empty_s = latency_s + links.host_s_per_message
+        latency_ns, empty_latency_ns = (
+            np.rint(np.minimum(seconds * 1e9, LONGEST_NS)).astype(np.int64)
+            for seconds in (empty_s + links.host_s_per_byte * sizes, empty_s)
+        )
+
+        sender, receiver = links.nic_of(source, origin), links.nic_of(target, destination)
+        rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
+        # Messages between the users of one NIC pass through their ports instead.
+        is_local = sender == receiver
+        rates[is_local, 1:] = links.port_rate()
+        rates[source == target, 1:] = np.inf
+        sender = np.where(is_local, _FIRST_PORT + source, sender)
+        receiver = np.where(is_local, _FIRST_PORT + target, receiver)
+        for rank, bytes_per_s in (dedicated_nics or {}).items():
+            # Negative numbers cannot collide with the NICs of the link model.
+            sender, receiver = (
+                np.where(source == rank, ~rank, sender),
+                np.where(target == rank, ~rank, receiver),
+            )
+            rates[source == rank, 1] = rates[target == rank, 2] = bytes_per_s
+        limited = np.isfinite(rates) & (sizes > 0)[:, None]
+        # The remainder modulo 3 distinguishes the three kinds of resources.
+        incoming = 1 if links.duplex == "half" else 2
+        keys = np.stack([3 * np.arange(len(source)), 3 * sender + 1, 3 * receiver + incoming], axis=1)
+        resources = np.full(keys.shape, NO_RESOURCE)
+        _, first, resources[limited] = np.unique(keys[limited], return_index=True, return_inverse=True)
+        capacities = rates[limited][first]
+        transmission_ns = 1e9 / uncontended_bytes_per_s(resources, capacities) * sizes
+        return cls(
+            source, target, sizes, latency_ns, empty_latency_ns, transmission_ns, resources, capacities
+        )
+
+    @classmethod
+    def of_graph(
+        cls, links: LinkModel, topology: Topology | DirectedTopology, message_bytes: float, seed: int
+    ) -> LinkTable:
+        """Create the table of the directed links along the edges of a graph, sorted by sender and then by receiver.
+
+        Args:
+            links: The cluster's link model, which gives the latencies and bandwidths.
+            topology: The graph. An undirected edge gives two links, one in each direction.
+            message_bytes: The size of a message in bytes.
+            seed: The seed of the random latencies.
+        """
+        start, target = neighbors(topology)
+        source = np.repeat(np.arange(topology.n), np.diff(start))
+        return cls.between(links.for_workers(topology.n), source, target, message_bytes, seed)
+
+
+class Link:
+    """One directed network link during a run, which draws the transmission time of each message and whether it is lost.
+
+    The link's fixed properties, such as its sender, receiver and latency, come from one row of a :class:`LinkTable`.
+
+    Attributes:
+        row: The index of that row.
+        is_limited: Whether the bandwidth is finite, either on the link itself or at a network interface at one of its ends.
+        can_contend: Whether messages on other links can slow this link down. If so, :attr:`Transport.sharing` simulates its
+            transmissions. Otherwise, its messages only wait for each other (see :meth:`enqueue`).
+        steady_transmission_ns: The transmission time without jitter and contention, in whole nanoseconds.
+        fixed_draw: The constant result of :meth:`draw` if the link has neither jitter nor losses, and otherwise None.
+        transmissions: The number of nonempty messages sent so far. It is counted only if ``is_limited`` is true.
+    """
+
+    __slots__ = (
+        "_cluster", "_free_ns", "_in_burst", "_messages", "_seed", "can_contend", "empty_latency_ns", "fixed_draw",
+        "is_limited", "latency_ns", "message_bytes", "row", "source", "steady_transmission_ns", "target",
+        "transmission_ns", "transmissions",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        table: LinkTable,
+        row: int,
+        cluster: Cluster,
+        seed: int,
+        can_contend: bool = False,
+        first_message: int = 0,
+    ) -> None:
+        self.row, self.source, self.target = row, int(table.source[row]), int(table.target[row])
+        self.latency_ns, self.empty_latency_ns = int(table.latency_ns[row]), int(table.empty_latency_ns[row])
+        self.message_bytes, self.transmission_ns = (
+            float(table.message_bytes[row]),
+            float(table.transmission_ns[row]),
+        )
+        self.is_limited, self.can_contend = self.transmission_ns > 0, can_contend
+        self.transmissions = self._free_ns = 0
+        self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), first_message, False
+        random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
+        self.steady_transmission_ns = round(min(self.transmission_ns, LONGEST_NS))
+        self.fixed_draw = None if random else (self.steady_transmission_ns, False)
+
+    def draw(self) -> tuple[int, bool]:
+        """Draw the transmission time of the link's next message, and whether that message is lost.
+
+        The time is in nanoseconds. It includes jitter, but assumes that no other message competes for the bandwidth.
+        """
+        if self.fixed_draw is not None:
+            return self.fixed_draw
+        links, count, transmission_ns = self._cluster.links, self._messages, self.transmission_ns
+        self._messages += 1
+        uniforms = four_uniforms(self._seed, _LOSS, self.source, self.target, count)
+        lost, self._in_burst = self._cluster.faults.step_losses(uniforms, count == 0, self._in_burst)
+        if links.jitter != "none":
+            uniforms = four_uniforms(self._seed, _JITTER, self.source, self.target, count)
+            transmission_ns *= float(links.jitter_factor(uniforms))
+        return round(min(transmission_ns, LONGEST_NS)), lost
+
+    def size_bytes(self, transmission_ns: int) -> float:
+        """Return the size in bytes that a message would need in order to take ``transmission_ns`` on this link without jitter.
+
+        The bandwidth-sharing model works with sizes and not with times. This conversion lets it include the random jitter of a
+        transmission time from :meth:`draw`. The link must have a finite capacity.
+        """
+        if self._cluster.links.jitter == "none":
+            return self.message_bytes
+        return self.message_bytes * transmission_ns / self.transmission_ns
+
+    def enqueue(self, now_ns: int, transmission_ns: int) -> int:
+        """Queue a message behind the link's earlier ones, and return the time in nanoseconds at which its transmission begins.
+
+        This is valid only for a link that does not compete with other links for a NIC.
+        """
+        begin_ns = self._free_ns if self._free_ns > now_ns else now_ns
+        self._free_ns = begin_ns + transmission_ns
+        return begin_ns
+
+    def queue_length(self, now_ns: int) -> int:
+        """Return how many messages queued with :meth:`enqueue` have not been fully transmitted at the time ``now_ns``.
+
+        The count is derived from the mean transmission time, so it is an estimate if the link has jitter.
+        """
+        return math.ceil(max(self._free_ns - now_ns, 0) / max(round(self.transmission_ns), 1))
+
+
+class Transport:
+    """The state of the network during a run, which consists of the directed links and the messages that they are transmitting.
+
+    The :class:`Link` object for each link is created on first use, which saves time and memory on dense graphs.
+
+    Attributes:
+        table: The latencies and capacities of all links and their NICs.
+        sharing: The transmissions in progress on the links that can compete with other links.
+    """
+
+    def __init__(self, table: LinkTable, cluster: Cluster, seed: int) -> None:
+        self.table, self.sharing = table, FairSharing(table.resources, table.capacity_bytes_per_s)
+        self._cluster, self._seed = cluster, seed
+        keys = table.source << 32 | table.target
+        self._rows = np.argsort(keys, kind="stable")
+        self._keys = keys[self._rows]
+        self._limited: dict[int, Link] = {}
+
+    def open(self, source: int, target: int, channel: int = 0) -> Link | None:
+        """Return the directed :class:`Link` from one worker or server to another, or None if the network has no such link.
+
+        Args:
+            source: The index of the sending worker or server.
+            target: The index of the receiving worker or server.
+            channel: The index of the link among parallel links from ``source`` to ``target``, in the order of the link table.
+        """
+        key = source << 32 | target
+        place = int(self._keys.searchsorted(key)) + channel
+        if place >= len(self._keys) or self._keys[place] != key:
+            return None
+        return self.link_at(int(self._rows[place]))
+
+    def link_at(self, row: int) -> Link:
+        """Return the :class:`Link` of one row of the link table."""
+        if row in self._limited:
+            return self._limited[row]
+        link = Link(self.table, row, self._cluster, self._seed, bool(self.sharing.can_contend[row]))
+        if link.is_limited:
+            self._limited[row] = link
+        return link
+
+    def message_counts(self, now_ns: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return the number of messages sent on each link so far, and the number not yet fully transmitted at ``now_ns``.
+
+        Both arrays have the shape ``(links,)``. Links of unlimited capacity are not counted and have 0 in both.
+        """
+        sent, queued = np.zeros((2, len(self.table)))
+        rows, links = list(self._limited), self._limited.values()
+        sent[rows] = [link.transmissions for link in links]
+        queued[rows] = [
+            self.sharing.queue_length(link.row) if link.can_contend else link.queue_length(now_ns)
+            for link in links
+        ]
+        return sent, queued
+
+
+def finish_times_ns(
+    table: LinkTable, links: ArrayLike, start_ns: ArrayLike = 0, size_bytes: ArrayLike | None = None
+) -> np.ndarray:
+    """Return the time at which each of several messages has been fully transmitted, given that they share links and NICs.
+
+    The times do not include latency. To get the arrival times, add ``table.latency_ns[links]``.
+
+    Messages on the same link are transmitted in the order of their start times. Ties are broken by their order in ``links``.
+
+    Args:
+        table: The table of the links, with their capacities and those of their NICs.
+        links: The index in ``table`` of each message's link, shape ``(messages,)``. Several messages may use the same link.
+        start_ns: The time at which each message is handed to its link, either one integer or one for each message.
+        size_bytes: The size of the messages, either one number or one for each. The default is ``table.message_bytes[links]``.
+
+    Returns:
+        The times in nanoseconds, as int64 of shape ``(messages,)``. They are clipped to the simulator's limit of 146 years.
+    """
+    links = np.asarray(links, np.int64)
+    start_ns = np.broadcast_to(np.asarray(start_ns, np.int64), links.shape)
+    sizes = np.broadcast_to(table.message_bytes[links] if size_bytes is None else size_bytes, links.shape)
+    rows, flows, repeats = np.unique(links, return_inverse=True, return_counts=True)
+    resources, capacities = table.resources[rows], table.capacity_bytes_per_s
+    alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[flows] * sizes
+    finish_ns = start_ns + np.rint(np.minimum(alone_ns, LONGEST_NS - start_ns)).astype(np.int64)
+
+    sharing = FairSharing(resources, capacities)
+    interacting = np.flatnonzero((sharing.can_contend | (repeats > 1))[flows])
+    order = interacting[np.argsort(start_ns[interacting], kind="stable")]
+    columns = (flows[order], sizes[order], order, start_ns[order])
+    for message, end_ns, _ in sharing.advance(zip(*(column.tolist() for column in columns), strict=True)):
+        finish_ns[message] = min(end_ns, LONGEST_NS)
+    return np.minimum(finish_ns, LONGEST_NS)

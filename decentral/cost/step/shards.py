@@ -1,0 +1,67 @@
+"""The number of model parameters that one device holds, with and without ZeRO sharding."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decentral.cost.step.layout import Layout
+from decentral.cost.workload.models import Transformer, Workload
+
+
+class Held(NamedTuple):
+    """The parameter counts of the part of a model that one device computes with.
+
+    With data or context parallelism, several devices of a worker compute with the same parameters. ZeRO sharding can divide the
+    storage of these parameters among them. The counts here are those before that division.
+
+    Attributes:
+        dense: The number of parameters in the device's layers, excluding the experts of a mixture of experts.
+        experts: The number of parameters in the device's experts.
+        ends: The number of parameters in the device's part of the embedding, plus those of the output matrix if it has both.
+        ranks: The number of devices of the worker that compute with the same ``dense`` parameters.
+        expert_ranks: The number of devices of the worker that compute with the same experts.
+    """
+
+    dense: Any
+    experts: Any
+    ends: Any
+    ranks: Any
+    expert_ranks: Any
+
+    @property
+    def whole(self) -> Any:
+        """The number of parameters that one device holds without ZeRO sharding."""
+        return self.dense + self.experts + self.ends
+
+    @property
+    def shard(self) -> Any:
+        """The number of parameters that one device holds under full ZeRO sharding (FSDP).
+
+        Sharding divides the parameters among the data-parallel copies of the model within one worker.
+        """
+        return (self.dense + self.ends) / self.ranks + self.experts / self.expert_ranks
+
+
+def held(model: Workload, layout: Layout) -> Held:
+    """Count the dense, expert and embedding parameters that one device holds under a parallel layout, before ZeRO sharding.
+
+    In a pipeline, the count is for a device of the first or last stage, which also holds the embedding or the output matrix.
+    """
+    ranks = layout.replicas * layout.cp
+    if not isinstance(model, Transformer):
+        none = np.zeros(())
+        return Held(np.asarray(model.parameters, float), none, none, ranks, ranks)
+    tp, pp, spread = (np.asarray(x, float) for x in (layout.tp, layout.pp, layout.ep))
+    spread = spread * layout.etp
+    output = np.where(
+        (pp == 1) & ~np.asarray(model.tied, bool), np.asarray(model.vocab, float) * model.hidden, 0.0
+    )
+    return Held(
+        (model.layer_parameters - model.expert_parameters) / (tp * pp),
+        model.expert_parameters / (pp * spread),
+        (model.embedding_parameters + output) / tp,
+        ranks,
+        ranks * tp / spread,
+    )

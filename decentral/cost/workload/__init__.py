@@ -1,0 +1,1 @@
+"""Descriptions of the work that one gradient of a model takes."""

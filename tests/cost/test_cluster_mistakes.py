@@ -1,0 +1,148 @@
+"""Cluster files that are easy to get wrong lead to a warning or an error, and not to a wrong number."""
+
+import pytest
+
+import decentral
+from decentral import load_cluster
+from decentral.config.overrides import overridden
+from decentral.cost import load_scenario, price
+from decentral.cost.report import evaluate_scenario, text
+from tests.helpers.errors import mentions, raises_invalid, warns_with
+
+MODEL = {"layers": 4, "hidden": 512, "heads": 8, "ffn": 2048, "vocab": 32000, "sequence": 512}
+A100 = {"device": "A100-SXM4-80GB"}
+NODES = {"hardware": A100, "devices": 16, "links": {"node_size": 4, "nic_bytes_per_s": 1e9}}
+UNIFORM = {"hardware": A100, "workers": 4, "links": {"nic_bytes_per_s": 1e9}}
+
+
+def scenario(cluster, changes=None, **tables):
+    cluster = overridden(cluster, changes or {})
+    return load_scenario({"model": MODEL, "parallelism": {"global_batch": 64}, "cluster": cluster} | tables)
+
+
+def warns_of(cluster, *data):
+    return any(mentions(message, *data) for message in cluster.warnings)
+
+
+@pytest.mark.parametrize(
+    ("single", "shared"),
+    [("inter_bytes_per_s", "nic_bytes_per_s"), ("intra_bytes_per_s", "port_bytes_per_s")],
+)
+def test_the_rate_of_single_links_is_not_mistaken_for_a_shared_one(single, shared):
+    old = NODES | {"links": {"node_size": 4, single: 1e9}}
+    assert warns_of(load_cluster(old), single, shared)
+    assert not warns_of(load_cluster(old, links={"node_size": 4, single: 1e9, shared: float("inf")}), single)
+    assert warns_of(load_cluster({"file": "a40_25gbe", "links": {single: 1e12}}), single, shared)
+
+
+def test_unlimited_links_between_nodes_warn():
+    cluster = load_cluster(NODES | {"links": {"node_size": 4}}, workers=16, model=MODEL, batch=4)
+    assert warns_of(cluster, "cluster.links.nic_bytes_per_s")
+
+
+@pytest.mark.parametrize(
+    ("cluster", "key", "value"),
+    [(UNIFORM, "latency_s", 50.0), (UNIFORM, "nic_bytes_per_s", 10.0), (NODES, "nic_bytes_per_s", 400.0)],
+)
+def test_links_in_a_wrong_unit_warn(cluster, key, value):
+    with warns_with(UserWarning, f"cluster.links.{key}"):
+        scenario(cluster, {f"links.{key}": value})
+
+
+@pytest.mark.parametrize("key", ["peak_flops_per_s", "memory_bytes", "memory_bytes_per_s"])
+def test_devices_in_a_wrong_unit_are_rejected(key):
+    with raises_invalid(f"cluster.hardware.{key}", got=25.5):
+        scenario(NODES, {f"hardware.{key}": 25.5})
+
+
+def test_a_site_does_not_turn_a_data_center_into_one_worker():
+    with raises_invalid("cluster.links.node_size"):
+        scenario(NODES, {"sites.a.prices.device_hour": 2.0})
+
+
+def test_only_a_given_memory_changes_the_capacity():
+    def verdict(**hardware):
+        return scenario(NODES | {"hardware": A100 | hardware}).estimates()[0].memory.verdict
+
+    assert verdict(power_w=300.0) == verdict() != verdict(memory_bytes=80e9)
+
+
+def test_devices_per_worker_groups_the_devices_of_a_data_center():
+    assert scenario(NODES, {"hardware.devices_per_worker": 2}).layouts[0].n_workers == 8
+
+
+def test_the_interconnect_of_the_devices_applies_between_workers_without_a_warning():
+    slow, usual = scenario(NODES, {"hardware.scaleup_bytes_per_s": 1e8}), scenario(NODES)
+    assert slow.estimates()[0].step_s > 2 * usual.estimates()[0].step_s
+
+
+@pytest.mark.parametrize(
+    ("cluster", "key"),
+    [
+        ({"sites": {"a": {"efficiency": 0.1}, "b": {}}}, "sites.a.efficiency"),
+        ({"hardware": A100, "sites": {"a": {"workers": 4}}}, "hardware.device"),
+        (overridden(NODES, {"workers": 4, "links.intra_latency_s": 0.1}), "links.intra_latency_s"),
+    ],
+)
+def test_a_run_warns_of_keys_without_an_effect(cluster, key):
+    assert warns_of(load_cluster(cluster, default_workers=4), f"cluster.{key}")
+
+
+def test_small_amounts_are_not_shown_as_zero():
+    changes = {"links.nic_bytes_per_s": 25e6, "prices.device_hour": 0.1}
+    report = evaluate_scenario(scenario(NODES, changes, training={"tokens": 1e6}))
+    assert mentions(text(report), "0.2 Gb/s", f"{float(report.estimates[0].run_money):.3g}")
+
+
+def test_a_run_of_about_an_hour_is_shown_without_an_exponent():
+    tokens = 3000 * float(scenario(NODES).estimates()[0].tokens_per_s)
+    assert mentions(text(evaluate_scenario(scenario(NODES, training={"tokens": tokens}))), "50 min")
+
+
+def test_a_job_notes_that_it_continues_through_the_outages_of_a_cluster_file():
+    notes = scenario(UNIFORM, {"faults.down": [[0, 10.0, 20.0]]}).estimates()[0].exchange.notes
+    assert mentions(notes, "failures.device_mtbf_s")
+
+
+def test_a_cluster_that_makes_no_progress_is_rejected():
+    size = {"workers": 4, "parameters": 1e9}
+    with raises_invalid("cluster.faults.crash_every_s"):
+        price("diloco", decentral.Cluster(faults={"crash_every_s": 1e-3, "down_s": 60.0}), **size)
+    with raises_invalid("cluster.links"):
+        price("diloco", decentral.Cluster(links={"nic_bytes_per_s": 1e-3}), **size)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("algorithm", "links", "paid"),
+    [
+        # One of the ring's eight links leaves site a.
+        ("sgd", {"latency_s": [[0, 0.01], [0.01, 0]]}, 1 / 8),
+        # Six of the eight workers are at site a, and two of their seven neighbors are not.
+        ("gossip", {"latency_s": 0.01}, 6 / 8 * 2 / 7),
+        # The server is at site a, so only its replies to the two other workers have a price.
+        ("fedbuff", {"latency_s": 0.01}, 2 / 16),
+    ],
+)
+def test_traffic_is_priced_along_the_routes_of_the_messages(algorithm, links, paid):
+    sites = {
+        "a": {"workers": 6, "prices": {"traffic_gb": 1.0}},
+        "b": {"workers": 2, "prices": {"traffic_gb": 0.0}},
+    }
+    cluster = load_cluster({"sites": sites, "links": links})
+    found = price(algorithm, cluster, topology="complete", workers=8, parameters=1e9)
+    assert found.traffic_money == pytest.approx(paid * 8 * found.sent_bytes / 1e9, rel=0.1)
+
+
+def test_ddp_between_distant_nodes_takes_as_long_as_the_simulated_all_reduce():
+    distant, workers = {"links.inter_latency_s": 0.1}, {"workers": 16}
+    plain = scenario(NODES, distant, algorithm=[{"kind": "ddp"} | workers])
+    priced = scenario(NODES, distant | {"prices.traffic_gb": 0.01}, algorithm=[{"kind": "ddp"} | workers])
+    simulated = scenario(NODES, distant, algorithm=[{"kind": "sgd"} | workers])
+    steps_s = [float(one.estimates()[0].step_s) for one in (plain, priced, simulated)]
+    assert steps_s[:2] == pytest.approx([steps_s[2]] * 2, rel=0.05)
+
+
+def test_a_restart_time_without_failures_warns():
+    with warns_with(UserWarning, "device_mtbf_s"):
+        scenario(NODES, failures={"restart_s": 60.0})

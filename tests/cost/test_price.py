@@ -1,0 +1,190 @@
+"""The price of an algorithm agrees with a simulated run, and never beats the links or the devices."""
+
+import dataclasses
+import warnings
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import decentral
+from decentral import Cluster, Faults, Links, cost
+from decentral.algorithm import ALGORITHMS
+from decentral.cluster import NodeLinks, TableLinks
+from decentral.cluster.compute import Constant, Exponential, LogNormal
+from decentral.cost import SimulatedStrategy, price
+from decentral.cost.cluster_config import cost_model_cluster
+from decentral.cost.communication import communication_of, with_learning_rate
+from decentral.simulation.environment import environment_of
+from tests.helpers.errors import mentions, raises_invalid
+
+N, PARAMETERS, MODEL_BYTES = 8, 1e9, 2e9
+NOT_ON_CLUSTERS = {"continuized": "cluster", "petra": "algorithm", "dfa": "algorithm"}
+KINDS = [kind for kind in ALGORITHMS if kind not in NOT_ON_CLUSTERS]
+NEED_EVERY_WORKER = {"choco", "event_triggered", "msda", "adom", "extra", "d2", "gradient_tracking"}
+TWO_SITES = ((0.0, 0.08), (0.08, 0.0)), ((np.inf, 2e8), (2e8, np.inf))
+CLUSTERS = {
+    "data center": Cluster(LogNormal(1.0, 0.02), Links(1e-5, nic_bytes_per_s=5e10)),
+    "slow links": Cluster(Constant(1.0), Links(0.05, nic_bytes_per_s=2e8)),
+    "shared NICs": Cluster(LogNormal(0.5, 0.2), NodeLinks(4, nic_bytes_per_s=3e9, port_bytes_per_s=1e11)),
+    "two sites": Cluster(LogNormal(2.0, 0.1), TableLinks(*TWO_SITES, placement=(0, 0, 0, 0, 0, 1, 1, 1))),
+    "stragglers": Cluster(Exponential(1.0), Links(0.01, nic_bytes_per_s=2e9), speeds=(1.0, 1.0, 2.0, 0.5)),
+}
+SLOW = CLUSTERS["slow links"]
+_ERRORS = {}
+
+
+def priced(algorithm, cluster=SLOW, protocol=None, workers=N):
+    return price(algorithm, cluster, protocol, workers=workers, parameters=PARAMETERS)
+
+
+def error_of_price(algorithm, protocol, topology, cluster, steps):
+    """Compare with the gradients in a plain trace of another seed. Algorithms that have the same events share the work."""
+    problem = decentral.problem.quadratic(N, d=64, structure="diagonal", dtype="float32")
+    environment = environment_of(protocol, topology, algorithm, problem, cluster, (PARAMETERS, 16))
+    key = protocol, environment.timing_key
+    if key not in _ERRORS:
+        found = priced(algorithm, cluster)
+        trace = protocol.timeline(environment, decentral.StopAtTime(steps * found.step_s), 17)
+        _ERRORS[key] = found.step_s * trace.gradients_of_workers.sum() / (N * trace.horizon_s) - 1
+    return _ERRORS[key]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_price_is_within_five_percent_of_the_simulation(kind):
+    algorithm, errors = with_learning_rate(ALGORITHMS[kind]()), {}
+    protocol, topology = communication_of(algorithm, None, None, N)
+    local_steps = algorithm.requirements(decentral.Environment(topology)).local_steps
+    steps = max(1500, 60 * local_steps) * (3 if kind in ("dpsgd", "sgp") else 1)
+    for name, calm in CLUSTERS.items():
+        protocol = algorithm.default_protocol(N, calm)
+        errors[name] = error_of_price(algorithm, protocol, topology, calm, steps)
+        failing = dataclasses.replace(calm, faults=Faults(crash_every_s=200.0, down_s=20.0))
+        if kind in NEED_EVERY_WORKER:
+            with raises_invalid("cluster.faults"):
+                priced(kind, failing)
+        else:
+            # Workers that share a saturated server start in lockstep, and crashes take dozens of rounds to stagger them.
+            longer = (
+                8
+                if name == "slow links" and isinstance(protocol, decentral.Federated) and local_steps > 1
+                else 1
+            )
+            errors[f"{name}, failing"] = error_of_price(
+                algorithm, protocol, topology, failing, longer * steps
+            )
+    assert max(map(abs, errors.values())) < 0.05, errors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sparse_loco", "acco", "decoupled_diloco", "a2cid2"])
+def test_a_whole_run_has_the_priced_time_and_traffic(kind):
+    cluster = cost_model_cluster(
+        "a40_25gbe", "300m", 8, bandwidth_factor=0.1, faults=Faults(crash_every_s=200, down_s=20)
+    )
+    found = price(kind, cluster)
+    problem = decentral.problem.quadratic(cluster.workers, d=4, dtype="float32")
+    algorithm, stop_s = (
+        {"kind": kind, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}},
+        2000 * found.step_s,
+    )
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        result = decentral.simulate(
+            problem, found.topology, algorithm, found.protocol, cluster=cluster, stop=stop_s, seeds=[5]
+        )
+    gradients = result.metrics["gradients"][0, -1]
+    assert found.step_s == pytest.approx(cluster.workers * stop_s / gradients, rel=0.05)
+    assert found.sent_bytes == pytest.approx(result.metrics["bytes"][0, -1] / gradients, rel=0.05)
+    assert found.goodput == pytest.approx(result.info["goodput"], rel=0.05)
+
+
+@pytest.mark.slow
+@settings(max_examples=20, deadline=None)
+@given(
+    kind=st.sampled_from(KINDS),
+    nodes=st.integers(2, 9),
+    exponent=st.floats(7, 11),
+    batch=st.sampled_from([1, 8, 64]),
+    cv=st.sampled_from([0.0, 0.3]),
+    mtbf_s=st.sampled_from([None, 1e6]),
+)
+def test_no_estimate_beats_the_wire_or_the_peak(kind, nodes, exponent, batch, cv, mtbf_s):
+    machine = cost.of_device(decentral.cluster.device("H100-SXM5"), 2 * nodes, 2, 10**exponent)
+    model = cost.Transformer(layers=4, hidden=1024, heads=8, ffn=4096, vocab=8000, sequence=1024)
+    layout = cost.Layout(dp=2 * nodes, workers=nodes, global_batch=2 * nodes * batch)
+    conditions = cost.Conditions(cost.Spread("lognormal", cv=cv) if cv else cost.Spread(), mtbf_s)
+    found = cost.estimate(model, layout, machine, SimulatedStrategy(kind), conditions)
+    sent = found.link_bytes["network"]
+    assert found.step_s >= 0.998 * sent / machine.node_bytes_per_s
+    assert found.step_s >= found.step.total_s > found.step.model_flops / machine.peak_flops
+    assert sent > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [2, 12, 1024])
+def test_rounds_of_diloco_take_the_local_steps_and_one_ring_all_reduce(workers):
+    found = priced({"kind": "diloco", "local_steps": 500}, workers=workers)
+    ring_bytes = 2 * (workers - 1) / workers * MODEL_BYTES
+    assert found.step_s == pytest.approx(1 + (ring_bytes / 2e8 + 2 * (workers - 1) * 0.05) / 500, rel=2e-3)
+    assert found.sent_bytes == pytest.approx(ring_bytes / 500, rel=2e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("up_s", "down_s"), [(2e6, 600.0), (6e5, 1e5), (2057.0, 149.0)])
+@pytest.mark.parametrize("kind", ["gossip", "sgd"])
+def test_rare_failures_cost_their_share_of_the_time(kind, up_s, down_s):
+    cluster = Cluster(faults=Faults(crash_every_s=up_s, down_s=down_s))
+    assert priced(kind, cluster).useful_share == pytest.approx(up_s / (up_s + down_s), abs=0.015)
+
+
+@pytest.mark.slow
+def test_a_week_of_scheduled_outages_is_averaged_over_its_whole_span():
+    day_s = 86400.0
+    down = tuple((worker, 6 * day_s, 7 * day_s) for worker in range(4))
+    assert priced("sgd", Cluster(faults=Faults(down=down))).useful_share == pytest.approx(
+        1 - 1 / 14, abs=0.005
+    )
+
+
+@pytest.mark.slow
+def test_slow_links_grow_the_batch_of_acco_and_thin_out_gossip():
+    acco, gossip = priced("acco"), priced("gossip")
+    assert (acco.step_s, gossip.step_s) == pytest.approx((1, 1), rel=2e-3)
+    assert acco.gradients_per_update == pytest.approx(
+        2 * np.ceil(14 * (MODEL_BYTES / 8 / 2e8 + 0.05)), rel=2e-3
+    )
+    assert gossip.messages <= 1 / 10
+    assert mentions(gossip.notes, "rendezvous")
+    assert priced("gossip", protocol={"kind": "rendezvous", "wait": True, "count": "fixed"}).step_s >= 11
+
+
+@pytest.mark.slow
+def test_senders_that_never_wait_are_priced_at_the_pace_of_their_links():
+    found = priced("sgp", protocol="mailbox")
+    assert found.step_s == pytest.approx(MODEL_BYTES / 2e8, rel=0.01)
+    assert found.notes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "share"), [("sgd", 2 / 8), ("dpsgd", 2 / 8), ("fedbuff", 4 / 8)])
+def test_traffic_between_nodes(kind, share):
+    found = priced(kind, Cluster(links=NodeLinks(4, inter_latency_s=1e-3)))
+    assert found.between_sites_bytes == pytest.approx(share * found.sent_bytes, rel=0.03)
+
+
+@pytest.mark.parametrize(("kind", "name"), NOT_ON_CLUSTERS.items())
+def test_algorithms_without_whole_models_on_a_cluster_are_rejected(kind, name):
+    with raises_invalid(name):
+        priced(kind)
+
+
+def test_sizes_are_required():
+    with raises_invalid("parameters"):
+        price("diloco", SLOW, workers=N)
+    with raises_invalid("workers"):
+        price("diloco", SLOW, parameters=PARAMETERS)
+    with raises_invalid("topology.n", got=4):
+        price("dpsgd", SLOW, topology={"kind": "ring", "n": 4}, workers=N, parameters=PARAMETERS)
