@@ -15,7 +15,8 @@ import numpy as np
 
 from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
 from decentral.cluster import Cluster
-from decentral.errors import Conflict, InvalidInput, Needs, check_choice, function_of, made, split_table
+from decentral.config.kinds import function_of, made, split_table
+from decentral.errors import Conflict, InvalidInput, Needs, check_choice
 from decentral.optical.feedback import as_feedback
 from decentral.problem.pytrees import pytree as pytree
 from decentral.problem.pytrees import static as static

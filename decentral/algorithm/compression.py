@@ -18,6 +18,7 @@ import scipy  # loads its parts when they are first used
 
 from decentral.algorithm.base import pytree, static
 from decentral.cluster import optical_unit
+from decentral.config.kinds import made
 from decentral.errors import (
     SEEDS,
     Conflict,
@@ -26,7 +27,6 @@ from decentral.errors import (
     check_flag,
     check_integer,
     check_number,
-    made,
 )
 from decentral.optical import PROJECTIONS, NotCalibrated, OpticalUnit, Projection
 from decentral.optical.projection import counters, fold, signs, threefry, words_of

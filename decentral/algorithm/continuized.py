@@ -11,7 +11,8 @@ import numpy as np
 
 from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import leafwise, nearer, pytree
-from decentral.errors import InvalidInput, as_tuples
+from decentral.config.kinds import as_tuples
+from decentral.errors import InvalidInput
 from decentral.protocol.base import Environment, Requirements
 
 

@@ -16,6 +16,7 @@ from html import escape
 from typing import NamedTuple
 
 from decentral.errors import InvalidInput, printable, suggest
+from decentral.units import unit_for
 
 Value = str | float | None | Mapping[str, float | None]
 """The content of a cell: text, a number, ``None`` if it is unknown, or ``{"mean": ..., "half_width": ...}``.
@@ -23,14 +24,6 @@ Value = str | float | None | Mapping[str, float | None]
 A mean may also have the entry ``"best": True``.
 """
 Row = dict[str, Value]
-
-UNITS = {
-    "bytes": ((0, 1, "B"), (1e3, 1e3, "kB"), (1e6, 1e6, "MB"), (1e9, 1e9, "GB"), (1e12, 1e12, "TB"), (1e15, 1e15, "PB")),
-    "seconds": ((0, 1, "s"), (1e-12, 1e-3, "ms"), (0.1, 1, "s"), (36_000, 3600, "h")),
-    "count": ((0, 1, ""), (1e6, 1e6, "millions"), (1e9, 1e9, "billions"), (1e12, 1e12, "trillions")),
-    "": ((0, 1, ""),),
-}  # fmt: skip
-"""The units of each quantity as ``(threshold, size, name)``. A column uses the last unit whose threshold it reaches."""
 
 
 class Column(NamedTuple):
@@ -202,7 +195,7 @@ def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     """
     pairs = {k: pair for k, value in enumerate(values) if (pair := _finite_mean(value))}
     largest = max((abs(mean) for mean, _ in pairs.values()), default=0.0)
-    _, size, unit = [unit for unit in UNITS[column.quantity] if largest >= unit[0]][-1]
+    _, size, unit = unit_for(largest, column.quantity)
     scaled = [(mean / size, half_width and half_width / size) for mean, half_width in pairs.values()]
     numbers = dict(zip(pairs, _common_format(scaled), strict=True))
     suffix = f" ({unit})" if unit else ""

@@ -23,7 +23,8 @@ from decentral.cluster.compute import (
 from decentral.cluster.faults import Faults
 from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
 from decentral.cluster.random_streams import Purpose, uniform_runs
-from decentral.errors import Conflict, InvalidInput, Needs, as_tuples, check_integer, check_number, made
+from decentral.config.kinds import as_tuples, made
+from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number
 from decentral.topology import DirectedTopology, Topology, neighbors
 
 NANOSECOND_S = 1e-9

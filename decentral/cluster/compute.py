@@ -20,7 +20,8 @@ from scipy.special import gammaincinv, ndtri
 from decentral import files
 from decentral.cluster.devices import device
 from decentral.cluster.random_streams import LONGEST_S, Purpose, uniform_runs
-from decentral.errors import Conflict, InvalidInput, as_tuples, check_number
+from decentral.config.kinds import as_tuples
+from decentral.errors import Conflict, InvalidInput, check_number
 
 LONGEST_NS = int(LONGEST_S / 2) * 10**9
 """The upper limit on times and durations in nanoseconds (146 years), chosen so that the sum of two fits in 64 bits."""

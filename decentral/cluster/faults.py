@@ -14,7 +14,8 @@ import numpy as np
 
 from decentral.cluster.compute import LONGEST_NS, check_draws, to_ns
 from decentral.cluster.random_streams import Purpose, uniforms
-from decentral.errors import InvalidInput, Needs, as_tuples, check_choice, check_integer, check_number
+from decentral.config.kinds import as_tuples
+from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
 
 ON_RETURN = ("keep", "reset", "copy")
 

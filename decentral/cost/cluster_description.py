@@ -20,17 +20,16 @@ from decentral.cluster.devices import CHANGED
 from decentral.cluster.faults import Faults
 from decentral.cluster.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
 from decentral.cluster.outages import read_outages
+from decentral.config.kinds import as_tuples, made
 from decentral.cost.simulated_cluster import Prices
 from decentral.cost.step.machine import SCALEUP_FRACTION, Machine, of_device
 from decentral.errors import (
     Conflict,
     InvalidInput,
     InvalidInputs,
-    as_tuples,
     attempt,
     check_choice,
     check_integer,
-    made,
     suggest,
 )
 from decentral.topology.cluster_file import (

@@ -30,8 +30,9 @@ import jax.numpy as jnp
 from jax.flatten_util import ravel_pytree
 
 from decentral.cluster import optical_unit
+from decentral.config.kinds import made
 from decentral.cost.step.optical import RandomProjection
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number, made
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.optical.projection import Dense, fold, words_of
 from decentral.optical.unit import OpticalUnit
 from decentral.problem import Problem, StagedProblem, Stages

@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.errors import SEEDS, Conflict, check_choice, check_integer, check_number, made
+from decentral.config.kinds import made
+from decentral.errors import SEEDS, Conflict, check_choice, check_integer, check_number
 from decentral.optical.encoders import Thermometer
 from decentral.optical.projection import Dense, Fastfood, Projection
 from decentral.optical.unit import OpticalUnit

@@ -18,7 +18,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.errors import Conflict, InvalidInput, check_integer, check_number, made
+from decentral.config.kinds import made
+from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
 __all__ = ["DETECTORS", "Factors", "Newma", "newma_parameters"]
 

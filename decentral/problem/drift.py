@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, made
+from decentral.config.kinds import made
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.problem.base import PROBLEMS, Problem, PyTree, pad, take
 from decentral.problem.checks import random_generator
 from decentral.problem.finite_sum import FiniteSum, check_samples

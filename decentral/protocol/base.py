@@ -21,17 +21,10 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import LONGEST_NS, MOST_EVENTS
 from decentral.cluster.faults import Faults
+from decentral.config.kinds import made
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Replica, Trace
-from decentral.errors import (
-    Conflict,
-    InvalidInput,
-    RunFailed,
-    check_choice,
-    check_integer,
-    check_number,
-    made,
-)
+from decentral.errors import Conflict, InvalidInput, RunFailed, check_choice, check_integer, check_number
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.observer import Observer
 from decentral.protocol.service import Service

@@ -8,10 +8,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.cluster.compute import MOST_EVENTS
+from decentral.config.kinds import as_tuples
 from decentral.engine.metrics import require_direction, require_recorded
 from decentral.engine.stream import Marks, Stream
 from decentral.engine.trace import Trace
-from decentral.errors import Conflict, InvalidInput, as_tuples, check_choice, check_integer, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
 from decentral.problem import ModelProblem, Problem
 
 SPACINGS = ("linear", "log")

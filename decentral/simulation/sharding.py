@@ -14,8 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from decentral.config.kinds import made
 from decentral.engine.arrays import unwrap_keys, wrap_keys
-from decentral.errors import Conflict, InvalidInput, check_integer, check_number, made
+from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
 FORCE = "To split a CPU into N devices, set XLA_FLAGS=--xla_force_host_platform_device_count=N."
 

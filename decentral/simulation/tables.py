@@ -19,16 +19,8 @@ import scipy.sparse as sp
 
 from decentral.algorithm.base import Algorithm, name_in_messages
 from decentral.cluster.cluster import CLUSTERS, Cluster
-from decentral.errors import (
-    Conflict,
-    InvalidInput,
-    as_tuples,
-    check_choice,
-    check_keys,
-    function_of,
-    made,
-    split_table,
-)
+from decentral.config.kinds import as_tuples, function_of, made, split_table
+from decentral.errors import Conflict, InvalidInput, check_choice, check_keys
 from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol

@@ -24,6 +24,7 @@ from decentral.algorithm.base import OPTIMIZERS, as_algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.config import schema as grammar
 from decentral.config.grid import points
+from decentral.config.kinds import made
 from decentral.config.overrides import algorithm_names, algorithm_tables, read_tables, set_in
 from decentral.config.plugins import needed, require_imported
 from decentral.cost.cluster_description import describe
@@ -34,7 +35,6 @@ from decentral.errors import (
     attempt,
     check_choice,
     check_integer,
-    made,
     shown,
     suggest,
 )

@@ -24,7 +24,8 @@ import networkx as nx
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number, function_of
+from decentral.config.kinds import function_of
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.topology import spectra
 from decentral.topology.graphs import TOPOLOGIES, check_edge_count
 from decentral.topology.nodes import (

@@ -10,7 +10,8 @@ import networkx as nx
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.errors import InvalidInput, function_of
+from decentral.config.kinds import function_of
+from decentral.errors import InvalidInput
 from decentral.topology.base import Topology
 from decentral.topology.graphs import DIRECTED
 from decentral.topology.nodes import Workers, links_of, read_graph, require_connected

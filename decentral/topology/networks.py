@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import networkx as nx
 
+from decentral.config.kinds import function_of
 from decentral.config.overrides import packaged
-from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt, check_integer, function_of
+from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt, check_integer
 from decentral.topology.base import Topology
 from decentral.topology.graphs import TOPOLOGIES, check_edge_count
 from decentral.topology.optical_units import OpticalUnitNode, optical_units_from, with_units

@@ -12,7 +12,8 @@ import networkx as nx
 import numpy as np
 
 from decentral.cluster import OpticalDevice, optical_unit
-from decentral.errors import Conflict, InvalidInput, check_integer, check_number, function_of
+from decentral.config.kinds import function_of
+from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
 LINK = ("latency_s", "bandwidth_bytes_per_s")
 
