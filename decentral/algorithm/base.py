@@ -32,6 +32,36 @@ OPTIMIZERS = ("optimizer", "outer_optimizer")
 """The fields of an algorithm that hold optimizers."""
 ALGORITHMS: dict[str, Any] = {}
 """The class of every algorithm by its ``kind`` in a spec. The package adds its own, and ``decentral.register`` adds yours."""
+NAMED_METHODS: dict[str, dict[str, Any]] = {
+    "all_reduce": {"kind": "sgd"},
+    "mulo": {
+        "kind": "sgd",
+        "optimizer": {"kind": "learned", "meta_parameters": "mulo_small", "parametrization": "mup"},
+    },
+    "optical_dfa": {
+        "kind": "sgd",
+        "feedback": {"kind": "dfa", "matrix": "optical", "error": "ternary", "threshold": 0.2},
+    },
+}
+"""The methods that are settings of another algorithm. Their names are accepted wherever a ``kind`` is."""
+
+
+def expand_method(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace a ``kind`` of ``NAMED_METHODS`` by its settings, which the table's other keys override."""
+    expanded = dict(table)
+    for key, default in NAMED_METHODS.get(str(table.get("kind")), {}).items():
+        given = table.get(key)
+        if key == "kind" or given is None:
+            expanded[key] = default
+        elif isinstance(given, Mapping) and given.get("kind", default["kind"]) == default["kind"]:
+            expanded[key] = {**default, **given}
+    return expanded
+
+
+def method_name(value: Any) -> str | None:
+    """Return the key of ``NAMED_METHODS`` that a name or a table refers to, or None."""
+    kind = value.get("kind") if isinstance(value, Mapping) else value
+    return kind if isinstance(kind, str) and kind in NAMED_METHODS else None
 
 
 def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -85,7 +115,9 @@ def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
     if isinstance(value, str) and value not in ALGORITHMS:
         kinds_by_class_name = {cls.__name__: kind for kind, cls in ALGORITHMS.items()}
         value = kinds_by_class_name.get(value, value)
-    kind, arguments = split_table(name, value, ALGORITHMS)
+    table = {"kind": value} if isinstance(value, str) else value
+    check_choice(f"{name}.kind", table.get("kind"), ALGORITHMS | NAMED_METHODS)
+    kind, arguments = split_table(name, expand_method(table), ALGORITHMS)
     # The __post_init__ of a user's class need not call that of Algorithm, so the tables are converted here too.
     return function_of(name, ALGORITHMS, kind, arguments)(**with_objects(arguments))
 

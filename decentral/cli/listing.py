@@ -79,4 +79,9 @@ def _entries(category: str) -> dict[str, str]:
         from decentral.spec.registry import REGISTRIES
 
         registry = REGISTRIES[category.removesuffix("s")]
-    return {name: (entry.__doc__ or "").strip().partition("\n")[0] for name, entry in registry.items()}
+    lines = {name: (entry.__doc__ or "").strip().partition("\n")[0] for name, entry in registry.items()}
+    if category == "algorithms":
+        from decentral.algorithm.base import NAMED_METHODS
+
+        lines |= {name: f"Short for {table}." for name, table in NAMED_METHODS.items()}
+    return lines

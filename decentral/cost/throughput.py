@@ -22,7 +22,8 @@ from decentral.cluster.sharing import NO_RESOURCE
 from decentral.engine.ops import FETCH, SERVER, Op
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
-from decentral.protocol import Environment, Federated, Rounds, StepCosts, StopAtTime
+from decentral.protocol import Environment, Federated, NodeProtocol, Rounds, StepCosts, StopAtTime
+from decentral.protocol.simulator import Simulator
 
 WORKER_ROUNDS = 12_000
 """The number of communication rounds, summed over the workers, that are simulated to measure throughput with random timing.
@@ -197,7 +198,7 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
 
     weights = (np.ones(len(trace)) if span_s else _hann(trace.time_s / horizon_s)) / (n * horizon_s)
     weights *= _availability_correction(trace, faults, seed, seen, windowed=not span_s)
-    overload = _overload(trace, protocol, environment, seed)
+    overload = _overload(protocol, environment, seed, horizon_s)
     if overload > 1:
         weights /= overload
         notes.append(
@@ -410,24 +411,24 @@ def _message_bytes(op: Op, costs: StepCosts) -> float:
     return float(np.mean(sizes or [costs.message_bytes]))
 
 
-def _overload(trace: Trace, protocol: Any, environment: Environment, seed: int) -> float:
-    """Return the traffic on the busiest link or network interface of a simulated run, as a multiple of its bandwidth.
-
-    A result above 1 means that workers send faster than the network can deliver. This is possible only if senders never wait, as
-    in the ``Mailbox`` protocol. For all other protocols, the function simply returns 0.
-    """
-    if not getattr(protocol, "queues_messages", False) or trace.n_workers == 1:
+def _overload(protocol: Any, environment: Environment, seed: int, horizon_s: float) -> float:
+    """Return the traffic that workers push into the busiest link or NIC, as a multiple of its bandwidth."""
+    if not isinstance(protocol, NodeProtocol) or protocol.pattern != "push":
         return 0.0
-    table, n = protocol.links(environment, seed), trace.n_workers
-    sent = np.bincount(trace.operands[:, 0], trace.messages_of_events, n)
-    # The trace lacks the receivers of queued messages, but a worker addresses all its neighbors equally often.
-    messages = (sent / np.maximum(np.bincount(table.source, minlength=n), 1))[table.source]
-    rows, columns = np.nonzero(table.resources != NO_RESOURCE)
-    capacity = table.capacity_bytes_per_s
-    offered = np.bincount(
-        table.resources[rows, columns], (messages * table.message_bytes)[rows], len(capacity)
-    )
-    return float((offered / capacity).max(initial=0)) / trace.horizon_s
+    # A trace lacks the receivers of queued messages, so the counts come from the simulator's links.
+    simulator = Simulator(protocol, environment, seed, horizon_s)
+    for _ in simulator.run(MOST_EVENTS):
+        pass
+    links = simulator.transport.table
+    sent, _ = simulator.transport.message_counts(simulator.horizon_ns)
+    # With random receivers, the largest count overestimates the load, so differences within the noise are removed.
+    is_limited = (links.resources != NO_RESOURCE).any(axis=1)
+    links_of_sender = np.maximum(np.bincount(links.source, is_limited), 1)
+    mean = (np.bincount(links.source, sent) / links_of_sender)[links.source]
+    is_outlier = is_limited & (np.abs(sent - mean) > 4 * np.sqrt(mean))
+    sent = np.where(np.isin(links.source, links.source[is_outlier]), sent, mean)
+    offered_bytes_per_s = links.sum_by_resource(sent * links.message_bytes) / horizon_s
+    return float((offered_bytes_per_s / links.capacity_bytes_per_s).max(initial=0))
 
 
 def _share_between_sites(routes: Any, environment: Environment) -> float:

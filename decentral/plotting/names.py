@@ -37,6 +37,8 @@ _PROPER_NAMES = {
     "d2": "D²",
     "gasloc": "GASLoC",
     "allreduce": "All-reduce",
+    "mulo": "µLO",
+    "opticaldfa": "Optical DFA",
     "fedavg": "FedAvg",
     "muloco": "MuLoCo",
     "asyncsgd": "Async SGD",

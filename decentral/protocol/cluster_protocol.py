@@ -51,7 +51,6 @@ class ClusterProtocol:
         waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
         serves_optical_units: Whether gradients can queue for the optical processing units of a topology.
         gossips_asynchronously: Whether workers exchange models with their neighbors while they compute.
-        queues_messages: Whether senders never wait, so that messages pile up on a slow link.
         shards_state: Whether each worker holds only its share of the optimizer's state.
         has_server: Whether workers communicate through a parameter server.
     """
@@ -60,7 +59,6 @@ class ClusterProtocol:
     waits: ClassVar[bool] = False
     serves_optical_units: ClassVar[bool] = False
     gossips_asynchronously: ClassVar[bool] = False
-    queues_messages: ClassVar[bool] = False
     shards_state: ClassVar[bool] = False
     has_server: ClassVar[bool] = False
 

@@ -100,7 +100,6 @@ class Mailbox(NodeProtocol):
     """
 
     gossips_asynchronously: ClassVar = True
-    queues_messages: ClassVar = True
     Worker: ClassVar = MailboxWorker
     messages_per_gradient: float = 1.0
     peer: str = "random"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
-from decentral.algorithm.base import as_algorithm
+from decentral.algorithm.base import as_algorithm, method_name
 from decentral.cluster import Cluster
 from decentral.config.overrides import addressed, flat
 from decentral.errors import InvalidInput, InvalidInputs
@@ -175,8 +175,10 @@ def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
     kinds = {cls: kind for kind, cls in ALGORITHMS.items()}
     occurrences = Counter[str]()
     entries = {}
-    for algorithm, protocol in map(_with_protocol, algorithms):
-        kind = kinds.get(type(algorithm), type(algorithm).__name__)
+    for entry in algorithms:
+        algorithm, protocol = _with_protocol(entry)
+        given = entry[0] if isinstance(entry, tuple | list) else entry
+        kind = method_name(given) or kinds.get(type(algorithm), type(algorithm).__name__)
         occurrences[kind] += 1
         label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
         entries[label] = (algorithm, protocol)

@@ -15,7 +15,7 @@ import jax
 import numpy as np
 
 from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
-from decentral.algorithm.base import as_algorithm
+from decentral.algorithm.base import as_algorithm, method_name
 from decentral.algorithm.choco import for_unequal_starts
 from decentral.cluster import Cluster
 from decentral.engine.batching import BatchShapes
@@ -240,6 +240,7 @@ def user_setup(
     Raises:
         InvalidInput: An argument has the wrong type, the arguments do not fit together, or the run does not fit into memory.
     """
+    name = name or method_name(algorithm) or ""
     algorithm = as_algorithm(algorithm)
     stop, record, devices, chosen = as_stop(stop), as_record(record), as_devices(devices), check_seeds(seeds)
     given_problems = each("problem", problem, len(chosen))

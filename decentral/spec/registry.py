@@ -6,6 +6,7 @@ from collections.abc import Callable, MutableMapping
 from typing import Any, TypeVar
 
 from decentral.algorithm import ALGORITHMS
+from decentral.algorithm.base import NAMED_METHODS
 from decentral.algorithm.optimizer import optimizers
 from decentral.cluster.cluster import CLUSTERS
 from decentral.config.plugins import NAMED, registered, remember
@@ -79,7 +80,8 @@ def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]
 
         kind = name or thing.__name__
         known = optimizers() if category == "optimizer" else REGISTRIES[category]
-        if kind in known and kind not in registered(category):
+        is_named_method = category == "algorithm" and kind in NAMED_METHODS
+        if is_named_method or (kind in known and kind not in registered(category)):
             raise Conflict(
                 "register",
                 f"A built-in {category} is already called {kind!r}. Choose another name.",

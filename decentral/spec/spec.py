@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Literal
 import jax
 
 from decentral.algorithm import ALGORITHMS, Algorithm
-from decentral.algorithm.base import OPTIMIZERS, as_algorithm
+from decentral.algorithm.base import NAMED_METHODS, OPTIMIZERS, as_algorithm, expand_method, method_name
 from decentral.cluster.cluster import Cluster
 from decentral.config import schema as grammar
 from decentral.config.grid import points
@@ -512,10 +512,13 @@ def _table(key: str, table: Any, category: str, problems: list[str], seed: int =
         return None
     if category == "protocol" and "kind" not in table:
         return dict(table)  # These settings are checked once the protocol that they change is known.
+    if category == "algorithm" and method_name(table):
+        table = {"name": table["kind"]} | expand_method(table)
     kinds, kind = REGISTRIES[category], table.get("kind", DEFAULT_KINDS.get(category))
     if not isinstance(kind, str) or kind not in kinds:
         got = "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
-        problems.append(f"{key}.kind: {got}. {suggest('' if kind is None else str(kind), kinds)}")
+        names = [*kinds, *NAMED_METHODS] if category == "algorithm" else kinds
+        problems.append(f"{key}.kind: {got}. {suggest('' if kind is None else str(kind), names)}")
         return None
 
     def check_nested(read: Any) -> Any:
