@@ -8,6 +8,7 @@ some were, and "not checked" if they were not checked against the source.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from importlib.resources import files
@@ -138,7 +139,8 @@ def device(name: str) -> Device:
     """Return the specifications of an accelerator from the catalog.
 
     Args:
-        name: A key of ``DEVICES`` or a unique prefix of one. Case is ignored.
+        name: A key of ``DEVICES`` or a unique prefix of one. Case is ignored. A prefix must include the whole
+            model number, so "H20" does not select the H200.
 
     Raises:
         InvalidInput: The name is unknown, or is a prefix of several names.
@@ -155,12 +157,14 @@ def device(name: str) -> Device:
 def _find(setting: str, name: str, known: Mapping[str, _T], allowed: str) -> _T:
     """Look up ``name`` in the hardware catalog ``known``, ignoring case. A unique prefix of a key is accepted too."""
     wanted = str(name).lower()
-    found = [each for each in known if each.lower() == wanted]
-    found = found or [each for each in known if wanted and each.lower().startswith(wanted)]
-    if len(found) == 1:
-        return known[found[0]]
-    if found:
-        raise InvalidInput(setting, name, "an unambiguous name", f"This prefix matches {', '.join(found)}.")
+    # "H20" and "L40" are other products than "H200" and "L40S", so a prefix must end with a word or before a unit.
+    prefix = re.compile(re.escape(wanted) + r"(gb)?\b")
+    matches = [key for key in known if key.lower() == wanted]
+    matches = matches or [key for key in known if wanted and prefix.match(key.lower())]
+    if len(matches) == 1:
+        return known[matches[0]]
+    if matches:
+        raise InvalidInput(setting, name, "an unambiguous name", f"This prefix matches {', '.join(matches)}.")
     raise InvalidInput(setting, name, allowed, suggest(str(name), known))
 
 

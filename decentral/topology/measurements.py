@@ -67,7 +67,8 @@ def read_latencies(
 ) -> SiteMatrix:
     """Read measured latencies between sites (locations) from a CSV file, and return them as one-way times in seconds.
 
-    The file holds either a square matrix, or a table with one row per pair of sites.
+    The file holds either a matrix, or a table with one row per pair of sites. The rows and columns of a labeled
+    matrix may list different sites. An empty cell, ``-``, ``NA`` or a 0 between two sites marks a missing value.
 
     If a pair was measured several times, the median is used. If it was measured in only one direction, that value is used for
     both. A pair that was not measured gets the latency of the shortest path over other sites, with a warning.
@@ -93,7 +94,9 @@ def read_latencies(
     """
     key = "links.latency_s"
     factor = LATENCY_UNITS[check_choice(f"{key}.unit", unit, LATENCY_UNITS)] / (2 if round_trip else 1)
-    names, values, header = _read_matrix(key, file, _LATENCY_WORDS, column, source, target, sites)
+    names, values, header = _read_matrix(
+        key, file, _LATENCY_WORDS, column, source, target, sites, zero_is_missing=True
+    )
     _warn_of_other_unit(key, unit, header, header_words(header) & LATENCY_UNITS.keys())
     if not round_trip and "rtt" in header_words(header):
         warnings.warn(
@@ -130,7 +133,7 @@ def read_bandwidths(
 ) -> SiteMatrix:
     """Read measured bandwidths between sites (locations) from a CSV file, and return them in bytes per second.
 
-    The file holds either a square matrix, or a table with one row per pair of sites.
+    The file holds either a matrix, or a table with one row per pair of sites.
 
     If a pair was measured several times, the median is used. If it was measured in only one direction, that value is used for
     both. A pair that was not measured gets the lowest measured bandwidth, with a warning.
@@ -267,6 +270,8 @@ def _read_matrix(
     source: str | None,
     target: str | None,
     sites: Sequence[str] | None,
+    *,
+    zero_is_missing: bool = False,
 ) -> tuple[tuple[str, ...], np.ndarray, str]:
     """Read a CSV file of latencies or bandwidths between sites (locations) into a square matrix.
 
@@ -303,14 +308,21 @@ def _read_matrix(
         raise Conflict(key, message, str(file))
     index = {name: k for k, name in enumerate(names)}
     samples: dict[tuple[int, int], list[float]] = {}
+    zeros = np.zeros((len(names), len(names)), bool)
     for sender, receiver, cell in entries:
         if sender in index and receiver in index:
             value = number_in(cell)
             if value is None or value < 0 or value > 1e30:
                 advice = f"Correct the value from {sender} to {receiver} in {file}."
                 raise InvalidInput(key, cell, "a finite number of at least 0, or an empty cell", advice)
-            if not math.isnan(value):
+            if zero_is_missing and value == 0 and sender != receiver:
+                zeros[index[sender], index[receiver]] = True
+            elif not math.isnan(value):
                 samples.setdefault((index[sender], index[receiver]), []).append(value)
+    if zeros.any():
+        warnings.warn(
+            f"{key}: {file} has 0 for {_pairs(names, zeros)}, which is read as not measured.", stacklevel=3
+        )
     if all(i == j for i, j in samples):
         message = (
             f"{file} has no measurement between two different sites (locations) of the cluster. Add such measurements to the "
@@ -335,7 +347,11 @@ def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[
 
     first, width, labels = rows[0], len(rows[-1]), [row[0] for row in rows[1:]]
     columns = first[len(first) - width + 1 :]  # The corner cell may be left out.
-    is_labeled = set(columns) <= set(labels) or set(labels) <= set(columns)
+    # A list of pairs names sites in its second column, or has a header that names a column of targets.
+    has_targets = any(header_words(cell) & _TARGETS for cell in columns)
+    has_only_names = all(number_in(name) is None for name in (*columns, *labels))
+    is_labeled = has_only_names and not has_targets and all(is_numeric(row[1:]) for row in rows[1:])
+    is_labeled |= set(columns) <= set(labels) or set(labels) <= set(columns)
     if is_numeric(first):  # Without its diagonal, a symmetric matrix looks like one whose labels are numbers.
         is_labeled &= not first[0] and any(
             labels == [str(k + base) for k in range(len(labels))] for base in (0, 1)
@@ -395,7 +411,7 @@ def _pair_entries(
         return [(row[0], row[1], row[2]) for row in rows], ""
     if len(header) < 3 or not body or len(header) != len(body[0]) or number_in(header[-1]) is not None:
         message = (
-            f"The format of the CSV file, whose first row starts with {header[:5]}, is not recognized. Give a square matrix, or "
+            f"The format of the CSV file, whose first row starts with {header[:5]}, is not recognized. Give a matrix, or "
             "a header followed by one row per pair of sites with the source, the target and the value."
         )
         raise Conflict(key, message, header[:5])

@@ -25,7 +25,7 @@ def test_peaks_double_when_the_format_halves():
         assert peaks["fp8"] / peaks["bf16"] == pytest.approx(2, rel=0.01)
 
 
-@pytest.mark.parametrize("name", ["a100-sxm4-80gb", "A100-SXM4-8", "A100-SXM4-80GB"])
+@pytest.mark.parametrize("name", ["a100-sxm4-80gb", "A100-SXM4-80", "A100-SXM4-80GB"])
 def test_names_in_any_case_and_unique_prefixes(name):
     assert device(name) is DEVICES["A100-SXM4-80GB"]
 
@@ -75,3 +75,9 @@ def test_every_value_has_a_source_and_a_tag():
     assert device("A100-SXM4-80GB").tag_of("bf16") == "read"
     assert "source" in HARDWARE["clusters"][0]
     assert "TFLOP/s dense" in HARDWARE["units"]
+
+
+@pytest.mark.parametrize("name", ["H20", "L40", "L4", "A4", "MI250"])
+def test_a_name_does_not_select_another_product_that_starts_with_it(name):
+    with raises_invalid("device.name", "a known device"):
+        device(name)

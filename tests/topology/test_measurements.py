@@ -1,5 +1,7 @@
 """Tests of reading latencies and bandwidths from CSV files in common layouts."""
 
+import warnings
+
 import numpy as np
 import pytest
 
@@ -115,3 +117,19 @@ def test_a_header_that_contradicts_the_unit_warns(write):
         read_latencies(write("src,dst,rtt_ms\na,b,30\n"), "ms", False)
     with warns_with(UserWarning, "bw_Mbps", "'Mb/s'"):
         read_bandwidths(write("src,dst,bw_Mbps\na,b,300\n"), "MB/s")
+
+
+@pytest.mark.parametrize("rows", ["A,,120,200\nB,120,,140\nD,90,80,70", "D,90,80,70\nE,60,NA,50"])
+def test_the_rows_and_columns_of_a_matrix_may_list_different_sites(tmp_path, rows):
+    file = tmp_path / "rtt.csv"
+    file.write_text("Source,A,B,C\n" + rows)
+    with warnings.catch_warnings(action="ignore"):
+        sites, latency_s = read_latencies(file, "ms", True)
+    assert latency_s[sites.index("C"), sites.index("D")] == pytest.approx(0.035)
+
+
+def test_a_latency_of_zero_is_missing_and_makes_no_shortcut(tmp_path):
+    file = tmp_path / "rtt.csv"
+    file.write_text("Source,A,B,Z\nA,0,120,0\nB,120,0,0\nZ,80,60,0")
+    with pytest.warns(UserWarning, match="0 for A to Z, B to Z"):
+        assert read_latencies(file, "ms", False).values[0, 2] == pytest.approx(0.08)
