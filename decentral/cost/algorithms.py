@@ -103,7 +103,7 @@ def between(layout: Layout, cluster: Machine, step: Step, constants: Constants =
     """
     n = layout.n_workers
     per_node = np.clip(np.floor(cluster.node_size / (layout.devices / n)), 1, n)
-    return Between(n, per_node, step.held.shard, cluster, step, constants, layout)
+    return Between(n, per_node, step.held.trainable.shard, cluster, step, constants, layout)
 
 
 @dataclass(frozen=True)

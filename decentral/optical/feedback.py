@@ -291,7 +291,7 @@ class Feedback:
         problem = _checked_problem(self, problem)
         scores = problem.stages.scores.shape
         batch = round(problem.samples_per_gradient * math.prod(scores[1:-1]))
-        inputs, outputs = scores[-1] if len(scores) > 1 else 1, sum(_widths(problem.stages))
+        inputs, outputs = scores[-1] if len(scores) > 1 else 1, sum(problem.stages.widths)
         return RandomProjection(inputs, outputs, batch, "anchor", bits=self._precision, signed=True)
 
     # -- gradients -----------------------------------------------------------------------------------------------------
@@ -491,7 +491,7 @@ def _checked_problem(feedback: Feedback, problem: Problem) -> StagedProblem:
             "these errors, which gives every sample nearly the same feedback.",
         )  # fmt: skip
     lead = stages.scores.shape[:-1] or stages.scores.shape
-    widths = _widths(stages)
+    widths = stages.widths
     if feedback.matrix == "optical":
         unit = optical_unit(OpticalUnit.hardware)
         capacity = unit.max_outputs
@@ -512,12 +512,3 @@ def _checked_problem(feedback: Feedback, problem: Problem) -> StagedProblem:
                 )
                 raise Conflict(f"stages[{j}] ({stages.order[j]!r})", message)
     return problem
-
-
-def _widths(stages: Stages) -> list[int]:
-    """Return the width of each hidden layer, which is also the length of the feedback signal that the layer receives."""
-    lead = len(stages.scores.shape[:-1] or stages.scores.shape)
-    return [
-        sum(math.prod(leaf.shape[lead:]) for leaf in jax.tree.leaves(outputs))
-        for outputs in stages.boundaries
-    ]

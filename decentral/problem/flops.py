@@ -1,28 +1,132 @@
-"""Counting of the floating-point operations in a traced function."""
+"""Counting of the floating-point operations and the activations of a gradient."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
-from jax.extend.core import jaxprs_in_params
+from jax.extend.core import Var, jaxprs_in_params
+from jax.interpreters.partial_eval import dce_jaxpr
+
+from decentral.cost.workload.models import Product
+
+UNKNOWN_FLOPS_PER_VALUE = 2
+"""The FLOPs that an operation of unknown cost is charged for each value that it reads or writes."""
+_OPAQUE_PRIMITIVES = {
+    *("pallas_call", "ffi_call", "pure_callback", "io_callback", "custom_partitioning"),
+    *("fft", "cholesky", "triangular_solve", "lu", "qr", "svd", "eig", "eigh"),
+}
 
 
-def count_products(jaxpr: Any) -> float:
-    """Return the FLOPs of the matrix products and convolutions in a traced JAX program (a jaxpr).
+@dataclass
+class Operations:
+    """The operations of the gradient on one batch, in any framework.
 
-    For a conditional, only the most expensive branch is counted.
+    Attributes:
+        flops: The FLOPs of the matrix products, convolutions and attention of both passes.
+        products: The matrix products of the forward pass, in order. Fused attention is not among them.
+        activations: The number of values that these products read and write, excluding weights.
+        attention_flops: The forward FLOPs of fused attention, excluding masked scores.
+        redundant_flops: The part of ``flops`` that is due to masked or recomputed scores of fused attention.
+        unknown: The names of the operations whose cost is only a lower estimate.
     """
-    total = 0.0
+
+    flops: float = 0.0
+    products: list[Product] = field(default_factory=list)
+    activations: float = 0.0
+    attention_flops: float = 0.0
+    redundant_flops: float = 0.0
+    unknown: set[str] = field(default_factory=set)
+
+    def add(self, other: Operations, *, calls: float = 1.0, rows: float = 1.0) -> None:
+        """Add ``calls`` repetitions of other operations, on a batch that is ``rows`` times as large."""
+        self.flops += calls * rows * other.flops
+        self.activations += calls * rows * other.activations
+        self.attention_flops += calls * rows * other.attention_flops
+        self.redundant_flops += calls * rows * other.redundant_flops
+        self.unknown |= other.unknown
+        for product in other.products:
+            self.products.append(product._replace(rows=rows * product.rows, calls=calls * product.calls))
+
+
+def gradient_operations(jaxpr: Any, is_data: Sequence[bool]) -> Operations:
+    """Count the operations of a traced function that returns a loss and then its gradient.
+
+    ``is_data`` tells for each input whether it holds samples rather than weights.
+    """
+    is_loss = [index == 0 for index in range(len(jaxpr.outvars))]
+    forward_jaxpr, _ = dce_jaxpr(jaxpr, is_loss, instantiate=True)
+    forward = count_operations(forward_jaxpr, is_data)
+    both = count_operations(jaxpr, is_data)
+    return Operations(both.flops, forward.products, forward.activations, unknown=both.unknown)
+
+
+def count_operations(jaxpr: Any, is_data: Sequence[bool] = ()) -> Operations:
+    """Count the operations of a traced JAX program, whose last inputs hold samples where ``is_data`` is True."""
+    total = Operations()
+    data = {var for var, flag in zip(reversed(jaxpr.invars), reversed(is_data), strict=False) if flag}
+    counted = set()
     for equation in jaxpr.eqns:
-        kind, options = equation.primitive.name, equation.params
-        if kind == "dot_general":
-            shape, (contracted, _) = equation.invars[0].aval.shape, options["dimension_numbers"][0]
-            total += 2.0 * equation.outvars[0].aval.size * math.prod(shape[axis] for axis in contracted)
-        elif kind == "conv_general_dilated":
-            kernel, channels = equation.invars[1].aval, options["dimension_numbers"].rhs_spec[0]
-            total += 2.0 * equation.outvars[0].aval.size * kernel.size / kernel.shape[channels]
+        name = equation.primitive.name
+        reads_data = [isinstance(var, Var) and var in data for var in equation.invars]
+        if any(reads_data):
+            data.update(equation.outvars)
+        variables = [var for var in (*equation.invars, *equation.outvars) if isinstance(var, Var)]
+        if name in ("dot_general", "ragged_dot_general", "conv_general_dilated"):
+            product = _product(equation, weights_first=reads_data[1] and not reads_data[0])
+            total.products.append(product)
+            total.flops += product.flops
+            total.activations += _size(data.intersection(variables) - counted)
+            counted.update(variables)
+        elif name in _OPAQUE_PRIMITIVES or "attention" in name or "matmul" in name:
+            total.unknown.add(name)
+            total.flops += UNKNOWN_FLOPS_PER_VALUE * _size(variables)
         else:
-            inner = [count_products(one) for one in jaxprs_in_params(options)]
-            total += max(inner, default=0.0) if kind == "cond" else sum(inner) * options.get("length", 1)
+            _add_bodies(total, equation, reads_data)
     return total
+
+
+def _size(variables: Any) -> int:
+    return sum(var.aval.size for var in variables)
+
+
+def _add_bodies(total: Operations, equation: Any, reads_data: list[bool]) -> None:
+    """Add the operations inside a call, a loop or the most expensive branch of a conditional."""
+    name = equation.primitive.name
+    options = equation.params
+    if name == "scan":  # A carry that starts as zeros depends on the samples from the second iteration on.
+        for index in range(options.get("num_carry", 0)):
+            reads_data[options["num_consts"] + index] = any(reads_data)
+    bodies = [count_operations(body, reads_data) for body in jaxprs_in_params(options)]
+    if name == "cond":
+        bodies = [max(bodies, key=lambda body: body.flops)]
+    for body in bodies:
+        total.add(body, calls=options.get("length", 1))
+        if name == "while" and body.flops:
+            total.unknown.add("while_loop")
+
+
+def _product(equation: Any, *, weights_first: bool) -> Product:
+    """Return the shape of a dense product, a grouped product or a convolution."""
+    left, right = (var.aval for var in equation.invars[:2])
+    result = equation.outvars[0].aval
+    options = equation.params
+    if not left.size or not right.size:
+        return Product(0, 0, 0)
+    if equation.primitive.name == "conv_general_dilated":
+        channels = right.shape[options["dimension_numbers"].rhs_spec[0]]
+        # A transposed convolution does not multiply the zeros that it inserts.
+        inputs = right.size / channels / math.prod(options["lhs_dilation"])
+        return Product(result.size / channels, inputs, channels)
+    if ragged := options.get("ragged_dot_dimension_numbers"):
+        contracted, batched = ragged.dot_dimension_numbers
+        groups = ragged.rhs_group_dimensions
+    else:
+        contracted, batched = options["dimension_numbers"]
+        groups = ()
+    inputs = math.prod(left.shape[axis] for axis in contracted[0])
+    rows = left.size / inputs
+    outputs = right.size / inputs / math.prod(right.shape[axis] for axis in (*batched[1], *groups))
+    return Product(outputs, inputs, rows) if weights_first else Product(rows, inputs, outputs)

@@ -3,41 +3,47 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import statistics
 import time
+import warnings
+from collections import defaultdict
+from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
+from decentral.cost.workload.huggingface import translate_config
+from decentral.cost.workload.models import (
+    LatentAttention,
+    Measured,
+    MoE,
+    Product,
+    ProjectionSize,
+    StageWorkload,
+    Transformer,
+    Workload,
+)
+from decentral.errors import InvalidInput, RunWarning
 from decentral.problem.base import Problem
 from decentral.problem.finite_sum import AT_ONCE, FiniteSum
-from decentral.problem.flops import count_products
+from decentral.problem.flops import Operations, count_operations, gradient_operations
 from decentral.problem.models.problem import ModelProblem
+from decentral.problem.neural.stages import StagedProblem, Stages
 
 TIMING_REPEATS = (3, 50)
 """The minimum and the maximum number of timed gradients. Between the two, timing ends after ``TIMING_S`` seconds."""
 TIMING_S = 0.5
-
-
-class SampleWorkload(NamedTuple):
-    """The size of a model and the cost of its gradient per sample.
-
-    Attributes:
-        parameters: The number of parameters of the model.
-        flops: The FLOPs of the forward and the backward pass for one sample.
-        bytes: The bytes read and written for one sample, or 0 if unknown. This is an upper estimate, because it includes
-            operands that are in the cache.
-    """
-
-    parameters: int
-    flops: float
-    bytes: float
+VALUE_BYTES = 2
+"""The size of an activation. Models are priced in 16-bit mixed precision, whatever the precision of the simulation."""
+CONFIG_TOLERANCE = 0.05
+"""The relative difference in parameters or FLOPs above which a module is not the model that its configuration describes."""
 
 
 def parameters_of(problem: Problem) -> int:
-    """Return the number of parameters of a problem's model."""
+    """Return the number of trainable parameters of a problem's model."""
     return sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(problem.initial, jax.random.key(0))))
 
 
@@ -49,40 +55,169 @@ def computed_samples(problem: Problem) -> float:
     return max(float(problem.samples_of_workers.max()), 1.0)
 
 
-def measure(problem: Problem) -> SampleWorkload:
-    """Return the number of parameters of a problem's model, and the FLOPs and memory traffic of its gradient per sample.
+def workload_of(problem: Problem) -> Workload:
+    """Describe a problem's whole model for the cost model, without compiling it.
 
-    The FLOPs are counted by ``product_flops``. The memory traffic, in bytes, comes from XLA's cost analysis. It is not measured
-    for a ``ModelProblem``, and is then 0.
+    Elementwise operations are assumed to be fused, so the activations are the inputs and outputs of the matrix products. For a
+    transformer, this gives the counts of Korthikanti et al. (https://arxiv.org/abs/2205.05198) without dropout masks. If
+    micro-batches differ in size, FLOPs and traffic are means over the data set, and memory is that of the largest one surveyed.
+
+    Returns:
+        A ``Transformer`` if the model's counts agree with its Hugging Face configuration, and otherwise a ``Measured``.
+
+    Warns:
+        RunWarning: The model has an operation whose cost is unknown.
     """
-    samples = seen = computed_samples(problem)
-    if isinstance(problem, ModelProblem):
-        return SampleWorkload(problem.n_parameters, product_flops(problem) / samples, 0.0)
-    chunk = problem
-    if isinstance(problem, FiniteSum) and problem.is_deep and not problem.is_stochastic and samples > AT_ONCE:
-        # A full gradient loops over chunks, and XLA counts a loop's body once.
-        chunk, seen = dataclasses.replace(problem, batch_size=AT_ONCE), AT_ONCE
-    analysis: Any = _traced(chunk).lower().compile().cost_analysis()
-    counts = (analysis[0] if isinstance(analysis, list | tuple) else analysis) or {}
-    return SampleWorkload(
-        parameters_of(problem), product_flops(problem) / samples, counts.get("bytes accessed", 0.0) / seen
-    )
+    if "_workload" not in vars(problem):
+        measured = _measured(problem)
+        vars(problem)["_workload"] = _as_transformer(problem, measured) or measured
+    return vars(problem)["_workload"]
 
 
 def product_flops(problem: Problem) -> float:
-    """Return the number of FLOPs that one worker spends on matrix products and convolutions to compute one gradient.
+    """Return the FLOPs that one worker spends on matrix products, convolutions and attention to compute one gradient.
 
-    The operations are counted in the traced program, without compiling it, so the result is the same on every backend. A loop
-    whose length is unknown is counted as one iteration. For a conditional, the most expensive branch is counted.
+    For a conditional, the most expensive branch is counted. A model without such operations is charged 6 FLOPs per parameter and
+    sample.
 
-    If the program has no such operations, the function instead returns a rough estimate of 6 FLOPs per parameter and sample.
+    Warns:
+        RunWarning: The model has an operation whose cost is unknown.
     """
-    found = (
-        problem.gradient_flops
-        if isinstance(problem, ModelProblem)
-        else count_products(_traced(problem).jaxpr)
+    if isinstance(problem, ModelProblem):
+        operations = problem.operations
+    else:
+        operations = count_operations(*_traced(problem, problem.gradient))
+    if operations.unknown:
+        warnings.warn(
+            f"The cost of these operations of the model is unknown: {', '.join(sorted(operations.unknown))}. Each is counted as "
+            "a single pass, so the simulated compute time may be too short. Give a measured time in cluster.compute.",
+            RunWarning,
+            stacklevel=2,
+        )
+    return operations.flops or 6.0 * parameters_of(problem) * computed_samples(problem)
+
+
+def _measured(problem: Problem) -> Measured:
+    """Describe a model by the operations of its gradient on an average sample."""
+    mean, largest = _sample_operations(problem)
+    gradient_flops = product_flops(problem) / computed_samples(problem) - mean.redundant_flops
+    calls: dict[tuple[float, float, float], float] = defaultdict(float)
+    for product in mean.products:
+        calls[product[:3]] += product.calls
+    products = tuple(Product(*shape, count) for shape, count in calls.items() if all(shape))
+    forward_flops = sum(product.flops for product in products) + mean.attention_flops
+    if not 0 < forward_flops < gradient_flops:  # The gradient is a formula that has no forward pass.
+        forward_flops = gradient_flops / 3
+        products = ()
+    frozen = problem.model.frozen_parameters if isinstance(problem, ModelProblem) else 0
+    stages = problem.stages if isinstance(problem, StagedProblem) else None
+    return Measured(
+        parameters=parameters_of(problem) + frozen,
+        forward_flops=forward_flops,
+        forward_bytes=_activation_bytes(mean),
+        name=problem.name,
+        backward_flops=gradient_flops - forward_flops,
+        saved_bytes=_activation_bytes(largest),
+        frozen_parameters=frozen,
+        attention_flops=mean.attention_flops,
+        tokens_per_sample=_mean_tokens(problem),
+        products=products,
+        projection=None if stages is None else _projection(stages),
+        layers=() if stages is None else _layers(stages),
     )
-    return found or 6.0 * parameters_of(problem) * computed_samples(problem)
+
+
+def _sample_operations(problem: Problem) -> tuple[Operations, Operations]:
+    """Return the operations per sample of the average and of the largest micro-batch."""
+    mean = Operations()
+    if isinstance(problem, ModelProblem):
+        mean.add(problem.operations, rows=1 / computed_samples(problem))
+        largest = Operations()
+        largest.add(problem.model.operations(problem.typical_batches[-1][0]), rows=1 / problem.batch_size)
+        return mean, largest
+    if isinstance(problem, FiniteSum) and not problem.is_stochastic and computed_samples(problem) > AT_ONCE:
+        # The simulator splits a full gradient into chunks, which is not a property of the model.
+        problem = dataclasses.replace(problem, batch_size=AT_ONCE)
+    mean.add(
+        gradient_operations(*_traced(problem, problem.value_and_gradient)), rows=1 / computed_samples(problem)
+    )
+    return mean, mean
+
+
+def _activation_bytes(operations: Operations) -> float:
+    """Return the bytes of the activations, and of the float32 copy of the last product's result that the loss makes."""
+    logits = sum(product.rows * product.outputs * product.calls for product in operations.products[-1:])
+    return VALUE_BYTES * operations.activations + 4 * logits
+
+
+def _mean_tokens(problem: Problem) -> float | None:
+    """Return the mean number of tokens per sample including padding, or None if the samples are not sequences of tokens."""
+    if isinstance(problem, ModelProblem):
+        batches = problem.typical_batches
+        if all(isinstance(batch, dict) and "input_ids" in batch for batch, _, _ in batches):
+            tokens = sum(batch["input_ids"].size * frequency * scale for batch, frequency, scale in batches)
+            return tokens / problem.batch_size
+    if isinstance(problem, StagedProblem):
+        inputs = jax.tree.leaves(problem.stages.inputs)[0]
+        if jnp.issubdtype(inputs.dtype, jnp.integer) and inputs.ndim == 2:
+            return inputs.shape[1]
+    return problem.tokens_per_sample
+
+
+def _projection(stages: Stages) -> ProjectionSize:
+    shape = stages.scores.shape
+    return ProjectionSize(shape[-1] if len(shape) > 1 else 1, sum(stages.widths), math.prod(shape[1:-1]))
+
+
+def _layers(stages: Stages) -> tuple[StageWorkload, ...]:
+    """Return the forward FLOPs, the parameters and the output bytes per sample of each stage."""
+    of_kind = {}
+    for kind, inputs in dict(zip(stages.order, (stages.inputs, *stages.boundaries), strict=True)).items():
+        stage = stages.kinds[kind]
+        params = jax.eval_shape(stage.init, jax.random.key(0))
+        params = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, stages.dtype), params)
+        program, outputs = jax.make_jaxpr(stage.apply, return_shape=True)(params, inputs)
+        values = sum(leaf.size for leaf in jax.tree.leaves(outputs))
+        # A stage without products, such as an embedding, still writes its output.
+        flops = count_operations(program.jaxpr).flops or values
+        parameters = sum(leaf.size for leaf in jax.tree.leaves(params))
+        samples = stages.scores.shape[0]
+        of_kind[kind] = StageWorkload(flops / samples, parameters, VALUE_BYTES * values / samples)
+    return tuple(of_kind[kind] for kind in stages.order)
+
+
+def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
+    """Return the transformer of a module's Hugging Face configuration, or None if it does not describe what was measured.
+
+    Unlike a list of products, a ``Transformer`` can be split by tensor, pipeline and expert parallelism.
+    """
+    if (
+        not isinstance(problem, ModelProblem)
+        or problem.model.config is None
+        or not measured.tokens_per_sample
+    ):
+        return None
+    if any(frequency * scale != 1 for _, frequency, scale in problem.typical_batches):
+        return None  # A Transformer has a single sequence length.
+    try:
+        table = translate_config(problem.model.config).table
+    except InvalidInput:
+        return None
+    table["sequence"] = round(measured.tokens_per_sample)
+    for key, part in (("moe", MoE), ("latent", LatentAttention)):
+        if key in table:
+            table[key] = part(**table[key])
+    model = Transformer(**table)
+    if measured.frozen_parameters:
+        # Adapters on only some matrices are priced as thinner adapters on all, with as many parameters.
+        per_rank = dataclasses.replace(model, lora_rank=1).trainable_parameters
+        model = dataclasses.replace(model, lora_rank=float(measured.trainable_parameters / per_rank))
+    # Whether masked scores are computed depends on the attention kernel of this machine.
+    masked_flops = 3 * model.sequence * (model.core_flops(full=True) - model.core_flops(full=False))
+    margin = CONFIG_TOLERANCE * model.gradient_flops
+    has_same_flops = -margin <= measured.gradient_flops - model.gradient_flops <= masked_flops + margin
+    has_same_size = math.isclose(model.parameters, measured.parameters, rel_tol=CONFIG_TOLERANCE)
+    return model if has_same_flops and has_same_size else None
 
 
 def measured_gradient_s(problem: Problem) -> float:
@@ -109,7 +244,9 @@ def measured_gradient_s(problem: Problem) -> float:
     return vars(problem)["_gradient_s"]
 
 
-def _traced(problem: Problem) -> Any:
+def _traced(problem: Problem, oracle: Callable) -> tuple[Any, list[bool]]:
+    """Return the jaxpr of a problem's gradient function, and for each of its inputs whether it holds data."""
     params = jax.eval_shape(problem.initial, jax.random.key(0))
-    arguments = (params, problem.shards, jnp.int32(0), jax.random.key(0), jnp.uint32(0))
-    return jax.jit(problem.gradient).trace(*arguments)
+    data = (problem.shards, jnp.int32(0), jax.random.key(0), jnp.uint32(0))
+    is_data = [False] * len(jax.tree.leaves(params)) + [True] * len(jax.tree.leaves(data))
+    return jax.jit(oracle).trace(params, *data).jaxpr.jaxpr, is_data

@@ -34,7 +34,7 @@ def evaluation_warning(setup: Setup) -> str | None:
     trained = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
     if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained <= samples:
         return None
-    forward_flops = problem.gradient_flops / problem.samples_per_gradient / PASSES_PER_GRADIENT
+    forward_flops = problem.first_batch_flops / problem.samples_per_gradient / PASSES_PER_GRADIENT
     if samples * forward_flops < LONG_FLOPS and samples / problem.eval_batch_size < LONG_BATCHES:
         return None
     return (

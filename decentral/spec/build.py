@@ -15,11 +15,11 @@ from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import OPTIMIZERS
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.cluster import MeasuredTime
-from decentral.cost.workload.models import Measured, Workload
+from decentral.cost.workload.models import Workload
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
 from decentral.problem import Problem
-from decentral.problem.workload import computed_samples, measure
+from decentral.problem.workload import computed_samples, workload_of
 from decentral.protocol import Environment, StepCosts, Stop
 from decentral.results.writer import NOT_RUNNABLE
 from decentral.simulation.memory import check_memory, require_memory
@@ -389,9 +389,11 @@ def measured_workload(table: Any, notes: list[str]) -> Workload:
                 "Set problem.pipeline = false.",
                 got=True,
             )
-        counts, samples = measure(problem), computed_samples(problem)
+        workload = workload_of(problem)
+        samples = computed_samples(problem)
+    flops = workload.gradient_flops * samples
     notes.append(
-        f"problem {kind}: one worker's gradient on {samples:g} samples takes {counts.flops * samples:.4g} FLOPs "
-        f'(to simulate this, set cluster.compute = {{ kind = "device", name = "...", flops = {counts.flops * samples:.4g} }})'
+        f"problem {kind}: one worker's gradient on {samples:g} samples takes {flops:.4g} FLOPs "
+        f'(to simulate this, set cluster.compute = {{ kind = "device", name = "...", flops = {flops:.4g} }})'
     )
-    return Measured(counts.parameters, counts.flops / 3, counts.bytes / 3, str(kind))
+    return workload

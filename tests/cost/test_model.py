@@ -137,15 +137,15 @@ def test_published_tflops_follow_from_throughput_in_the_rows_own_convention():
 
 def test_what_is_counted_of_a_problem_is_what_its_layers_multiply():
     """Simulations and cost estimates both take their FLOPs from the worker's own gradient function."""
-    from decentral.problem.workload import measure
+    from decentral.problem.workload import workload_of
 
     inputs, hidden, classes, batch = 64, 512, 10, 32
-    counted = measure(problem.mlp(2, hidden=(hidden,), batch_size=batch))
+    counted = workload_of(problem.mlp(2, hidden=(hidden,), batch_size=batch))
     assert counted.parameters == (inputs + 1) * hidden + (hidden + 1) * classes
     # The products are the forward pass and the gradients of the weights and the hidden layer. The inputs need no gradient.
     products = 2 * (inputs * hidden * 2 + hidden * classes * 3)
-    assert counted.flops == products
-    assert counted.bytes > 4 * counted.parameters / batch
+    assert counted.gradient_flops == products
+    assert counted.activation_bytes == 2 * (inputs + 2 * hidden) + 6 * classes
 
 
 # -- kernels and collectives -----------------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ from decentral.problem import (
     stack_shards,
 )
 from decentral.problem.partitions import partition
-from decentral.problem.workload import measure
+from decentral.problem.workload import workload_of
 from tests.helpers.errors import raises_invalid
 from tests.helpers.recorded import noise_table_from_events
 
@@ -257,21 +257,21 @@ def test_mini_batches_are_unbiased():
 
 def test_a_sample_takes_as_many_flops_however_unequal_the_workers_are():
     def flops(*sizes):
-        return measure(
+        return workload_of(
             from_sample_loss(
                 lambda x, s: jnp.sum((s * x) ** 2), np.zeros(3), [np.ones((m, 3)) for m in sizes]
             )
-        ).flops
+        ).gradient_flops
 
     assert flops(90, 10) == flops(90, 90) > 0
 
 
 def test_a_sample_takes_as_many_flops_and_about_as_many_bytes_however_many_a_full_gradient_has():
     few, many = (
-        measure(PROBLEMS["mlp"](n, hidden=(32,), test_fraction=0.0)) for n in (8, 1)
+        workload_of(PROBLEMS["mlp"](n, hidden=(32,), test_fraction=0.0)) for n in (8, 1)
     )  # 225 and 1,797 samples
-    assert many.flops == pytest.approx(few.flops, rel=0.01)
-    assert 0.5 < many.bytes / few.bytes < 2
+    assert many.gradient_flops == pytest.approx(few.gradient_flops, rel=0.01)
+    assert 0.5 < many.forward_bytes / few.forward_bytes < 2
 
 
 def test_accuracy_and_scores_are_both_measured():

@@ -10,7 +10,7 @@ import numpy as np
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import MEMORY_FRACTION, Machine
 from decentral.cost.step.moe import TILE
-from decentral.cost.workload.models import MatrixProduct, ResNet, Transformer
+from decentral.cost.workload.models import MatrixProduct, Measured, ResNet, Transformer
 
 KERNELS, SPARSE_KERNELS = 16, 24
 """The assumed number of fused kernels in a layer's forward pass, and the number that expert routing adds to it.
@@ -231,7 +231,9 @@ def linear(
     each = rows * np.asarray(one.tokens, float) / count
     low = payload_bytes is not None
     forward = product(each, inputs, outputs, cluster, constants, low=low, count=count)
-    weight = product(inputs, each, outputs, cluster, constants, low=low, count=count)
+    weight = (
+        Work() if one.is_frozen else product(inputs, each, outputs, cluster, constants, low=low, count=count)
+    )
     backward = product(each, outputs, inputs, cluster, constants, low=low, count=count) + weight
     if payload_bytes is not None:
         casts = [each * inputs + inputs * outputs, each * outputs]
@@ -332,23 +334,26 @@ def loss(
     return forward + Work(moved_s=seconds / 2), backward + Work(moved_s=seconds / 2)
 
 
-def images(model: ResNet, batch: Any, cluster: Machine, constants: Constants) -> tuple[Work, Work]:
-    """Return the forward and backward times of a ResNet on ``batch`` images, treating each convolution as a matrix product."""
-    forward, backward = Work(), Work()
-    batch = np.asarray(batch, float)
-    for channels, out, kernel, side in model.convolutions():
-        one = linear(MatrixProduct("", channels * kernel**2, out, ""), batch * side**2, 1, cluster, constants)
-        forward, backward = forward + one[0], backward + one[1]
-    moved = batch * model.forward_bytes / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
-    return forward + Work(moved_s=moved), backward + Work(moved_s=2 * moved)
-
-
-def measured(flops: Any, moved_bytes: Any, cluster: Machine, constants: Constants) -> Work:
-    """Estimate how long a device takes for a computation of ``flops`` operations that reads and writes ``moved_bytes`` bytes.
-
-    The total time is the longer of the arithmetic time and the memory transfer time (the roofline model). It is returned as a
-    ``Work`` object, which breaks it down by cause.
-    """
-    at_ceiling = flops / (cluster.ceiling_flops * constants.sustained)
-    moved = moved_bytes / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
-    return Work(flops / cluster.peak_flops, at_ceiling, at_ceiling, 0.0, np.maximum(moved - at_ceiling, 0.0))
+def passes(model: ResNet | Measured, batch: Any, cluster: Machine, constants: Constants) -> tuple[Work, Work]:
+    """Return the forward and backward times of ``batch`` samples of a model that is given by its matrix products."""
+    other_flops = batch * np.maximum(model.forward_flops - sum(shape.flops for shape in model.products), 0.0)
+    other_s = other_flops / (cluster.ceiling_flops * constants.sustained)
+    attention_s = batch * model.attention_flops / cluster.ceiling_flops
+    flash_s = attention_s / constants.flash
+    forward = Work(
+        other_flops / cluster.peak_flops, other_s, other_s, flash_s - attention_s / constants.sustained
+    )
+    backward = forward * 2 + Work(attention_s=flash_s / 2)  # Flash attention computes the scores again.
+    for shape in model.products:
+        matrix = MatrixProduct("", shape.inputs, shape.outputs, "")
+        there, back = linear(matrix, batch * shape.rows, 1, cluster, constants)
+        forward += there * shape.calls
+        backward += back * shape.calls
+    # Frozen weights and the model's inputs need no gradient.
+    backward *= (model.gradient_flops / model.forward_flops - 1) / 2
+    # Each product is followed by one fused elementwise kernel.
+    between = Work(
+        moved_s=batch * model.forward_bytes / (cluster.memory_bytes_per_s * MEMORY_FRACTION),
+        launch_s=2 * constants.launch_s * sum(shape.calls for shape in model.products),
+    )
+    return forward + between, backward + between * 2

@@ -70,7 +70,7 @@ class Layout:
         gradient_bytes: The bytes per stored gradient value: 2, or 4 if gradients are accumulated in float32 (Megatron-LM's
             default with bf16).
         defer_reduction: Whether ZeRO-2 and FSDP accumulate unsharded float32 gradients until the last micro-batch
-            (``no_sync``). This affects only the memory estimate.
+            (``no_sync``). ZeRO-2 then reduces them once per step. For FSDP, this affects only the memory estimate.
         logit_bytes: The peak memory of the loss computation, in bytes per logit. None means 6 if ``fused``, and 14 otherwise. Use
             about 0 for a loss that is computed in chunks.
         loss_parallel: Whether the logits stay sharded over the tensor-parallel ranks. This affects only the memory estimate.

@@ -146,8 +146,7 @@ def memory(
     if isinstance(model, Transformer):
         stored = _activations(model, layout, petra=algorithm.kind == "petra")
     else:
-        # Each activation crosses memory three times in the forward pass, and is stored once.
-        stored = np.asarray(layout.micro_batch, float) * model.forward_bytes / 3
+        stored = np.asarray(layout.micro_batch, float) * model.activation_bytes
     parts = {
         "parameters": 2 * kept,
         "gradients": layout.gradient_bytes * (own.shard if level >= 2 else unsharded),
@@ -157,6 +156,8 @@ def memory(
         "activations": stored,
         "unsharded copies": _unsharded_bytes(model, layout) if level >= 2 else np.zeros(()),
     }
+    for name in ("gradients", "optimizer", "algorithm"):
+        parts[name] = parts[name] * own.trainable_share
     parts["fragmentation"] = constants.fragmentation * sum(parts.values())
     return Memory(parts | {"runtime": np.asarray(RUNTIME_BYTES)}, _capacity(cluster))
 
@@ -190,7 +191,9 @@ def _unsharded_bytes(model: Workload, layout: Layout) -> Any:
         accumulated = accumulated | pipelined
         gathered = 2 * ends + layers * np.where(pipelined, 2, 10 / np.asarray(model.layers, float))
     # The sharded gradients are allocated only while the unsharded ones are freed.
-    return gathered + accumulated * np.maximum(4 * (layers + ends) - layout.gradient_bytes * own.shard, 0.0)
+    return gathered + own.trainable_share * accumulated * np.maximum(
+        4 * (layers + ends) - layout.gradient_bytes * own.shard, 0.0
+    )
 
 
 def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Any, Any, Any]:

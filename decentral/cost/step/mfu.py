@@ -98,13 +98,13 @@ def flops_per_token(
     parameters = model.active_parameters
     if not embedding:  # A tied embedding is also the output matrix, so it is still counted.
         parameters = parameters - np.where(model.tied, model.position_parameters, model.embedding_parameters)
-    per_parameter = 8 if convention == "8N" else 6
+    linear_flops = (8 if convention == "8N" else 6) * parameters - model.frozen_flops
     if counted.attention == "none":
-        return per_parameter * parameters
+        return linear_flops
     attention = model.core_flops(full=counted.attention != "causal")
     if counted.attention == "window" and model.window is not None:
         attention = attention * (1 - model.windowed * (1 - np.minimum(model.window / s, 1.0)))
-    return per_parameter * parameters + 3 * attention
+    return linear_flops + 3 * attention
 
 
 def applicable(model: Workload, *, recomputed: bool) -> list[str]:
@@ -117,7 +117,7 @@ def applicable(model: Workload, *, recomputed: bool) -> list[str]:
     """
     if not isinstance(model, Transformer):
         return []
-    plain = model.moe is None and model.latent is None and not np.any(model.gated)
+    plain = model.moe is None and model.latent is None and model.lora_rank is None and not np.any(model.gated)
     plain = (
         plain
         and np.all(np.asarray(model.ffn) == 4 * np.asarray(model.hidden))

@@ -155,7 +155,7 @@ def _predicted_step(model: Workload, layout: Layout, cluster: Machine, constants
 
     * All pipeline stages wait for the slowest stage.
     * FSDP gathers the parameters of one layer while another layer is computed.
-    * Gradients are reduced during the last backward pass.
+    * Gradients are reduced during the last backward pass, or during every backward pass if they are sharded.
     * Devices are assigned to nodes in the order of their indices. In this order, the tensor-parallel rank varies fastest,
       followed by the context-parallel rank, the data-parallel rank and the pipeline stage.
     """
@@ -216,12 +216,10 @@ def _predicted_step(model: Workload, layout: Layout, cluster: Machine, constants
     if layout.overlap:
         sends_s = overlapped(m * stage_s, sends_s, constants.interference)
 
-    # The gradients of one virtual stage are reduced while pp micro-batches run backward through the other virtual stages.
-    behind = np.where(np.asarray(layout.virtual) > 1, pp * (1 - 1 / np.asarray(layout.virtual, float)), 1.0)
     data_s, busy_s, data_bytes = _data_parallel(
-        own, layout, cluster, constants, per_node, behind * (stage_s - stage_forward_s)
+        own.trainable, layout, cluster, constants, per_node, stage_s - stage_forward_s
     )
-    shards = own.whole if layout.sharding == "none" else own.shard
+    shards = own.trainable.whole if layout.sharding == "none" else own.trainable.shard
     optimizer_s = UPDATE_BYTES * shards / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
 
     work = (forward + backward) * (m * of_stage) + output * (m / pp)
@@ -237,7 +235,7 @@ def _predicted_step(model: Workload, layout: Layout, cluster: Machine, constants
         "data parallel": data_s,
         "optimizer": optimizer_s,
     }
-    needed = 3 * model.forward_flops * m * rows / (tp * pp)
+    needed = model.gradient_flops * m * micro / (tp * pp * cp)
     sent = {
         "tensor parallel": m * of_stage * reduces * 2 * (tp - 1) / tp * activations,
         "context parallel": m * of_stage * context_bytes,
@@ -484,15 +482,18 @@ def _sharding(
     each_s = network.gather_s(2 * own.dense / of_stage, own.ranks, per_node, cluster) + network.gather_s(
         2 * own.experts / of_stage, own.expert_ranks, experts_node, cluster
     )
-    ends_s = 3 * network.gather_s(2 * own.ends, own.ranks, per_node, cluster)
+    collectives = (
+        2 + own.trainable_share
+    )  # Frozen weights are gathered twice, but have no gradient to reduce.
+    ends_s = collectives * network.gather_s(2 * own.ends, own.ranks, per_node, cluster)
     moved = (own.dense + own.ends) * (own.ranks - 1) / own.ranks
     moved = moved + own.experts * (own.expert_ranks - 1) / own.expert_ranks
-    exposed_s = 3 * each_s
+    exposed_s = collectives * each_s
     if layout.overlap:
         exposed_s = overlapped(forward_s, each_s, constants.sharding) + overlapped(
-            compute_s - forward_s, 2 * each_s, constants.sharding
+            compute_s - forward_s, (collectives - 1) * each_s, constants.sharding
         )
-    return exposed_s, 6 * moved, ends_s
+    return exposed_s, 2 * collectives * moved, ends_s
 
 
 def _sends(layout: Layout, cluster: Machine, size: Any) -> tuple[Any, Any, Any]:
@@ -511,13 +512,13 @@ def _sends(layout: Layout, cluster: Machine, size: Any) -> tuple[Any, Any, Any]:
 
 
 def _data_parallel(
-    own: Held, layout: Layout, cluster: Machine, constants: Constants, per_node: Any, window_s: Any
+    own: Held, layout: Layout, cluster: Machine, constants: Constants, per_node: Any, backward_s: Any
 ) -> tuple[Any, Any, Any]:
     """Estimate the all-reduce of gradients among the data-parallel copies of the model within one worker.
 
     Returns:
-        Three values: the seconds of the all-reduce that do not overlap with the backward pass, its total duration in seconds, and
-        the bytes that a device sends.
+        Three values: the seconds per step that do not overlap with a backward pass, the duration of one all-reduce in seconds,
+        and the bytes that a device sends per step.
     """
     if layout.sharding == "zero_3":
         return np.zeros(()), np.zeros(()), np.zeros(())
@@ -527,40 +528,54 @@ def _data_parallel(
         2 * experts, own.expert_ranks, experts_node, cluster
     )
     sent = 4 * (dense * (own.ranks - 1) / own.ranks + experts * (own.expert_ranks - 1) / own.expert_ranks)
-    exposed_s = busy_s
+    # ZeRO-2 keeps only a shard of the gradients, so each earlier micro-batch needs a reduce-scatter: half an all-reduce.
+    scatters = layout.micro_batches - 1 if layout.sharding == "zero_2" and not layout.defer_reduction else 0
+    exposed_s = busy_s * (1 + scatters / 2)
     if layout.overlap:
-        exposed_s = reduced_behind(window_s, busy_s, 2 * own.whole, constants.interference)
-    return exposed_s, busy_s, sent
+        # The gradients of one virtual stage are reduced while pp micro-batches run backward through the other virtual stages.
+        virtual = np.asarray(layout.virtual, float)
+        window_s = backward_s * np.where(virtual > 1, layout.pp * (1 - 1 / virtual), 1.0)
+        last_s = reduced_behind(window_s, busy_s, 2 * own.whole, constants.interference)
+        exposed_s = last_s + scatters * reduced_behind(
+            backward_s, busy_s / 2, 2 * own.whole, constants.interference
+        )
+    return exposed_s, busy_s, sent * (1 + scatters / 2)
 
 
 def _samples(model: ResNet | Measured, layout: Layout, cluster: Machine, constants: Constants) -> Step:
     """Estimate one training step of a model that is not a transformer, for which only data parallelism is modeled."""
     micro, m = np.asarray(layout.micro_batch, float), layout.micro_batches
-    if isinstance(model, ResNet):
-        forward, backward = kernels.images(model, micro, cluster, constants)
-    else:
-        sizes = micro * model.forward_flops, micro * model.forward_bytes
-        forward = kernels.measured(*sizes, cluster, constants)
-        backward = kernels.measured(2 * sizes[0], 2 * sizes[1], cluster, constants)
+    forward, backward = kernels.passes(model, micro, cluster, constants)
     own = held(model, layout)
     per_node = np.clip(cluster.node_size, 1, own.ranks)
     share = np.asarray(layout.recompute_share if layout.recompute == "full" else 0.0, float)
     again_s = forward.total_s * share
-    data_s, busy_s, data_bytes = _data_parallel(own, layout, cluster, constants, per_node, backward.total_s)
+    data_s, busy_s, data_bytes = _data_parallel(
+        own.trainable, layout, cluster, constants, per_node, backward.total_s
+    )
     compute_s = forward.total_s + backward.total_s + again_s
     sharding_s, sharded_bytes, _ = _sharding(
         own, layout, cluster, constants, 1.0, forward.total_s, compute_s, per_node
     )
-    shards = own.whole if layout.sharding == "none" else own.shard
+    shards = own.trainable.whole if layout.sharding == "none" else own.trainable.shard
     parts = _waterfall((forward + backward) * m) | {
         "recompute": m * again_s,
         "sharding": m * sharding_s,
         "data parallel": data_s,
         "optimizer": UPDATE_BYTES * shards / (cluster.memory_bytes_per_s * MEMORY_FRACTION),
     }
-    needed = 3 * m * micro * model.forward_flops
+    needed = m * micro * model.gradient_flops
     sent = {"sharding": m * sharded_bytes, "data parallel": data_bytes}
     out = np.where(own.ranks > per_node, 1 / per_node, 0.0)
     window_s = np.maximum(backward.total_s - busy_s, 0.0) if layout.overlap else np.zeros(())
     leaving = dict.fromkeys(sent, out)
-    return Step(parts, forward.total_s, window_s, sent, leaving, own, needed, needed * (1 + share / 3))
+    return Step(
+        parts,
+        forward.total_s,
+        window_s,
+        sent,
+        leaving,
+        own,
+        needed,
+        needed + share * m * micro * model.forward_flops,
+    )

@@ -62,7 +62,7 @@ def search(
     * The number of pipeline stages ``pp`` divides L or L + 2, where L is the number of layers. In the second case, the embedding
       and the output matrix each count as a layer.
     * The pipeline schedule is 1F1B, zero-bubble, or interleaved with 2, 4 or 8 virtual stages.
-    * Sharding is off, ZeRO-2 or FSDP. ZeRO-1 is skipped, because it is never cheaper than ZeRO-2.
+    * Sharding is off, ZeRO-1, ZeRO-2 or FSDP.
     * Activation recomputation is ``"none"``, ``"selective"`` or ``"full"``. For a model without flash attention, ``"attention"``
       takes the place of ``"selective"``.
 
@@ -131,7 +131,7 @@ def _options(model: Workload) -> list[tuple[str, str, str, bool]]:
     again = ("none", "selective" if model.flash else "attention", "full") if cut else ("none", "full")
     return [
         (sharding, recompute, schedule, shared)
-        for sharding in ("none", "zero_2", "zero_3")
+        for sharding in ("none", "zero_1", "zero_2", "zero_3")
         for recompute in again
         for schedule in (("1f1b", "interleaved", "zero_bubble") if cut else ("1f1b",))
         for shared in ((False, True) if cut else (False,))

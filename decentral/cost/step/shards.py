@@ -22,6 +22,7 @@ class Held(NamedTuple):
         ends: The number of parameters in the device's part of the embedding, plus those of the output matrix if it has both.
         ranks: The number of devices of the worker that compute with the same ``dense`` parameters.
         expert_ranks: The number of devices of the worker that compute with the same experts.
+        trainable_share: The fraction of the parameters that is not frozen.
     """
 
     dense: Any
@@ -29,6 +30,15 @@ class Held(NamedTuple):
     ends: Any
     ranks: Any
     expert_ranks: Any
+    trainable_share: Any = 1.0
+
+    @property
+    def trainable(self) -> Held:
+        """The counts of the trainable parameters, which are assumed to be spread evenly over the model."""
+        share = self.trainable_share
+        return Held(
+            share * self.dense, share * self.experts, share * self.ends, self.ranks, self.expert_ranks
+        )
 
     @property
     def whole(self) -> Any:
@@ -50,9 +60,10 @@ def held(model: Workload, layout: Layout) -> Held:
     In a pipeline, the count is for a device of the first or last stage, which also holds the embedding or the output matrix.
     """
     ranks = layout.replicas * layout.cp
+    trainable_share = model.trainable_parameters / model.parameters
     if not isinstance(model, Transformer):
         none = np.zeros(())
-        return Held(np.asarray(model.parameters, float), none, none, ranks, ranks)
+        return Held(np.asarray(model.parameters, float), none, none, ranks, ranks, trainable_share)
     tp, pp, spread = (np.asarray(x, float) for x in (layout.tp, layout.pp, layout.ep))
     spread = spread * layout.etp
     output = np.where(
@@ -64,4 +75,5 @@ def held(model: Workload, layout: Layout) -> Held:
         (model.embedding_parameters + output) / tp,
         ranks,
         ranks * tp / spread,
+        trainable_share,
     )

@@ -1,17 +1,21 @@
 """The parameter counts, FLOPs and memory traffic of transformers, ResNets and measured workloads.
 
-A multiply-add counts as 2 FLOPs, and a backward pass as twice its forward pass. The numeric attributes of a workload may be NumPy
+Every workload has ``parameters``, ``trainable_parameters``, ``tokens_per_sample``, ``gradient_flops``, ``projection`` and
+``stages``. A sample is a sequence or an image.
+
+A multiply-add counts as 2 FLOPs. The numeric attributes of a workload may be NumPy
 arrays that broadcast together. All derived quantities then have the broadcast shape.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.errors import InvalidInput
+from decentral.errors import Conflict, InvalidInput
 
 RESNETS = {
     18: ("basic", (2, 2, 2, 2)),
@@ -21,6 +25,63 @@ RESNETS = {
     152: ("bottleneck", (3, 8, 36, 3)),
 }
 """The block type and the blocks per group of each ResNet depth (He et al., https://arxiv.org/abs/1512.03385, table 1)."""
+
+
+class Product(NamedTuple):
+    """A product of a ``(rows, inputs)`` and an ``(inputs, outputs)`` matrix that is computed ``calls`` times in sequence."""
+
+    rows: float
+    inputs: float
+    outputs: float
+    calls: float = 1.0
+
+    @property
+    def flops(self) -> float:
+        """The FLOPs of all calls."""
+        return 2.0 * self.rows * self.inputs * self.outputs * self.calls
+
+
+class ProjectionSize(NamedTuple):
+    """The random projection that direct feedback alignment needs for one sample.
+
+    Attributes:
+        inputs: The size of an error vector, which is the number of classes or the size of the vocabulary.
+        outputs: The sum of the widths of the hidden layers.
+        vectors: The number of error vectors per sample.
+    """
+
+    inputs: int
+    outputs: int
+    vectors: int
+
+
+class StageWorkload(NamedTuple):
+    """One pipeline stage of a model.
+
+    Attributes:
+        share: The stage's fraction of the model's FLOPs.
+        parameters: The number of its parameters.
+        output_bytes: The bytes of 16-bit activations per sample that it sends to the next stage, or 0 for the last stage.
+    """
+
+    share: float
+    parameters: float
+    output_bytes: float
+
+
+def _split(layers: Sequence[StageWorkload], count: int) -> tuple[StageWorkload, ...]:
+    """Group consecutive layers, whose shares need not sum to 1, into ``count`` stages of about equally many layers."""
+    if count > len(layers):
+        message = (
+            f"The pipeline has {count} stages, but only {len(layers)} layers of the model are known. Use fewer stages, or "
+            "name a deeper model."
+        )
+        raise Conflict("model", message)
+    table = np.array(layers, float)
+    table[:, 0] /= table[:, 0].sum()
+    table[-1, 2] = 0
+    groups = (group.T.tolist() for group in np.array_split(table, count))
+    return tuple(StageWorkload(sum(shares), sum(sizes), outputs[-1]) for shares, sizes, outputs in groups)
 
 
 class MatrixProduct(NamedTuple):
@@ -33,6 +94,8 @@ class MatrixProduct(NamedTuple):
         split: The dimension that tensor parallelism splits: "outputs", "inputs", or "" for neither.
         tokens: The number of matrices that each token is multiplied with: 1 in a dense layer, and top_k for experts.
         experts: The number of matrices of this shape, which is 1 in a dense layer.
+        merged: The number of the model's matrices that are computed as one, such as 3 for queries, keys and values.
+        is_frozen: Whether the weights need no gradient.
     """
 
     name: str
@@ -41,6 +104,8 @@ class MatrixProduct(NamedTuple):
     split: str
     tokens: Any = 1
     experts: Any = 1
+    merged: Any = 1
+    is_frozen: bool = False
 
     @property
     def parameters(self) -> Any:
@@ -133,6 +198,8 @@ class Transformer:
         windowed: The fraction of the layers that use the window.
         positions: The number of learned position embeddings. The default is ``sequence``.
         vector_parameters: The number of parameters per layer in norms and biases. The default is two norms without biases.
+        lora_rank: The rank of the LoRA adapters (https://arxiv.org/abs/2106.09685), or None to train all weights. Every matrix of
+            a block has an adapter, except for routers and routed experts. All other weights are frozen.
 
     Example:
         >>> from decentral import cost
@@ -162,6 +229,7 @@ class Transformer:
     windowed: Any = 1.0
     positions: Any = None
     vector_parameters: Any = None
+    lora_rank: Any = None
 
     @property
     def kv(self) -> Any:
@@ -186,7 +254,9 @@ class Transformer:
         output = MatrixProduct("attention output", a * self.value_dim, h, "inputs")
         if self.latent is None:
             return [
-                MatrixProduct("query, key, value", h, (a + 2 * self.kv) * self.query_dim, "outputs"),
+                MatrixProduct(
+                    "query, key, value", h, (a + 2 * self.kv) * self.query_dim, "outputs", merged=3
+                ),
                 output,
             ]
         low = self.latent
@@ -202,27 +272,37 @@ class Transformer:
         ]
 
     def _ffn(self, name: str, width: Any, tokens: Any = 1, experts: Any = 1) -> list[MatrixProduct]:
-        up = (1 + np.asarray(self.gated, int)) * width
+        branches = 1 + np.asarray(self.gated, int)
         return [
-            MatrixProduct(f"{name} up", self.hidden, up, "outputs", tokens, experts),
+            MatrixProduct(f"{name} up", self.hidden, branches * width, "outputs", tokens, experts, branches),
             MatrixProduct(f"{name} down", width, self.hidden, "inputs", tokens, experts),
         ]
 
+    def _with_adapters(self, linears: list[MatrixProduct]) -> list[MatrixProduct]:
+        """Freeze the linear layers and add their adapters, if the model is trained with LoRA."""
+        if self.lora_rank is None:
+            return linears
+        adapted = [linear._replace(is_frozen=True) for linear in linears]
+        for linear in linears:
+            if np.any(linear.parameters) and not linear.name.startswith(("router", "expert")):
+                adapted += [
+                    MatrixProduct("adapter down", linear.inputs, self.lora_rank * linear.merged, "inputs"),
+                    MatrixProduct("adapter up", self.lora_rank, linear.outputs, "outputs"),
+                ]
+        return adapted
+
     def dense_linears(self) -> list[MatrixProduct]:
         """Return the linear layers of one dense transformer block."""
-        return [*self.attention_linears(), *self._ffn("ffn", self.ffn)]
+        return self._with_adapters([*self.attention_linears(), *self._ffn("ffn", self.ffn)])
 
     def sparse_linears(self) -> list[MatrixProduct]:
         """Return the shapes of the linear layers of one mixture-of-experts block: attention, router and experts."""
         assert self.moe is not None
         moe = self.moe
         shared = self._ffn("shared", moe.shared_ffn)
-        return [
-            *self.attention_linears(),
-            MatrixProduct("router", self.hidden, moe.experts, ""),
-            *shared,
-            *self._ffn("expert", moe.ffn, moe.top_k, moe.experts),
-        ]
+        router = MatrixProduct("router", self.hidden, moe.experts, "")
+        experts = self._ffn("expert", moe.ffn, moe.top_k, moe.experts)
+        return self._with_adapters([*self.attention_linears(), router, *shared, *experts])
 
     def kinds(self) -> list[tuple[Any, list[MatrixProduct]]]:
         """Return the transformer's blocks grouped by type, as a list of pairs ``(number of blocks, linear layers of one block)``.
@@ -238,7 +318,9 @@ class Transformer:
     @property
     def logits(self) -> MatrixProduct:
         """The linear layer that computes the logits."""
-        return MatrixProduct("logits", self.hidden, self.vocab, "outputs")
+        return MatrixProduct(
+            "logits", self.hidden, self.vocab, "outputs", is_frozen=self.lora_rank is not None
+        )
 
     # -- parameters -------------------------------------------------------------------------------------------------------
 
@@ -278,6 +360,18 @@ class Transformer:
         """The number of parameters of the whole model."""
         untied = np.where(self.tied, 0.0, np.asarray(self.vocab, float) * self.hidden)
         return self.layer_parameters + self.embedding_parameters + untied
+
+    @property
+    def trainable_parameters(self) -> Any:
+        """The number of parameters that have gradients and optimizer state, and that workers exchange."""
+        if self.lora_rank is None:
+            return self.parameters
+        return sum(
+            count * linear.parameters
+            for count, linears in self.kinds()
+            for linear in linears
+            if not linear.is_frozen
+        )
 
     @property
     def active_parameters(self) -> Any:
@@ -321,9 +415,94 @@ class Transformer:
         """The FLOPs per token that the forward pass requires. Masked attention scores are not counted."""
         return self.linear_flops + self.core_flops(full=False) + self.logits.flops
 
+    @property
+    def frozen_flops(self) -> Any:
+        """The FLOPs per token that the backward pass saves because frozen weights need no gradient."""
+        if self.lora_rank is None:
+            return 0.0
+        return self.linear_flops + self.logits.flops - 2 * self.trainable_parameters
+
+    @property
+    def gradient_flops(self) -> Any:
+        """The FLOPs that the forward and the backward pass require for one sequence."""
+        return (3 * self.forward_flops - self.frozen_flops) * self.sequence
+
+    @property
+    def tokens_per_sample(self) -> Any:
+        """The sequence length."""
+        return self.sequence
+
+    @property
+    def projection(self) -> ProjectionSize:
+        """The projection of direct feedback alignment, from the error of each token's logits to every block."""
+        return ProjectionSize(int(self.vocab), int(self.layers * self.hidden), int(self.sequence))
+
+    def stages(self, count: int) -> tuple[StageWorkload, ...]:
+        """Divide the blocks among pipeline stages. The first stage also has the embedding, and the last the logits.
+
+        Args:
+            count: The number of stages, at most ``layers``.
+        """
+        blocks = []
+        for repeats, linears in self.kinds():
+            flops = sum(linear.flops for linear in linears) + self.core_flops(full=False) / self.layers
+            parameters = sum(linear.parameters for linear in linears)
+            blocks += [StageWorkload(flops, parameters, 2.0 * self.sequence * self.hidden)] * int(repeats)
+        blocks[0] = blocks[0]._replace(parameters=blocks[0].parameters + self.embedding_parameters)
+        remaining = self.parameters - sum(block.parameters for block in blocks[:-1])
+        blocks[-1] = StageWorkload(blocks[-1].share + self.logits.flops, remaining, 0.0)
+        return _split(blocks, count)
+
+
+class _Network:
+    """The derived quantities of a model that is described per sample, by its matrix products and its memory traffic."""
+
+    parameters: Any
+    forward_flops: Any
+    forward_bytes: Any
+    layers: Any
+    backward_flops: Any = None
+    saved_bytes: Any = None
+    frozen_parameters: Any = 0
+    attention_flops: Any = 0.0
+    tokens_per_sample: Any = None
+
+    @property
+    def active_parameters(self) -> Any:
+        """The number of parameters that are used to process one sample, which is assumed to be all of them."""
+        return self.parameters
+
+    @property
+    def trainable_parameters(self) -> Any:
+        """The number of parameters that have gradients and optimizer state, and that workers exchange."""
+        return self.parameters - self.frozen_parameters
+
+    @property
+    def gradient_flops(self) -> Any:
+        """The FLOPs that the forward and the backward pass require for one sample."""
+        return (
+            3 * self.forward_flops
+            if self.backward_flops is None
+            else self.forward_flops + self.backward_flops
+        )
+
+    @property
+    def activation_bytes(self) -> Any:
+        """The bytes per sample that are stored for the backward pass."""
+        # By default, each activation crosses memory three times in the forward pass, and is stored once.
+        return self.forward_bytes / 3 if self.saved_bytes is None else self.saved_bytes
+
+    def stages(self, count: int) -> tuple[StageWorkload, ...]:
+        """Divide the layers among pipeline stages.
+
+        Args:
+            count: The number of stages, at most the number of ``layers``.
+        """
+        return _split(self.layers, count)
+
 
 @dataclass(frozen=True)
-class ResNet:
+class ResNet(_Network):
     """The shape of an ImageNet ResNet (He et al., https://arxiv.org/abs/1512.03385), for cost estimates. A sample is an image.
 
     Args:
@@ -371,16 +550,34 @@ class ResNet:
         return float(weights + (convolutions[-1][1] + 1) * self.classes)
 
     @property
-    def active_parameters(self) -> float:
-        """The number of parameters that are used to process one image. A ResNet uses all of its ``parameters``."""
-        return self.parameters
+    def products(self) -> tuple[Product, ...]:
+        """The convolutions of one image as matrix products."""
+        return tuple(
+            Product(side**2, inputs * kernel**2, outputs)
+            for inputs, outputs, kernel, side in self.convolutions()
+        )
+
+    @property
+    def layers(self) -> tuple[StageWorkload, ...]:
+        """The FLOPs, weights and output bytes of each convolution."""
+        return tuple(
+            StageWorkload(product.flops, product.inputs * product.outputs, 2 * product.rows * product.outputs)
+            for product in self.products
+        )
+
+    @property
+    def projection(self) -> ProjectionSize:
+        """The projection of direct feedback alignment, from the error of the logits to the output of every convolution."""
+        return ProjectionSize(
+            self.classes, int(sum(product.rows * product.outputs for product in self.products)), 1
+        )
 
     @property
     def forward_flops(self) -> float:
         """The FLOPs of the forward pass for one image. For ResNet-50, they are 8.2e9 (4.1 billion multiply-adds)."""
-        convolutions = self.convolutions()
-        products = sum(2.0 * i * o * k * k * side * side for i, o, k, side in convolutions)
-        return products + 2.0 * convolutions[-1][1] * self.classes
+        return (
+            sum(product.flops for product in self.products) + 2.0 * self.products[-1].outputs * self.classes
+        )
 
     @property
     def forward_bytes(self) -> float:
@@ -392,28 +589,45 @@ class ResNet:
 
 
 @dataclass(frozen=True)
-class Measured:
-    """A model of any architecture, described for cost estimates only by its parameter count, FLOPs and memory traffic.
+class Measured(_Network):
+    """A model of any architecture, described for cost estimates by its operations on an average sample.
 
-    ``decentral.problem.workload`` counts these quantities for a problem of the simulator.
+    ``decentral.problem.workload.workload_of`` counts these quantities for a problem of the simulator.
 
     Args:
-        parameters: The number of model parameters.
-        forward_flops: The FLOPs of the forward pass per sample. The backward pass is assumed to need twice as many.
-        forward_bytes: The memory traffic of the forward pass in bytes per sample, or 0 if it is not known. The backward pass is
+        parameters: The number of model parameters, including frozen ones.
+        forward_flops: The FLOPs of the forward pass per sample.
+        forward_bytes: The memory traffic of the forward pass outside matrix products, in bytes per sample. The backward pass is
             assumed to cause twice as much.
         name: A description of the workload.
+        backward_flops: The FLOPs of the backward pass per sample. The default is twice ``forward_flops``.
+        saved_bytes: The activations that the largest sample stores for the backward pass. The default is ``forward_bytes / 3``.
+        frozen_parameters: The number of parameters that are not trained.
+        attention_flops: The part of ``forward_flops`` that runs in fused attention kernels.
+        tokens_per_sample: The mean number of tokens in a sample including padding, or None if samples have no tokens.
+        products: The matrix products of one sample's forward pass. FLOPs beyond these run at the rate of a large product.
+        projection: The projection of direct feedback alignment, or None if the layers are not known.
+        layers: The parts into which a pipeline can split the model, if they are known.
     """
 
     parameters: Any
     forward_flops: Any
     forward_bytes: Any = 0.0
     name: str = "measured"
+    backward_flops: Any = None
+    saved_bytes: Any = None
+    frozen_parameters: Any = 0
+    attention_flops: Any = 0.0
+    tokens_per_sample: Any = None
+    products: tuple[Product, ...] = ()
+    projection: ProjectionSize | None = None
+    layers: tuple[StageWorkload, ...] = ()
 
-    @property
-    def active_parameters(self) -> Any:
-        """The number of parameters that are used to process one sample. This kind of model is assumed to use all of them."""
-        return self.parameters
+    def __post_init__(self) -> None:
+        if np.any(self.trainable_parameters <= 0):
+            raise InvalidInput(
+                "model.frozen_parameters", self.frozen_parameters, "fewer than model.parameters"
+            )
 
 
 Workload = Transformer | ResNet | Measured

@@ -20,7 +20,7 @@ from decentral.engine.kernel import Kernel, shapes_like
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem.base import PyTree
 from decentral.problem.checks import check_dtype
-from decentral.problem.flops import count_products
+from decentral.problem.flops import Operations, gradient_operations
 
 _ADDRESS = re.compile(r"0x[0-9a-f]+")
 
@@ -35,10 +35,14 @@ class Model(abc.ABC):
     Attributes:
         dtype: The NumPy dtype of the trainable parameters, their gradients and the optimizer's state.
         is_traceable: Whether JAX can trace the model, so that a simulation can compute gradients inside a compiled program.
+        frozen_parameters: The number of parameters that are not trained.
+        config: The contents of the model's Hugging Face ``config.json``, if it has one.
     """
 
     dtype: np.dtype
     is_traceable: ClassVar[bool] = False
+    frozen_parameters: int = 0
+    config: Mapping[str, Any] | None = None
 
     @abc.abstractmethod
     def initial_params(self, key: jax.Array) -> PyTree:
@@ -100,10 +104,8 @@ class Model(abc.ABC):
         """
 
     @abc.abstractmethod
-    def flops(self, batch: PyTree) -> float:
-        """Return the number of floating-point operations (FLOPs) needed to compute the gradient on one micro-batch.
-
-        Only matrix products and convolutions are counted.
+    def operations(self, batch: PyTree) -> Operations:
+        """Return the FLOPs, the matrix products and the activations of the gradient on one micro-batch.
 
         Args:
             batch: An example micro-batch, as a pytree of NumPy arrays.
@@ -200,6 +202,7 @@ class JaxModel(Model):
             )
         self._state = _cast(jax.tree.map(_as_array, state), self.dtype)
         self.frozen = _cast(jax.tree.map(_as_array, frozen), self.compute_dtype or self.dtype)
+        self.frozen_parameters = sum(leaf.size for leaf in jax.tree.leaves(self.frozen))
         self._compiled: dict[Any, Any] = {}
         self._frozen_on: dict[Any, PyTree] = {}
         self._jitted_gradient, self._jitted_metrics = jax.jit(self.traced_gradient), jax.jit(self._metrics)
@@ -370,8 +373,10 @@ class JaxModel(Model):
         analysis = executable.memory_analysis()
         return 0.0 if analysis is None else float(analysis.temp_size_in_bytes + analysis.output_size_in_bytes)
 
-    def flops(self, batch: PyTree) -> float:  # noqa: D102
-        return count_products(self._gradient_jaxpr(batch).jaxpr)
+    def operations(self, batch: PyTree) -> Operations:  # noqa: D102
+        # The last inputs are the batch, the key and the frozen parameters.
+        is_data = [True] * len(jax.tree.leaves(batch)) + [False] * (1 + len(jax.tree.leaves(self.frozen)))
+        return gradient_operations(self._gradient_jaxpr(batch).jaxpr, is_data)
 
     def digest(self, batch: PyTree) -> str:  # noqa: D102
         params, state, batches, key = self._abstract_arguments([batch])

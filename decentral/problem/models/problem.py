@@ -17,6 +17,7 @@ from decentral.engine.kernel import QUICK_COMPILATION
 from decentral.engine.model_state import MODEL_ORACLE, ModelTensors
 from decentral.errors import Conflict, check_choice, check_flag, check_integer
 from decentral.problem.base import WEIGHTS, Problem, PyTree, pad, take
+from decentral.problem.flops import Operations
 from decentral.problem.models.datasets import as_dataset
 from decentral.problem.models.model import JaxModel, Model, array_digest
 from decentral.problem.models.shards import Shard, make_shards
@@ -27,6 +28,10 @@ TRAINING_EVAL_SAMPLES = 1024
 """The default number of training samples on which the metric ``loss`` is estimated."""
 DEVICE_DATA_BYTES = 2**26
 """The size in bytes of the largest data set that the batched executor copies to the device. Larger ones are read by index."""
+SURVEYED_BATCHES = 128
+"""The number of random micro-batches from which the distribution of their sizes is estimated."""
+SIZE_CLASS_RATIO = 1.5
+"""The ratio of sizes within which the cost of a micro-batch is taken to be proportional to its size."""
 _MODEL_STREAM, _AUGMENTATION_STREAM = 2**32 - 1, 2**32 - 2
 """The tags of the random streams for the model and for augmentation. They are larger than any step that ``batch_rows`` uses."""
 
@@ -190,8 +195,52 @@ class ModelProblem(Problem):
 
     @cached_property
     def gradient_flops(self) -> float:
-        """The number of floating-point operations needed for one gradient, counting only matrix products and convolutions."""
-        return self.accumulate * self.model.flops(self._example_batch)
+        """The mean FLOPs of one gradient over the data set, counting matrix products, convolutions and attention."""
+        return self.operations.flops
+
+    @cached_property
+    def operations(self) -> Operations:
+        """The mean operations of one gradient over the data set."""
+        operations = Operations()
+        for batch, frequency, scale in self.typical_batches:
+            operations.add(self.model.operations(batch), calls=frequency, rows=scale * self.accumulate)
+        return operations
+
+    @cached_property
+    def typical_batches(self) -> list[tuple[PyTree, float, float]]:
+        """One micro-batch for each class of similar sizes among all workers' padded micro-batches, in ascending order.
+
+        Each entry holds the largest micro-batch of the class, the frequency of the class, and the mean size in the class divided
+        by the largest.
+        """
+        generator = np.random.default_rng(0)
+        largest: dict[int, PyTree] = {}
+        sizes: dict[int, list[int]] = {}
+        per_worker = math.ceil(SURVEYED_BATCHES / self.n_workers)
+        for shard in self.data:
+            # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
+            reads = per_worker if shard.dataset.array_bytes is None else 1
+            order = generator.choice(len(shard), min(len(shard), reads * self.batch_size), replace=False)
+            for rows in np.resize(order, (reads, self.batch_size)):
+                batch = shard.read(rows)
+                size = sum(leaf.size for leaf in jax.tree.leaves(batch))
+                size_class = int(math.log(size, SIZE_CLASS_RATIO))
+                if size > max(sizes.setdefault(size_class, []), default=0):
+                    largest[size_class] = batch
+                sizes[size_class] += [size] * (per_worker // reads)
+        return [
+            (
+                largest[size_class],
+                len(members) / (per_worker * self.n_workers),
+                float(np.mean(members)) / max(members),
+            )
+            for size_class, members in sorted(sizes.items())
+        ]
+
+    @cached_property
+    def first_batch_flops(self) -> float:
+        """A quick estimate of ``gradient_flops`` that reads only one micro-batch."""
+        return self.accumulate * self.model.operations(self._example_batch).flops
 
     def working_bytes(self, device: Any) -> float:
         """Estimate the memory in bytes that the computation of one gradient needs on a JAX device."""

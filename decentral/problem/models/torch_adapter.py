@@ -22,6 +22,7 @@ import torch
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem.base import PyTree
 from decentral.problem.checks import check_dtype
+from decentral.problem.flops import Operations
 from decentral.problem.models import conventions, torch_profile
 from decentral.problem.models.datasets import seeded_globally
 from decentral.problem.models.model import Model, array_digest, check_compute_dtype
@@ -36,14 +37,14 @@ class _Probe(NamedTuple):
     """The measurements from one trial gradient of a PyTorch module, usually on a small batch.
 
     Attributes:
-        flops: The floating-point operations of matrix products, convolutions and attention.
+        operations: The FLOPs, the matrix products and the activations.
         memory: The allocated bytes that are in use after each PyTorch operator.
         gradients: The part of ``memory`` that holds finished parameter gradients.
         operators: A hash of the sequence of operators.
         changed_buffers: The names of the module's buffers that the trial modified.
     """
 
-    flops: float
+    operations: Operations
     memory: np.ndarray
     gradients: np.ndarray
     operators: str
@@ -100,6 +101,11 @@ class TorchModel(Model):
                 )
             self._trainable[name], self._params[name] = parameter, jnp.array(_to_numpy(parameter))
             parameter.data = torch.empty(0, dtype=self._float)
+
+        self.frozen_parameters = sum(parameter.numel() for parameter in self._frozen.values())
+        self.config = next(
+            (layer.config.to_dict() for layer in module.modules() if _is_hugging_face(layer)), None
+        )
 
         # A buffer that several layers share has one name, and several places (layer, attribute).
         names = {id(buffer): name for name, buffer in self._module.named_buffers()}
@@ -377,6 +383,7 @@ class TorchModel(Model):
                     if before.get(name) != after.get(name):
                         raise torch_profile.modified_parameter(name)
                 _check_graph(loss, list(self._trainable.values()))
+                profile.is_forward = False
                 loss.backward()
             changed = set()
             for name, old in buffers.items():
@@ -396,12 +403,12 @@ class TorchModel(Model):
             )
         memory, gradients = np.array(profile.memory, float), np.array(profile.gradients, float)
         self._probes[shapes] = _Probe(
-            profile.flops, memory, gradients, profile.operators.hexdigest(), changed
+            profile.operations, memory, gradients, profile.operators.hexdigest(), changed
         )
         return self._probes[shapes]
 
     def _extrapolated(self, batch: PyTree, measure: Callable[[_Probe], np.ndarray]) -> float:
-        """Estimate a cost of the gradient on ``batch``, such as its FLOPs or peak memory, from trials on smaller batches.
+        """Estimate a cost of the gradient on ``batch``, such as its peak memory, from trials on smaller batches.
 
         The gradient is profiled on two and on three samples, and the cost is extrapolated linearly to the size of ``batch``. No
         extrapolation is needed if ``batch`` has at most three samples, or if a batch of its shape has already been profiled.
@@ -430,8 +437,15 @@ class TorchModel(Model):
             return gradient + self._extrapolated(batches[0], lambda probe: probe.memory - probe.gradients)
         return max(gradient, self._extrapolated(batches[0], lambda probe: probe.memory))
 
-    def flops(self, batch: PyTree) -> float:  # noqa: D102
-        return self._extrapolated(batch, lambda probe: np.array([probe.flops]))
+    def operations(self, batch: PyTree) -> Operations:  # noqa: D102
+        small = _head(batch, PROBE_SAMPLES)
+        if small is batch or tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes:
+            return self._probe(batch).operations
+        operations = Operations()
+        operations.add(self._probe(small).operations, rows=len(jax.tree.leaves(batch)[0]) / PROBE_SAMPLES)
+        # Products of weights with weights do not grow with the batch.
+        operations.flops = self._extrapolated(batch, lambda probe: np.array([probe.operations.flops]))
+        return operations
 
     def digest(self, batch: PyTree) -> str:  # noqa: D102
         operators = next(iter(self._probes.values())).operators + self._evaluation_operators

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -176,6 +177,15 @@ class Stages:
     def scores(self) -> Any:
         """The shape and dtype of the model's output, such as its logits, for one mini-batch, as a ``jax.ShapeDtypeStruct``."""
         return jax.tree.leaves(self._passes[-1])[0]
+
+    @property
+    def widths(self) -> list[int]:
+        """The width of each hidden layer, which is also the length of the feedback signal that the layer receives."""
+        lead = len(self.scores.shape[:-1] or self.scores.shape)
+        return [
+            sum(math.prod(leaf.shape[lead:]) for leaf in jax.tree.leaves(outputs))
+            for outputs in self.boundaries
+        ]
 
     @cached_property
     def _passes(self) -> tuple[PyTree, ...]:

@@ -46,7 +46,7 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
         return "sequential" if reason else "batched"
     is_large = reason or parameters_of(problem) >= LARGE_PARAMETERS
     is_large = is_large or (
-        isinstance(problem, ModelProblem) and problem.gradient_flops >= LARGE_GRADIENT_FLOPS
+        isinstance(problem, ModelProblem) and problem.first_batch_flops >= LARGE_GRADIENT_FLOPS
     )
     return "sequential" if is_large else "batched"
 
