@@ -51,7 +51,7 @@ from .algorithm import StreamingDiLoCo as StreamingDiLoCo
 from .algorithm import pytree as pytree
 from .algorithm import static as static
 from .cache import enable_compilation_cache as enable_compilation_cache
-from .cost.cluster_config import load_cluster as load_cluster
+from .cluster.file import load_cluster as load_cluster
 from .engine.trace import Trace as Trace
 from .errors import DecentralError as DecentralError
 from .errors import InvalidInput as InvalidInput

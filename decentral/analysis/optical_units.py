@@ -8,11 +8,11 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.analysis.activity import served
+from decentral.cluster import Cluster
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
 from decentral.protocol.service import Service, request_cost
-from decentral.topology import DirectedTopology, Topology
 
 __all__ = ["OpticalUnitUsage", "unit_accounts"]
 
@@ -68,14 +68,12 @@ class OpticalUnitUsage(NamedTuple):
         )
 
 
-def unit_accounts(
-    trace: Trace, topology: Topology | DirectedTopology, service: Service | None
-) -> tuple[OpticalUnitUsage, ...]:
+def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tuple[OpticalUnitUsage, ...]:
     """Return the utilization, waiting times and energy of each optical processing unit (OPU) in a trace.
 
     Args:
         trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
-        topology: The topology that contains the OPUs.
+        cluster: The cluster that contains the OPUs.
         service: A ``Service`` object, which describes the random projection that an OPU computes for each gradient. A run
             stores it in ``environment.costs.service``. Pass None if the algorithm uses no OPU.
 
@@ -83,16 +81,16 @@ def unit_accounts(
         One entry per OPU, or an empty tuple if the algorithm does not use OPUs.
 
     Raises:
-        InvalidInput: The trace has several replicas, or refers to an OPU that the topology does not have.
+        InvalidInput: The trace has several replicas, or refers to an OPU that the cluster does not have.
     """
     if service is None or service.task is None:
         return ()
-    done, horizon_s, units = served(trace), trace.horizon_s, topology.optical_units
+    done, horizon_s, units = served(trace), trace.horizon_s, cluster.optical_units
     if (last := int(done.unit.max(initial=-1))) >= len(units):
         raise Conflict(
-            "topology.optical_units",
-            f"The trace refers to the optical processing unit with index {last}, but the topology {topology.name} has only "
-            f"{len(units)} of them. Pass the topology on which the trace was generated.",
+            "cluster.optical_units",
+            f"The trace refers to the optical processing unit with index {last}, but the cluster has only "
+            f"{len(units)} of them. Pass the cluster on which the trace was generated.",
         )
     accounts = []
     for number, unit in enumerate(units):
@@ -132,4 +130,6 @@ def accounts_of(
     ]
     if not any(environment.costs.service for _, environment in known):
         return ()
-    return tuple(unit_accounts(trace.replica(index), one.topology, one.costs.service) for index, one in known)
+    return tuple(
+        unit_accounts(trace.replica(index), one.cluster_or_default, one.costs.service) for index, one in known
+    )

@@ -124,16 +124,21 @@ def add_commands(commands: Commands) -> None:
 
 def topology(options: argparse.Namespace) -> None:
     """Run ``decentral topology``, which prints the properties of a communication graph, such as its spectral gap."""
+    from decentral.cluster.file import cluster_names, named_topology, read_cluster
     from decentral.config.overrides import packaged, parse_override, read_tables
-    from decentral.topology import DIRECTED, TOPOLOGIES, load_network, named, named_directed, network_names
+    from decentral.topology import DIRECTED, TOPOLOGIES, named_directed
 
-    graphs, networks = TOPOLOGIES | DIRECTED, network_names()
+    graphs, networks = TOPOLOGIES | DIRECTED, cluster_names()
     if options.name in graphs or options.name in networks:
         given = dict(map(parse_override, options.set))
         arguments = {key.removeprefix("topology."): value for key, value in given.items()}
         arguments["kind"] = options.name
         if options.name in networks:
-            arguments |= {"kind": "network", "name": options.name, "n": load_network(options.name).n}
+            arguments |= {
+                "kind": "network",
+                "name": options.name,
+                "n": len(read_cluster(options.name).graph()),
+            }
     elif os.path.exists(options.name) or options.name in packaged("experiments"):
         tables = read_tables(options.name, overrides=options.set)
         arguments = tables.get("topology")
@@ -171,11 +176,11 @@ def topology(options: argparse.Namespace) -> None:
     ):  # A directed graph has one-way messages and therefore no exchange rates.
         summary = named_directed(**arguments).summary()
     else:
-        chosen = named(**arguments, rate=options.rate)
+        chosen = named_topology(**arguments, rate=options.rate)
         summary = chosen.summary()
         if arguments.get("rates", "uniform") != "uniform":
             arguments["rates"] = "uniform"
-            uniform = named(**arguments, rate=options.rate)
+            uniform = named_topology(**arguments, rate=options.rate)
             summary |= {"uniform_chi_1": uniform.chi_1, "uniform_chi_2": uniform.chi_2}
             for key, graph in (("", chosen), ("uniform_", uniform)):
                 summary[f"{key}sqrt_chi_1_chi_2"] = math.sqrt(graph.chi_1 * graph.chi_2)
@@ -184,13 +189,6 @@ def topology(options: argparse.Namespace) -> None:
         return
     width = max(map(len, summary))
     for key, value in summary.items():
-        if key == "optical_units":
-            for unit in value:
-                link = f"{unit['latency_s']:g} s, {unit['bandwidth_bytes_per_s']:g} bytes/s one way"
-                print(
-                    f"{unit['name']:<{width}}  {unit['device']}, serves {len(unit['serves'])} workers; link: {link}"
-                )
-            continue
         text = f"{value:.6g}" if isinstance(value, float) else "none" if value is None else str(value)
         print(f"{key:<{width}}  {', '.join(value) if isinstance(value, list) else text}")
 

@@ -49,9 +49,9 @@ def _entries(category: str) -> dict[str, str]:
         texts = {name: path.read_text() for name, path in packaged(category).items()}
         return {name: text.partition("\n")[0].lstrip("# ") for name, text in texts.items()}
     if category == "networks":
-        from decentral.topology import load_network, network_names
+        from decentral.cluster import cluster_names, read_cluster
 
-        return {name: load_network(name).description for name in network_names()}
+        return {name: read_cluster(name).description for name in cluster_names()}
     if category == "hardware":
         from decentral.cluster import DEVICES, OPTICAL_UNITS
 

@@ -42,3 +42,13 @@ from .random_streams import poisson_ticks as poisson_ticks
 from .random_streams import uniforms as uniforms
 from .transport import LinkTable as LinkTable
 from .transport import finish_times_ns as finish_times_ns
+from .file import cluster_names as cluster_names
+from .file import read_cluster as read_cluster
+from .hardware import Hardware as Hardware
+from .job import Job as Job
+from .measurements import read_bandwidths as read_bandwidths
+from .measurements import read_latencies as read_latencies
+from .optical_units import OpticalUnitNode as OpticalUnitNode
+from .optical_units import optical_units_from as optical_units_from
+from .prices import Prices as Prices
+from .spec import ClusterSpec as ClusterSpec

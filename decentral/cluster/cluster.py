@@ -21,7 +21,11 @@ from decentral.cluster.compute import (
     log_normal,
 )
 from decentral.cluster.faults import Faults
+from decentral.cluster.hardware import Hardware
+from decentral.cluster.job import Job
 from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
+from decentral.cluster.optical_units import OpticalUnitNode
+from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.config.kinds import as_tuples, made
 from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number
@@ -67,6 +71,12 @@ class Cluster:
             - With :class:`~decentral.cluster.NodeLinks`, the server shares the NIC of its machine.
             - With other link models, the server gets a NIC as fast as that of the first worker at its site.
             - If the workers have different NIC capacities and the server's site has no worker, you must give a value.
+        hardware: The devices of each worker. With them, a run derives the mean compute time from
+            ``workload``, and ``compute`` gives only the shape of the distribution.
+        workload: The training job, whose model sets the sizes of messages. The default is the run's problem.
+        optical_units: The optical processing units, as :func:`~decentral.cluster.optical_units_from` returns them.
+        prices: The prices of devices and traffic.
+        warnings: The warnings about the cluster's description, which a run issues when it starts.
 
     Raises:
         InvalidInput: An argument has the wrong type or is out of range.
@@ -102,8 +112,18 @@ class Cluster:
     speed_sigma: float = 0.0
     server_site: int = 0
     server_nic_bytes_per_s: float | None = None
+    hardware: tuple[Hardware, ...] = dataclasses.field(default=(), repr=False)
+    workload: Job | None = None
+    optical_units: tuple[OpticalUnitNode, ...] = ()
+    prices: Prices = dataclasses.field(default=Prices(), repr=False)
+    warnings: tuple[str, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
+        for name, kind in (("hardware", Hardware), ("optical_units", OpticalUnitNode)):
+            parts = getattr(self, name)
+            if not isinstance(parts, tuple) or not all(isinstance(part, kind) for part in parts):
+                advice = f"To give a table, pass the whole cluster as a dict: cluster={{'{name}': ...}}."
+                raise InvalidInput(f"cluster.{name}", parts, f"a tuple of {kind.__name__} objects", advice)
         if isinstance(self.compute, list | tuple | np.ndarray):
             advice = "For a time per worker, such as 1 s and 4 s, write compute=1.0 and speeds=(1.0, 0.25)."
             raise InvalidInput(
@@ -146,9 +166,21 @@ class Cluster:
             or self.speed_sigma > 0
         )
 
+    @property
+    def nodes(self) -> float:
+        """The number of nodes that the devices in ``hardware`` occupy, which is at least 1."""
+        return max(sum(worker.devices / worker.node_size for worker in self.hardware), 1.0)
+
     def faster(self, factor: float) -> Cluster:
         """Return a copy of the cluster in which every worker computes gradients ``factor`` times as fast."""
         return dataclasses.replace(self, speeds=tuple(speed * factor for speed in self.speeds))
+
+    def with_relative_speeds(self, rates: np.ndarray) -> Cluster:
+        """Return a copy in which each worker's speed is multiplied by its rate, relative to the highest."""
+        if rates.min() == rates.max():
+            return self
+        speeds = np.resize(self.speeds, len(rates)) * (rates / rates.max())
+        return dataclasses.replace(self, speeds=tuple(speeds.tolist()))
 
     def speed_of(self, n: int, seed: int) -> np.ndarray:
         """Return the relative speed of each worker in one run. A gradient takes its drawn compute time divided by this speed.
@@ -237,7 +269,7 @@ def _links_of_graph(topology: Topology | DirectedTopology) -> LinkModel:
 def links_from(table: Mapping[str, Any]) -> LinkModel:
     """Create a link model (latencies and bandwidths) from the ``[links]`` section of a cluster file.
 
-    ``table`` is that section as a dict, such as ``RealNetwork.links``. If the file specifies the links by CSV files or by
+    ``table`` is that section as a dict. If the file specifies the links by CSV files or by
     distances, these must already have been converted to matrices.
     """
     table = _hashable(table)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import ClassVar
 
@@ -94,6 +94,11 @@ class ComputeModel:
         the problem's gradient or by timing that gradient.
         """
         return False
+
+    def with_mean(self, mean_s: float) -> ComputeModel:
+        """Return a model of the same shape with another mean, by scaling the fields whose names end in ``_s``."""
+        names = [field.name for field in fields(self) if field.name.endswith("_s")]  # type: ignore[arg-type]
+        return replace(self, **{name: getattr(self, name) / self.mean_s * mean_s for name in names})  # type: ignore[type-var]
 
     def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
         """Return the compute times of consecutive gradients of one or more workers, assuming a relative worker speed of 1.
@@ -479,6 +484,10 @@ class RecordedTimes(ComputeModel):
     def mean_s(self) -> float:  # type: ignore[override]
         """The mean of all recorded times, in seconds."""
         return float(self.log.mean())
+
+    def with_mean(self, mean_s: float) -> ComputeModel:
+        """Return a model that replays the same times, scaled to another mean."""
+        return RecordedTimes(values=(self.log * (mean_s / self.mean_s)).tolist())
 
     def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
         """Return the compute times of consecutive gradients of one or more workers, read from the log of recorded times.

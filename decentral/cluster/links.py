@@ -26,7 +26,6 @@ from decentral.errors import (
     check_integer,
     check_number,
 )
-from decentral.topology.optical_units import link_numbers
 
 JITTERS = ("none", "exponential", "log_normal")
 """The distributions of the factor on a message's transmission time."""
@@ -696,3 +695,46 @@ class GraphLinks(TableLinks):
 
 LINKS: dict[str, Callable[..., LinkModel]] = {"uniform": Links, "nodes": NodeLinks, "table": TableLinks}
 """The kinds of ``cluster.links`` in a spec."""
+
+
+def check_rate(name: str, rate: Any) -> float:
+    """Check that a bandwidth in bytes per second is positive, and return it as a float. Infinity is allowed.
+
+    Raises:
+        InvalidInput: ``rate`` is not a positive number. The error refers to the setting ``name``.
+    """
+    return math.inf if rate == math.inf else check_number(name, rate, 0, math.inf, above=True)
+
+
+def link_numbers(name: str, value: Any, *shapes: tuple[int, ...]) -> np.ndarray:
+    """Validate the latencies, lengths or bandwidths of links, and return them as a float64 array.
+
+    Latencies and lengths must be finite and at least 0. Bandwidths must be positive. The diagonal of a square table is not
+    checked.
+
+    Args:
+        name: The name of the setting. A name that ends with ``latency_s`` or ``km`` marks latencies or lengths. Any other name
+            marks bandwidths.
+        value: A number, or a list or table of numbers.
+        *shapes: The allowed shapes. If none is given, any shape is allowed.
+
+    Raises:
+        InvalidInput: The value is empty, not numeric or out of range, or its shape is not allowed.
+    """
+    try:
+        values = np.array(value)
+    except ValueError:  # The rows have unequal lengths.
+        values = np.empty(0)
+    if not values.size or not np.issubdtype(values.dtype, np.number):
+        raise InvalidInput(name, value, "a number, or a list or rectangular table of numbers")
+    if shapes and values.shape not in shapes:
+        expected = " or ".join(f"shape {shape}" if shape else "a single number" for shape in shapes)
+        raise Conflict(name, f"The value has shape {values.shape}. Expected {expected}.", value)
+    square = values.ndim == 2 and len(set(values.shape)) == 1
+    used = values[~np.eye(len(values), dtype=bool)] if square else values
+    for extreme in (used.min(), used.max()) if used.size else ():
+        if name.endswith(("latency_s", "km")):
+            check_number(name, float(extreme), 0, math.inf)
+        else:
+            check_rate(name, float(extreme))
+    return values.astype(np.float64)

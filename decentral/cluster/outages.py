@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from decentral import files
+from decentral.cluster.measurements import header_words, number_in, read_rows
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
-from decentral.topology.measurements import header_words, number_in, read_rows
 
 __all__ = ["read_outages"]
 

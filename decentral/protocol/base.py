@@ -21,7 +21,9 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import LONGEST_NS, MOST_EVENTS
 from decentral.cluster.faults import Faults
+from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.config.kinds import made
+from decentral.cost.step.worker import WorkerStep
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Replica, Trace
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_choice, check_integer, check_number
@@ -268,6 +270,8 @@ class StepCosts:
         optimizer_s: The duration in seconds of a learned optimizer's step, if the step runs after communication (after an
             all-reduce, or when a gradient reaches a server).
         state_bytes: The size in bytes of the state that a worker downloads from another one after an outage.
+        backward_share: The share of a gradient's time on real devices behind which an all-reduce can hide.
+        worker_step: The layout, time and memory of a gradient on real devices, or None on other clusters.
     """
 
     message_bytes: int = 0
@@ -280,6 +284,8 @@ class StepCosts:
     optimizer_share: float = 0.0
     optimizer_s: float = 0.0
     state_bytes: int = 0
+    backward_share: float = 0.0
+    worker_step: WorkerStep | None = dataclasses.field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True)
@@ -377,6 +383,16 @@ class Environment:
         return self.cluster or Cluster()
 
     @property
+    def optical_units(self) -> tuple[OpticalUnitNode, ...]:
+        """The optical processing units of the cluster."""
+        return self.cluster_or_default.optical_units
+
+    @property
+    def worker_step(self) -> WorkerStep | None:
+        """The layout, time and memory of a gradient on real devices, or None on other clusters."""
+        return self.costs.worker_step
+
+    @property
     def on_return(self) -> str:
         """What a worker does after an outage: ``"keep"``, ``"reset"`` or ``"copy"`` (see :class:`~decentral.Faults`)."""
         if self.requirements.common_state:
@@ -438,8 +454,7 @@ class Environment:
                 activation_bytes=(),
                 error_bytes=0,
             )
-        units = () if self.costs.service is None else self.topology.optical_units
-        return self.gradients_per_s, self.time_unit_s, rates, requirements, costs, self.cluster, units
+        return self.gradients_per_s, self.time_unit_s, rates, requirements, costs, self.cluster
 
     @property
     def exchanges_per_s(self) -> float:

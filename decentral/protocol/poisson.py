@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import math
 import warnings
@@ -175,7 +174,7 @@ class Poisson(NodeProtocol):
         worst = None
         if self.schedule is not None:
             schedule = self._graphs(topology)
-            topology = dataclasses.replace(schedule.union(), optical_units=topology.optical_units)
+            topology = schedule.union()
             each = [graph.with_total_rate(per_worker * topology.n / 2) for graph in schedule.topologies()]
             worst = max(graph.chi_1 for graph in each), max(graph.chi_2 for graph in each)
         topology = topology.with_total_rate(per_worker * topology.n / 2)

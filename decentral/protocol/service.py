@@ -7,9 +7,10 @@ import math
 from typing import NamedTuple
 
 from decentral.cluster.cluster import Cluster
+from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cost.step.optical import RandomProjection, frame_requirements
 from decentral.errors import Conflict, check_number
-from decentral.topology import DirectedTopology, OpticalUnitNode, Topology
+from decentral.topology import DirectedTopology, Topology
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,7 +104,7 @@ def request_cost(task: RandomProjection, unit: OpticalUnitNode) -> RequestCost:
     needed = frame_requirements(task, hardware)
     if not needed.possible:
         raise Conflict(
-            "topology.optical_units",
+            "cluster.optical_units",
             f"A projection from {task.inputs:,} inputs to {task.outputs:,} outputs in {task.mode} mode does not fit on "
             f"{hardware.name}, which has {hardware.max_inputs:,} input mirrors and {hardware.max_outputs:,} output pixels. "
             "Use a smaller projection or a larger device.",
@@ -123,16 +124,16 @@ def request_cost(task: RandomProjection, unit: OpticalUnitNode) -> RequestCost:
     )
 
 
-def require_served(topology: Topology | DirectedTopology) -> None:
+def require_served(topology: Topology | DirectedTopology, cluster: Cluster) -> None:
     """Check that every worker of a topology is connected to an optical processing unit (OPU).
 
     Raises:
         InvalidInput: Some worker has no OPU. The message names the first one.
     """
-    without = [worker for worker, unit in enumerate(topology.unit_of.tolist()) if unit < 0]
+    without = sorted(set(range(topology.n)).difference(*(unit.serves for unit in cluster.optical_units)))
     if without:
         raise Conflict(
-            "topology.optical_units",
+            "cluster.optical_units",
             "The algorithm uses optical feedback, so every worker needs an optical processing unit, but "
             f"{len(without)} of {topology.n} workers have none (the first is worker {without[0]}). "
             "Add these workers to the 'serves' list of a unit.",
@@ -157,7 +158,7 @@ def gradient_rate(topology: Topology | DirectedTopology, service: Service | None
     if service is None or service.task is None:
         return rate
     total = 0.0
-    for unit in topology.optical_units:
+    for unit in cluster.optical_units:
         cost, k = request_cost(service.task, unit), len(unit.serves)
         alone = 1 / (service.share / rate + cost.seconds)
         total += min(k * alone, 1 / cost.bottleneck_s)

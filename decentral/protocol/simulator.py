@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral.cluster import OpticalUnitNode
 from decentral.cluster.compute import LONGEST_NS, check_surprise, to_ns
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.saturation import LockstepMonitor, SaturationMonitor
@@ -52,7 +53,6 @@ from decentral.protocol.context import Context, Message, ProtocolRules, SharedCo
 from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
 from decentral.protocol.recovery import StateDownloads
 from decentral.protocol.service import Service, request_cost
-from decentral.topology import OpticalUnitNode
 
 # The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap
 # never compares two callbacks.
@@ -143,7 +143,7 @@ class Simulator(SharedContext):
         self.compute_times = ComputeTimes(self.cluster, self.n_workers, seed)
         self.units = [
             _OpticalUnit(self, k, unit, service)
-            for k, unit in enumerate(environment.topology.optical_units)
+            for k, unit in enumerate(environment.optical_units)
             if service
         ]
         self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
@@ -273,7 +273,7 @@ class Simulator(SharedContext):
             if 0 <= rank < self.n_workers and first[rank] < first[rank + 1]:
                 own = slice(first[rank], first[rank + 1])
                 ctx.expect_outages(zip(map(int, down_ns[own]), map(int, up_ns[own]), strict=True))
-        for unit, description in zip(self.units, self.environment.topology.optical_units, strict=False):
+        for unit, description in zip(self.units, self.environment.optical_units, strict=False):
             for worker in description.serves:
                 self.contexts[worker].unit = unit
 
@@ -662,7 +662,7 @@ class _OpticalUnit:
         cost = request_cost(service.task, unit)
         self.simulator, self.number, self.service = simulator, number, service
         self.latency_ns, self.request_ns, self.serve_ns, self.reply_ns = (
-            to_ns("topology.optical_units", seconds)
+            to_ns("cluster.optical_units", seconds)
             for seconds in (cost.latency_s, cost.request_s, cost.serve_s, cost.reply_s)
         )
         self.uplink_free_ns = self.unit_free_ns = self.downlink_free_ns = 0

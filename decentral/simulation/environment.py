@@ -161,7 +161,7 @@ def with_compute_costs(
     if isinstance(protocol, Recorded):
         return costs, cluster
     service = _service(protocol, topology, algorithm, problem)
-    uses_opus = service is not None and service.task is not None and bool(topology.optical_units)
+    uses_opus = service is not None and service.task is not None and bool(cluster.optical_units)
     if cluster is None and isinstance(protocol, Poisson) and not uses_opus:
         return costs, cluster
     machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
@@ -198,13 +198,13 @@ def _service(
     """
     feedback = as_feedback(algorithm.feedback)
     service = None if feedback is None else feedback.service(problem)
-    if service is not None and service.task is not None and topology.optical_units:
+    if service is not None and service.task is not None and cluster.optical_units:
         if not getattr(protocol, "serves_optical_units", False):
             able = [name for name, kind in PROTOCOLS.items() if getattr(kind, "serves_optical_units", False)]
             name = type(protocol).__name__.lower()
             message = (
                 f"The topology has optical processing units, but the protocol {name!r} has no queue for them. Use "
-                f"{' or '.join(able)}, or remove topology.optical_units. Without the units, the random projections of "
+                f"{' or '.join(able)}, or remove cluster.optical_units. Without the units, the random projections of "
                 "feedback alignment take no simulated time."
             )
             raise Conflict("protocol", message, name)

@@ -96,10 +96,10 @@ def _check_observable(setup: Setup) -> None:
             "algorithm.rescale", f"{reason} Use 'none' instead of 'realized_rate'.", "realized_rate"
         )
     if setup.environments[0].costs.service is not None:
-        count = len(setup.environments[0].topology.optical_units)
-        reason = f"{why}, but optical processing units need all events in advance. The topology has {count} of these units."
+        count = len(setup.environments[0].optical_units)
+        reason = f"{why}, but optical processing units need all events in advance. The cluster has {count} of these units."
         raise Conflict(
-            "topology.optical_units", f"{reason} Remove the optical units, or use another protocol.", count
+            "cluster.optical_units", f"{reason} Remove the optical units, or use another protocol.", count
         )
 
 

@@ -8,27 +8,26 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-import os
 from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
-from numbers import Real
 from typing import Any
 
 import numpy as np
 import scipy.sparse as sp
 
 from decentral.algorithm.base import Algorithm, name_in_messages
-from decentral.cluster.cluster import CLUSTERS, Cluster
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.file import named_topology, network_graph, read_cluster
 from decentral.config.kinds import as_tuples, function_of, made, split_table
 from decentral.errors import Conflict, InvalidInput, check_choice, check_keys
 from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
 from decentral.simulation.record import Record
-from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named, named_directed
+from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named_directed
 
 Table = Mapping[str, Any]
-ALL_TOPOLOGIES: ChainMap[str, Any] = ChainMap(TOPOLOGIES, DIRECTED)
+ALL_TOPOLOGIES: ChainMap[str, Any] = ChainMap(TOPOLOGIES, DIRECTED, {"network": network_graph})
 ALL_PROBLEMS: ChainMap[str, Any] = ChainMap(PROBLEMS, OPTICAL_PROBLEMS)
 RECORDS = {"uniform": Record}
 
@@ -43,34 +42,7 @@ def as_cluster(value: Any, n: int | None = None, *, graph_used: bool = False) ->
     """
     if value is None or isinstance(value, Cluster):
         return value
-    if not isinstance(value, str | os.PathLike) and _has_only_arguments(value):
-        return made("cluster", value, CLUSTERS, Cluster, "uniform")
-    from decentral.cost.cluster_config import cluster_of_run  # This imports pydantic.
-
-    return cluster_of_run(value, n, graph_used=graph_used)
-
-
-def _has_only_arguments(table: Any) -> bool:
-    """Return whether a dictionary of cluster settings can be passed directly to the constructor of ``Cluster``.
-
-    If not, it needs the parser of cluster files, for example because it describes several sites.
-
-    The result is also True if ``table`` is not a mapping. Such a value is rejected later, when the constructor's arguments are
-    checked.
-    """
-    if not isinstance(table, Mapping):
-        return True
-    links, faults = (
-        part if isinstance(part := table.get(key), Mapping) else {} for key in ("links", "faults")
-    )
-    if "kind" in links:
-        has_sites = links["kind"] == "sites"
-    else:
-        values = [links.get(key, 0) for key in ("latency_s", "bandwidth_bytes_per_s")]
-        has_sites = bool(links.keys() & {"km", "node_size"}) or not all(
-            isinstance(one, Real) for one in values
-        )
-    return table.keys() <= {"kind", *Cluster.__dataclass_fields__} and not has_sites and "trace" not in faults
+    return read_cluster(value).cluster(n, graph_used=graph_used)
 
 
 def protocol_for(algorithm: Algorithm, n_workers: int, cluster: Cluster | None, *choices: Any) -> Protocol:
@@ -121,7 +93,7 @@ def as_topology(value: Any, seed: int, n: int | None = None) -> Topology | Direc
     check_choice("topology.kind", kind, ALL_TOPOLOGIES)
     if arguments.setdefault("n", n) is None:
         raise Conflict("topology.n", f"The topology {kind!r} needs the number of workers. Set topology.n.")
-    return (named_directed if kind in DIRECTED else named)(
+    return (named_directed if kind in DIRECTED else named_topology)(
         kind, **_seeded(ALL_TOPOLOGIES[kind], arguments, seed)
     )
 

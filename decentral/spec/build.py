@@ -250,7 +250,9 @@ def _check_size(spec: Spec, may_stream: bool) -> None:
     This early check runs before the communication graph and the problem are built.
     """
     stop, cluster = spec.stop_object(), spec.cluster_object()
-    if not isinstance(stop, Stop) or (cluster is not None and cluster.compute.needs_problem):
+    if not isinstance(stop, Stop) or (
+        cluster is not None and (cluster.hardware or cluster.compute.needs_problem)
+    ):
         return  # The number of events depends on the problem, and is checked with it.
     pair = named("path", n=2)  # Its event rates per worker are a lower bound on those of the real graph.
     for name, algorithm in spec.algorithms().items():

@@ -71,7 +71,7 @@ def _canonical(value: Any) -> Any:
         arguments = {
             field.name: getattr(value, field.name)
             for field in dataclasses.fields(value)
-            if field.init and field.name != "warnings"
+            if field.init and field.name not in ("warnings", "notes")
         }
         kind, build = _registered_kind(type(value)), type(value)
     else:

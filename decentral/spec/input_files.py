@@ -10,8 +10,8 @@ from functools import cache
 from typing import Any
 
 from decentral import files
+from decentral.cluster.file import read_cluster
 from decentral.errors import Conflict, InvalidInput, shown
-from decentral.topology.cluster_file import read_cluster_file
 
 HASHED_BYTES = 2**28
 """Files up to this size are hashed completely. Reading a token file of many gigabytes would delay every start by minutes."""
@@ -42,12 +42,7 @@ def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
             with contextlib.suppress(
                 InvalidInput
             ):  # The code that uses the file reports what is wrong with it.
-                file = read_cluster_file(path)  # The paths in a cluster file are relative to its folder.
-                settings[f"files of {table}"] = [
-                    *file.paths,
-                    file.tables.get("model"),
-                    file.tables.get("compute"),
-                ]
+                settings[f"files of {table}"] = read_cluster(path).paths
     return hashes_under("", settings)
 
 

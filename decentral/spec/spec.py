@@ -22,12 +22,13 @@ import jax
 from decentral.algorithm import ALGORITHMS, Algorithm
 from decentral.algorithm.base import NAMED_METHODS, OPTIMIZERS, as_algorithm, expand_method, method_name
 from decentral.cluster.cluster import Cluster
+from decentral.cluster.file import read_cluster
+from decentral.cluster.keys import KEYS as CLUSTER_KEYS
 from decentral.config import schema as grammar
 from decentral.config.grid import points
 from decentral.config.kinds import made
 from decentral.config.overrides import algorithm_names, algorithm_tables, read_tables, set_in
 from decentral.config.plugins import needed, require_imported
-from decentral.cost.cluster_description import describe
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -48,17 +49,16 @@ from decentral.simulation.tables import as_cluster, as_problem, as_topology, pro
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.tune import Tune
 from decentral.topology import DIRECTED, DirectedTopology, Topology
-from decentral.topology.cluster_file import KEYS as CLUSTER_KEYS
 
 MORE: dict[str, dict[str, Any]] = {
     "algorithm": {"name": str, "constants": str, "protocol": Any},
     "cluster": CLUSTER_KEYS,
-    "topology": {"rates": str, "optical_units": dict[str, Any] | list[dict[str, Any]]},
+    "topology": {"rates": str},
 }
 """The keys that a table accepts in addition to the arguments of its kind, with their types."""
 TYPES: dict[str, dict[str, Any]] = {
     "algorithm": dict.fromkeys(OPTIMIZERS, dict),
-    "cluster": dict.fromkeys(CLUSTER_KEYS),
+    "cluster": dict.fromkeys([*CLUSTER_KEYS, "workload", "warnings"]),
     "problem": {"n": None, "seed": int},  # The number of workers comes from the topology.
     "topology": {"seed": int},
     "record": {"states": None},  # A run folder does not store intermediate states.
@@ -355,7 +355,7 @@ def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
         attempt(lambda: _cluster(values["cluster"], values["topology"]), problems)
     elif isinstance(tables.get("cluster"), Mapping | str):  # Report the problems inside its tables too.
         reported, further = {problem.partition(":")[0] for problem in problems}, []
-        attempt(lambda: describe(tables["cluster"]), further)
+        attempt(lambda: read_cluster(tables["cluster"]), further)
         problems += [problem for problem in further if problem.partition(":")[0] not in reported]
     if "executor" in tables:
         values["executor"] = attempt(

@@ -1,4 +1,4 @@
-"""Communication graphs (static or time-varying, directed or undirected), real networks, and their spectral constants."""
+"""Communication graphs (static or time-varying, directed or undirected), and their spectral constants."""
 
 from decentral.topology.base import Topology, named
 from decentral.topology.directed import DirectedTopology, named_directed, neighbors
@@ -22,9 +22,6 @@ from decentral.topology.graphs import (
     torus,
     watts_strogatz,
 )
-from decentral.topology.measurements import read_bandwidths, read_latencies
-from decentral.topology.networks import RealNetwork, load_network, network_graph, network_names
-from decentral.topology.optical_units import OpticalUnitNode, optical_units_from
 from decentral.topology.rates import RATES
 from decentral.topology.schedules import SCHEDULES, Schedule
 
@@ -34,8 +31,6 @@ __all__ = [
     "SCHEDULES",
     "TOPOLOGIES",
     "DirectedTopology",
-    "OpticalUnitNode",
-    "RealNetwork",
     "Schedule",
     "Topology",
     "barbell",
@@ -44,20 +39,14 @@ __all__ = [
     "exponential",
     "grid",
     "hypercube",
-    "load_network",
     "lollipop",
     "named",
     "named_directed",
     "neighbors",
-    "network_graph",
-    "network_names",
-    "optical_units_from",
     "path",
     "pipelines",
     "random_geometric",
     "random_regular",
-    "read_bandwidths",
-    "read_latencies",
     "ring",
     "ring_of_cliques",
     "star",

@@ -29,19 +29,13 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.topology import spectra
 from decentral.topology.graphs import TOPOLOGIES, check_edge_count
 from decentral.topology.nodes import (
+    LINK,
     Workers,
     edge_values,
     links_of,
     read_graph,
     require_connected,
     require_neighbors,
-)
-from decentral.topology.optical_units import (
-    LINK,
-    OpticalUnitNode,
-    optical_units_from,
-    units_of_graph,
-    with_units,
 )
 from decentral.topology.rates import RATES, edge_shares
 
@@ -62,20 +56,18 @@ class Topology(Workers):
             order and without duplicates.
         edge_rates: The expected number of exchanges per unit time on each of the E edges, shape ``(E,)``. An edge of rate 0
             stays in ``edges``, but it is never used and affects neither the spectral constants nor the mixing matrices.
-        optical_units: The optical processing units (OPUs) that serve the workers. They do not count as workers, and do not affect
-            the spectral constants.
         labels: The user's name for each worker, or an empty tuple if the workers are simply 0, 1, and so on. Tables, charts and
             messages show the labels, and :meth:`in_order` accepts values by label.
         links: The latencies and bandwidths between workers, as a dict with keys such as ``latency_s``, or None.
-            :class:`decentral.topology.RealNetwork` describes the format. A run uses these values if its cluster does not specify
+            :func:`decentral.topology.nodes.links_of` describes the format. A run uses these values if its cluster does not specify
             links.
         rates_are_optimal: Whether the edge rates were optimized for fast gossip. :meth:`from_graph` sets this flag if it is
             called with ``rates="optimal"``. The flag matters if the rates need more bandwidth than the cluster has. The protocol
             :class:`~decentral.Poisson` then optimizes them again within the bandwidth limits.
 
     Raises:
-        InvalidInput: The edges do not have the format above, a rate is negative or not finite, the edges of positive rate do not
-            connect all workers, or two OPUs serve the same worker.
+        InvalidInput: The edges do not have the format above, a rate is negative or not finite, or the edges of positive rate do not
+            connect all workers.
 
     Example:
         This is a path of three workers whose second edge is used twice as often as the first:
@@ -92,7 +84,6 @@ class Topology(Workers):
     n: int
     edges: np.ndarray
     edge_rates: np.ndarray
-    optical_units: tuple[OpticalUnitNode, ...] = ()
     labels: tuple[Hashable, ...] = ()
     links: Mapping[str, Any] | None = None
     rates_are_optimal: bool = False
@@ -118,8 +109,7 @@ class Topology(Workers):
         require_connected("edge_rates", self.n, self.edges_in_use, advice, self.labels)
 
     def __repr__(self) -> str:
-        optical_units = f", {len(self.optical_units)} optical units" if self.optical_units else ""
-        return f"<Topology {self.name}: {self.n} workers, {len(self.edges)} edges, rate {self.rate:.4g}{optical_units}>"
+        return f"<Topology {self.name}: {self.n} workers, {len(self.edges)} edges, rate {self.rate:.4g}>"
 
     @classmethod
     def from_graph(
@@ -129,7 +119,6 @@ class Topology(Workers):
         rate: float | None = None,
         *,
         rates: str | None = None,
-        optical_units: object = None,
     ) -> Topology:
         """Create a topology from an undirected networkx graph.
 
@@ -142,9 +131,6 @@ class Topology(Workers):
         - The edge attributes ``latency_s`` and ``bandwidth_bytes_per_s`` describe the network links between the workers.
         - The edge attribute ``rate`` gives the exchanges per unit time on that edge. It is used only if all edges have it, as in
           a graph from :meth:`to_networkx`.
-        - A node with an attribute such as ``optical="LightOn OPU Gen-3"`` is an optical processing unit (OPU) instead of a
-          worker. The OPU serves the workers that are adjacent to it. The attributes ``latency_s`` and ``bandwidth_bytes_per_s``
-          on the OPU's edges describe its link to these workers.
 
         Args:
             graph: A connected undirected graph without self-loops.
@@ -163,15 +149,13 @@ class Topology(Workers):
                   :attr:`chi_2`). A warning is issued unless the result is provably within 2% of the minimum. It is usually within
                   0.5%. Repeated edges count once. The limits are 512 workers and 20,000 edges. The search takes seconds for 64
                   workers and minutes for 256, and is cached within a process. See :mod:`decentral.topology.rates`.
-            optical_units: Further OPUs besides those in the graph, in a format that
-                :func:`~decentral.topology.optical_units_from` accepts.
 
         Returns:
             The topology.
 
         Raises:
             InvalidInput: The graph is directed, empty or disconnected, has self-loops, or is too large for ``"optimal"``. The
-                error is also raised for an invalid multiplicity, rate, value of ``rates`` or OPU.
+                error is also raised for an invalid multiplicity, rate or value of ``rates``.
 
         Example:
             >>> import networkx
@@ -186,15 +170,14 @@ class Topology(Workers):
         if not isinstance(graph, nx.Graph) or graph.is_directed():
             advice = "Convert a directed graph with graph.to_undirected(), or pass it to DirectedTopology.from_graph."
             raise InvalidInput("graph", type(graph).__name__, "an undirected networkx graph", advice)
-        workers, serving = units_of_graph(graph)
-        nodes, labels, ends = read_graph(workers)
+        nodes, labels, ends = read_graph(graph)
         n = len(nodes)
         total_rate = _total_rate(n, rate)
         keys, edge = np.unique(ends.min(axis=1) * n + ends.max(axis=1), return_inverse=True)
         edges = np.stack([keys // n, keys % n], axis=1)
-        counts = edge_values(workers, "rate") if rates is None else None
+        counts = edge_values(graph, "rate") if rates is None else None
         if counts is None:
-            counts = [count for *_, count in workers.edges(data="multiplicity", default=1)]
+            counts = [count for *_, count in graph.edges(data="multiplicity", default=1)]
             for count in set(counts):
                 check_number("multiplicity", count, 0, math.inf, above=True)
         elif rate is None:
@@ -205,11 +188,8 @@ class Topology(Workers):
         shares = edge_shares(rates or "uniform", n, edges, shares)
         if n > 1:
             shares = shares * (total_rate / shares.sum())
-        served_by = (*serving, *optical_units_from(optical_units, n))
-        links = links_of(workers, ends)
-        return cls(
-            name or graph.name or "graph", n, edges, shares, served_by, labels, links, rates == "optimal"
-        )
+        links = links_of(graph, ends)
+        return cls(name or graph.name or "graph", n, edges, shares, labels, links, rates == "optimal")
 
     def with_edge_rates(self, edge_rates: np.ndarray) -> Topology:
         """Return a copy of the topology with other exchange rates on its edges.
@@ -430,7 +410,7 @@ class Topology(Workers):
     def to_networkx(self) -> nx.Graph:
         """Return the topology as a ``networkx.Graph``, from which :meth:`from_graph` recreates it.
 
-        The nodes are the labels of the workers (or 0 to n-1) and the names of any optical processing units. The edge attribute
+        The nodes are the labels of the workers (or 0 to n-1). The edge attribute
         ``rate`` holds the exchanges per unit time.
         """
         graph, nodes = nx.Graph(name=self.name), self.labels or range(self.n)
@@ -443,7 +423,7 @@ class Topology(Workers):
                     columns[key] = values.tolist()
         for (i, j), *values in zip(self.edges.tolist(), *columns.values(), strict=True):
             graph.add_edge(nodes[i], nodes[j], **dict(zip(columns, values, strict=True)))
-        return with_units(graph, self.optical_units) if self.optical_units else graph
+        return graph
 
     def summary(self) -> dict[str, Any]:
         """Return the size, the degrees and the spectral constants of the topology as a JSON-serializable dict.
@@ -455,7 +435,7 @@ class Topology(Workers):
             - ``edges`` holds the number of edges, and ``degree_min`` and ``degree_max`` hold the range of the degrees.
             - ``chi_1``, ``chi_2``, ``chi_2_exact``, ``chi_2_relative_error`` (which is :attr:`chi_2_error`), ``chi_1_unit``,
               ``chi_2_unit``, ``dadao_rate`` and ``spectral_gap`` hold the spectral constants. They are None for a single worker.
-            - ``optical_units`` and ``labels`` are present only if the topology has optical processing units or worker labels.
+            - ``labels`` is present only if the workers have labels.
         """
         constants = (
             "chi_1", "chi_2", "chi_2_exact", "chi_2_error", "chi_1_unit", "chi_2_unit", "dadao_rate", "spectral_gap",
@@ -483,7 +463,6 @@ def named(
     n: int,
     rate: float | None = None,
     rates: str = "uniform",
-    optical_units: object = None,
     **arguments: object,
 ) -> Topology:
     """Create a topology from the name of a graph family, such as ``"ring"``, ``"torus"`` or ``"erdos_renyi"``.
@@ -494,7 +473,6 @@ def named(
         rate: The mean number of gossip exchanges per worker and unit time, 1 by default.
         rates: The rule that divides the exchanges among the edges, which is ``"uniform"``, ``"degree"`` or ``"optimal"``. See
             :meth:`Topology.from_graph`.
-        optical_units: The optical processing units that serve the workers, in a format that :func:`optical_units_from` accepts.
         **arguments: Further arguments of the family's function, such as ``degree`` of :func:`random_regular`.
 
     Returns:
@@ -513,11 +491,11 @@ def named(
         >>> decentral.topology.named("torus", n=16, rows=4, rate=2.0)
         <Topology torus: 16 workers, 32 edges, rate 2>
     """
-    build = function_of("topology", TOPOLOGIES, kind, {"n": n} | arguments, also=("rates", "optical_units"))
+    build = function_of("topology", TOPOLOGIES, kind, {"n": n} | arguments, also=("rates",))
     n = check_integer("topology.n", n, 1)
     if kind != "complete" or n == 1:
         graph = nx.empty_graph(1) if n == 1 else build(n, **arguments)
-        return Topology.from_graph(graph, kind, rate, rates=rates, optical_units=optical_units)
+        return Topology.from_graph(graph, kind, rate, rates=rates)
     # The complete graph bypasses networkx. At n = 10,000, its 5e7 edges take 1.2 GB as arrays, but 10 GB as a networkx graph.
     check_choice("topology.rates", rates, RATES)  # By symmetry, every choice gives uniform rates.
     check_edge_count("complete", n, n * (n - 1) / 2, MAX_ARRAY_EDGES, bytes_per_edge=24)
@@ -528,6 +506,5 @@ def named(
         n,
         edges,
         np.full(len(edges), each),
-        optical_units_from(optical_units, n),
         rates_are_optimal=rates == "optimal",
     )

@@ -15,7 +15,6 @@ from decentral.errors import InvalidInput
 from decentral.topology.base import Topology
 from decentral.topology.graphs import DIRECTED
 from decentral.topology.nodes import Workers, links_of, read_graph, require_connected
-from decentral.topology.optical_units import OpticalUnitNode, optical_units_from
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -29,18 +28,16 @@ class DirectedTopology(Workers):
         n: The number of workers.
         arcs: The pairs ``(sender, receiver)``, as integers of shape ``(A, 2)``. They must be in lexicographic order, without
             duplicates and without self-loops.
-        optical_units: The optical processing units (OPUs) that serve the workers. They do not count as workers.
         labels: The user's name for each worker, or an empty tuple if the workers are simply 0, 1, and so on.
         links: The latencies and bandwidths between workers, or None. See :class:`Topology`.
 
     Raises:
-        InvalidInput: The arcs do not have the format above, some workers cannot reach others, or two OPUs serve the same worker.
+        InvalidInput: The arcs do not have the format above, or some workers cannot reach others.
     """
 
     name: str
     n: int
     arcs: np.ndarray
-    optical_units: tuple[OpticalUnitNode, ...] = ()
     labels: tuple[Hashable, ...] = ()
     links: Mapping[str, Any] | None = None
 
@@ -50,17 +47,13 @@ class DirectedTopology(Workers):
         require_connected("arcs", self.n, self.arcs, advice, self.labels, directed=True)
 
     @classmethod
-    def from_graph(
-        cls, graph: nx.DiGraph, name: str | None = None, *, optical_units: object = None
-    ) -> DirectedTopology:
+    def from_graph(cls, graph: nx.DiGraph, name: str | None = None) -> DirectedTopology:
         """Create a directed topology from a directed networkx graph.
 
         Args:
             graph: A strongly connected graph. Worker k is its k-th node, as in :meth:`Topology.from_graph`. Parallel arcs count
                 once.
             name: The name of the topology. The default is the name of the graph, or ``"graph"`` if it has none.
-            optical_units: The optical processing units that serve the workers, in a format that
-                :func:`~decentral.topology.optical_units_from` accepts.
 
         Raises:
             InvalidInput: The graph is undirected, empty or not strongly connected, or it has self-loops.
@@ -70,7 +63,7 @@ class DirectedTopology(Workers):
             raise InvalidInput("graph", type(graph).__name__, "a directed networkx graph", advice)
         nodes, labels, ends = read_graph(graph)
         name, arcs, links = name or graph.name or "graph", np.unique(ends, axis=0), links_of(graph, ends)
-        return cls(name, len(nodes), arcs, optical_units_from(optical_units, len(nodes)), labels, links)
+        return cls(name, len(nodes), arcs, labels, links)
 
     @property
     def out_degrees(self) -> np.ndarray:
@@ -139,15 +132,12 @@ def neighbors(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.nda
     return start, arcs[:, 1].astype(np.int32)
 
 
-def named_directed(
-    kind: str, *, n: int, optical_units: object = None, **arguments: object
-) -> DirectedTopology:
+def named_directed(kind: str, *, n: int, **arguments: object) -> DirectedTopology:
     """Create a directed topology from the name of a graph family, as in ``named_directed("random_digraph", n=16, degree=3)``.
 
     Args:
         kind: The name of the family, such as ``"directed_ring"``. The valid names are the keys of ``DIRECTED``.
         n: The number of workers. With 1, every kind gives a single worker without neighbors.
-        optical_units: The optical processing units that serve the workers, in a format that :func:`optical_units_from` accepts.
         **arguments: Further arguments of the function that builds the graph, such as ``degree`` for ``"random_digraph"``.
 
     Raises:
@@ -155,4 +145,4 @@ def named_directed(
     """
     build = function_of("topology", DIRECTED, kind, {"n": n} | arguments)
     graph = nx.empty_graph(1, nx.DiGraph) if n == 1 else build(n, **arguments)
-    return DirectedTopology.from_graph(graph, kind, optical_units=optical_units)
+    return DirectedTopology.from_graph(graph, kind)

@@ -15,19 +15,18 @@ import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components, shortest_path
 
 from decentral.errors import Conflict, DecentralError, InvalidInput, check_integer, check_number
-from decentral.topology.optical_units import LINK, OpticalUnitNode, optical_units_from
 
+LINK = ("latency_s", "bandwidth_bytes_per_s")
 MOST_LINKED = 4096
 
 
 class Workers:
     """The base class of directed and undirected topologies.
 
-    It holds the number of workers, their names (``labels``) and the optical processing units (OPUs) that serve them.
+    It holds the number of workers and their names (``labels``).
     """
 
     n: int
-    optical_units: tuple[OpticalUnitNode, ...]
     labels: tuple[Hashable, ...]
 
     def _settle(self, name: str) -> None:
@@ -63,20 +62,8 @@ class Workers:
             advice = f"{type(self).__name__}.from_graph accepts {name} in any order."
             raise InvalidInput(name, pairs[:5].tolist(), allowed, advice)
         pairs.setflags(write=False)
-        optical_units = optical_units_from(self.optical_units, n)
-        for field, value in (("n", n), ("labels", labels), ("optical_units", optical_units), (name, pairs)):
+        for field, value in (("n", n), ("labels", labels), (name, pairs)):
             object.__setattr__(self, field, value)
-
-    @property
-    def unit_of(self) -> np.ndarray:
-        """The optical processing unit that serves each worker, as int64 of shape ``(n,)``.
-
-        Each entry is an index in ``optical_units``, or -1 if none of them serves the worker.
-        """
-        places = np.full(self.n, -1)
-        for number, unit in enumerate(self.optical_units):
-            places[list(unit.serves)] = number
-        return places
 
     def in_order(self, values: Mapping[Any, Any]) -> list:
         """Convert a mapping from worker labels to values, such as speeds or data sets, to a list in the order of the workers.
@@ -104,12 +91,8 @@ class Workers:
         raise Conflict("values", message, list(values))
 
     def _extras(self) -> dict[str, Any]:
-        """Return a dict with the topology's ``optical_units`` and ``labels`` for its summary. Empty entries are omitted."""
-        found = {
-            "optical_units": [unit.as_dict() for unit in self.optical_units],
-            "labels": list(map(str, self.labels)),
-        }
-        return {key: value for key, value in found.items() if value}
+        """Return the workers' labels as an entry of the topology's summary, if there are any."""
+        return {"labels": list(map(str, self.labels))} if self.labels else {}
 
 
 def worker_name(labels: Sequence, worker: int) -> str:
@@ -179,6 +162,8 @@ def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
     """
     if not len(graph):
         raise Conflict("graph", "The graph has 0 nodes. Give a graph with at least 1 node.")
+    if nx.get_node_attributes(graph, "optical"):
+        raise Conflict("graph", "Every node of a graph is a worker. Give OPUs in cluster.optical_units.")
     if loop := next(nx.selfloop_edges(graph), None):
         message = (
             f"The graph has a self-loop at node {loop[0]!r}, but workers cannot communicate with themselves. Remove all "

@@ -23,8 +23,8 @@ NESTED = {
     ),
     "cluster.links": ("decentral.cluster", "LINKS", "The latencies and bandwidths of the links and NICs."),
     "cluster.faults": ("decentral.cluster", "Faults", "Message loss, crashes and network partitions."),
-    "topology.optical_units": (
-        "decentral.topology.optical_units",
+    "cluster.optical_units": (
+        "decentral.cluster.optical_units",
         "optical_units_from",
         "The optical processing units (OPUs) that serve the workers.",
     ),
@@ -123,7 +123,7 @@ COMMON: dict[str, dict[str, tuple[str, str]]] = {
     },
     "protocol": {"algorithm": ("the spec's", "A table that gives this algorithm its own protocol.")},
     "n": {"topology": ("*required*", "The number of workers.")},
-    "optical_units": {"topology": ("none", "A table with the keys of ``topology.optical_units``.")},
+    "optical_units": {"topology": ("none", "A table with the keys of ``cluster.optical_units``.")},
     "rates": {
         "topology": (
             '``"uniform"``',

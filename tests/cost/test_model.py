@@ -9,6 +9,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import validate_cost
+from decentral.cost.algorithms import between
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from published import convention_of, measurements, read
@@ -16,13 +17,12 @@ from published import convention_of, measurements, read
 import decentral
 from decentral import cost, problem
 from decentral.cost import SimulatedStrategy, trust
-from decentral.cost.algorithms import between
-from decentral.cost.model_config import MODELS
 from decentral.cost.scenario import load_scenario
 from decentral.cost.step import kernels, network
 from decentral.cost.step.layout import problems
 from decentral.cost.step.model import step
 from decentral.cost.step.pipeline import bubble_s
+from decentral.cost.workload.config import MODELS
 from tests.helpers.errors import raises_invalid
 
 H100 = decentral.cluster.device("H100-SXM5")

@@ -46,14 +46,14 @@ GEN_2, GEN_3 = "LightOn OPU Gen-2", "LightOn OPU Gen-3"
 def test_workers_are_dealt_out_in_blocks_and_counted_without_units():
     topology = named("ring", n=5, optical_units={"device": GEN_3, "count": 2, "latency_s": 1e-5})
     assert topology.n == 5
-    assert [unit.serves for unit in topology.optical_units] == [(0, 1, 2), (3, 4)]
+    assert [unit.serves for unit in cluster.optical_units] == [(0, 1, 2), (3, 4)]
     assert topology.unit_of.tolist() == [0, 0, 0, 1, 1]
-    assert topology.optical_units[0].bandwidth_bytes_per_s == optical_unit(GEN_3).link_bytes_per_s
-    assert topology.with_total_rate(3.0).optical_units == topology.optical_units
+    assert cluster.optical_units[0].bandwidth_bytes_per_s == optical_unit(GEN_3).link_bytes_per_s
+    assert topology.with_total_rate(3.0).optical_units == cluster.optical_units
     plain = named("ring", n=5)
     assert topology.chi_1 == plain.chi_1
     assert plain.optical_units == ()
-    three = named("ring", n=5, optical_units=[{"device": "LightOn OPU Gen-2", "workers_per_unit": 2}])
+    three = named("ring", n=5, optical_units=[{"device": "LightOn OPU Gen-2", "devices_per_unit": 2}])
     assert [unit.serves for unit in three.optical_units] == [(0, 1), (2, 3), (4,)]
 
 
@@ -64,9 +64,9 @@ def test_units_of_a_graph_are_nodes_with_a_device():
     graph.add_edge("d", "opu", latency_s=2e-6, bandwidth_bytes_per_s=1e9)
     topology = Topology.from_graph(graph)
     assert (topology.n, len(topology.edges)) == (4, 4)
-    assert topology.optical_units == (OpticalUnitNode("opu", GEN_2, (1, 3), 2e-6, 1e9),)
+    assert cluster.optical_units == (OpticalUnitNode("opu", GEN_2, (1, 3), 2e-6, 1e9),)
     again = Topology.from_graph(topology.to_networkx())
-    assert again.optical_units == topology.optical_units
+    assert again.optical_units == cluster.optical_units
     assert np.array_equal(again.edges, topology.edges)
 
 
@@ -74,19 +74,19 @@ def test_units_of_a_graph_are_nodes_with_a_device():
     ("units", "rejected"),
     [
         ({"device": "LightOn OPU Gen-9"}, raises_invalid("optical_unit.name", got="LightOn OPU Gen-9")),
-        ({"device": GEN_2, "count": 5}, raises_invalid("topology.optical_units.count", 5, 4)),
-        ({"device": GEN_2, "serves": []}, raises_invalid("topology.optical_units", 0)),
-        ({"device": GEN_2, "serves": [4]}, raises_invalid("topology.optical_units", 0, 3)),
-        ({"device": GEN_2, "serves": [1, 1]}, raises_invalid("topology.optical_units", 0)),
-        ([{"device": GEN_2, "serves": [0, 1]}, {"device": GEN_3, "serves": [1]}], raises_invalid("topology.optical_units", 0, 1)),
-        ({"device": GEN_2, "serves": [0], "count": 1}, raises_invalid("topology.optical_units", "serves", "count")),
-        ({"device": GEN_2, "latency": 1}, raises_invalid("topology.optical_units.latency", "latency_s")),
-        ({"device": GEN_2, "latency_s": -1.0}, raises_invalid("topology.optical_units.latency_s")),
-        ({"device": GEN_2, "bandwidth_bytes_per_s": 0.0}, raises_invalid("topology.optical_units.bandwidth_bytes_per_s")),
-        ({"count": 1}, raises_invalid("topology.optical_units.device")),
+        ({"device": GEN_2, "count": 5}, raises_invalid("cluster.optical_units.count", 5, 4)),
+        ({"device": GEN_2, "serves": []}, raises_invalid("cluster.optical_units", 0)),
+        ({"device": GEN_2, "serves": [4]}, raises_invalid("cluster.optical_units", 0, 3)),
+        ({"device": GEN_2, "serves": [1, 1]}, raises_invalid("cluster.optical_units", 0)),
+        ([{"device": GEN_2, "serves": [0, 1]}, {"device": GEN_3, "serves": [1]}], raises_invalid("cluster.optical_units", 0, 1)),
+        ({"device": GEN_2, "serves": [0], "count": 1}, raises_invalid("cluster.optical_units", "serves", "count")),
+        ({"device": GEN_2, "latency": 1}, raises_invalid("cluster.optical_units.latency", "latency_s")),
+        ({"device": GEN_2, "latency_s": -1.0}, raises_invalid("cluster.optical_units.latency_s")),
+        ({"device": GEN_2, "bandwidth_bytes_per_s": 0.0}, raises_invalid("cluster.optical_units.bandwidth_bytes_per_s")),
+        ({"count": 1}, raises_invalid("cluster.optical_units.device")),
         ([{"device": GEN_2, "name": "a", "serves": [0]}, {"device": GEN_2, "name": "a", "serves": [1]}],
-         raises_invalid("topology.optical_units")),
-        ("LightOn", raises_invalid("topology.optical_units", got="LightOn")),
+         raises_invalid("cluster.optical_units")),
+        ("LightOn", raises_invalid("cluster.optical_units", got="LightOn")),
     ],
 )  # fmt: skip
 def test_invalid_opus_are_rejected(units, rejected):
@@ -98,7 +98,7 @@ def test_units_joined_or_idle_or_with_two_links_are_rejected():
     graph = nx.cycle_graph(4)
     graph.add_nodes_from(["p", "q"], optical=GEN_2)
     graph.add_edge("p", 0)
-    with raises_invalid("topology.optical_units", "q"):
+    with raises_invalid("cluster.optical_units", "q"):
         Topology.from_graph(graph)
     graph.add_edge("p", "q")
     with raises_invalid("graph", "'p'", "'q'"):
@@ -115,7 +115,7 @@ def test_the_rack_has_a_unit_and_a_source_for_each_of_its_numbers():
     assert "opu_rack" in network_names()
     assert [unit.serves for unit in rack.optical_units] == [tuple(range(8))]
     assert {
-        f"optical_units.{key}" for key in ("device", "workers_per_unit", "latency_s", "bandwidth_bytes_per_s")
+        f"optical_units.{key}" for key in ("device", "devices_per_unit", "latency_s", "bandwidth_bytes_per_s")
     } <= set(rack.sources)
     assert named("network", n=16, name="opu_rack").optical_units == load_network("opu_rack", 16).optical_units
     assert len(load_network("opu_rack", 16).optical_units) == 2
@@ -186,13 +186,13 @@ def test_two_workers_queue_for_one_unit_to_the_nanosecond(protocol):
 
 def test_an_exposure_or_frame_rate_is_the_hardwares():
     topology, service = served(device=GEN_3, batch=8, inputs=1000, outputs=500)
-    turn = request_cost(service.task, topology.optical_units[0])
+    turn = request_cost(service.task, cluster.optical_units[0])
     assert turn.frames == 8
     assert math.isclose(turn.serve_s, 8 / 8000)
     signed = dataclasses.replace(service.task, bits=6, signed=True, mode="anchor")
-    assert request_cost(signed, topology.optical_units[0]).frames == 8 * 6 * 2 * 2
-    with raises_invalid("topology.optical_units", "2,000,000", "1,039,680"):
-        request_cost(dataclasses.replace(service.task, inputs=2_000_000), topology.optical_units[0])
+    assert request_cost(signed, cluster.optical_units[0]).frames == 8 * 6 * 2 * 2
+    with raises_invalid("cluster.optical_units", "2,000,000", "1,039,680"):
+        request_cost(dataclasses.replace(service.task, inputs=2_000_000), cluster.optical_units[0])
 
 
 # -- queues ------------------------------------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
             == protocol.environment(named("ring", n=8), Requirements(), cluster).timing_key
         )
         other = dataclasses.replace(
-            topology, optical_units=(dataclasses.replace(topology.optical_units[0], latency_s=2e-3),)
+            topology, optical_units=(dataclasses.replace(cluster.optical_units[0], latency_s=2e-3),)
         )
         clocks = [
             protocol.environment(t, Requirements(), cluster, StepCosts(service=service)).timing_key
@@ -337,7 +337,7 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
     with raises_invalid("protocol", "poisson", "rendezvous", "mailbox", got="rounds"):
         environment(units, Optical(), Rounds(), None)
     some = named("ring", n=4, optical_units={"device": GEN_2, "serves": [0, 2]})
-    with raises_invalid("topology.optical_units", 1):
+    with raises_invalid("cluster.optical_units", 1):
         environment(some, Optical())
     assert environment(some, "dfa").costs.service is None
 
@@ -396,7 +396,7 @@ def test_an_account_of_the_timeline_by_hand():
     for word in (GEN_2, "simulated", "batch 100", "intensity", "real rows", "without its host"):
         assert word in account.description
     assert unit_accounts(trace, topology, None) == ()
-    with raises_invalid("topology.optical_units", 0):
+    with raises_invalid("cluster.optical_units", 0):
         unit_accounts(trace, named("complete", n=2), service)
 
 
@@ -407,7 +407,7 @@ def test_busy_time_is_frames_taken_and_no_request_is_lost_to_the_count():
     trace = traced(Rendezvous(), topology, service, 30.0, cluster)
     accounts, serve_s = (
         unit_accounts(trace, topology, service),
-        request_cost(service.task, topology.optical_units[0]).serve_s,
+        request_cost(service.task, cluster.optical_units[0]).serve_s,
     )
     assert sum(account.requests for account in accounts) == trace.counts["request"]
     assert sum(account.served for account in accounts) == trace.counts["serve"]

@@ -10,12 +10,12 @@ from pathlib import Path
 import networkx as nx
 import numpy as np
 import pytest
+from decentral.topology.cluster_file import TAGS
 
 from decentral import load_cluster
+from decentral.cluster.topohub import _from_node_link
 from decentral.errors import MissingExtra
 from decentral.topology import TOPOLOGIES, Topology, load_network, named, network_graph, network_names
-from decentral.topology.cluster_file import TAGS
-from decentral.topology.topohub import _from_node_link
 from tests.helpers.errors import raises_invalid, raises_with, warns_with
 
 MINE = """

@@ -435,8 +435,8 @@ def _check(run: Setup) -> None:
         )  # fmt: skip
     if environment.costs.service is not None:
         raise Conflict(
-            "topology.optical_units",
-            "Live runs do not support optical processing units. Remove them from the topology, or use simulate.",
+            "cluster.optical_units",
+            "Live runs do not support optical processing units. Remove them from the cluster, or use simulate.",
         )
     if any(op.is_group for op in roles_of(run.protocol, environment).ops) and flows(problem, algorithm):
         message = (

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from decentral.cluster import Device
 from decentral.cluster.devices import WIRE_FRACTION
+from decentral.cluster.hardware import SCALEUP_FRACTION, Hardware
 from decentral.cost.step.layout import PAYLOAD_BYTES
 from decentral.errors import Conflict
 
-SCALEUP_FRACTION = 0.79
-"""The bandwidth of a ring all-reduce within a node, as a fraction of the specified rate, for devices without a measurement.
-
-It is about the mean of 0.783 on A100, 0.812 on H200 and 0.758 on B200 (measured in stas00/ml-engineering).
-"""
 MEMORY_FRACTION = 0.8
 """The achieved fraction of a device's specified memory bandwidth. stas00/ml-engineering recommends planning with 80%."""
 CEILING_FRACTION = 0.8
@@ -154,3 +150,33 @@ def of_device(
         compute_units=device.compute_units or COMPUTE_UNITS,
         name=name,
     )
+
+
+def machine_of(hardware: Hardware, precision: str | None = None) -> Machine:
+    """Return the rates of a worker's devices in a number format, which is their 16-bit format by default.
+
+    Raises:
+        InvalidInput: The memory of the device, or the bandwidth between several nodes, is not known.
+    """
+    if np.isnan(hardware.device.memory_bytes):
+        raise Conflict(
+            "cluster.hardware.memory_bytes",
+            f"The device {hardware.device.name} is not in the catalog, so its memory is not known. "
+            "Set this key to the bytes of one device. For example, 12 GB is 12e9.",
+        )
+    if hardware.devices > hardware.node_size and hardware.node_bytes_per_s == np.inf:
+        raise Conflict(
+            "cluster.links.nic_bytes_per_s",
+            "The devices span several nodes, so this key is required. Set it to the total one-way bandwidth "
+            "of a node's NICs in bytes/s. For example, 8 x 400 Gb/s is 400e9.",
+        )
+    machine = of_device(
+        hardware.device,
+        hardware.devices,
+        min(hardware.node_size, hardware.devices),
+        hardware.node_bytes_per_s,
+        precision=precision or hardware.precision,
+        measured=True,
+        latency_s=hardware.latency_s,
+    )
+    return replace(machine, efficiency=hardware.efficiency)

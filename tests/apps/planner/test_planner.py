@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from decentral.cost.cluster_config import cost_model_cluster
 
 import decentral as d
 from decentral import problem, topology
@@ -15,9 +16,8 @@ from decentral.apps.planner.race import Finalist, Race, leaders
 from decentral.apps.planner.trials import Trial, slowdown
 from decentral.cli.main import main
 from decentral.cluster.compute import Constant
-from decentral.cost.cluster_config import cost_model_cluster
-from decentral.cost.model_config import model_from
 from decentral.cost.scenario import load_scenario
+from decentral.cost.workload.config import model_from
 from decentral.problem import Quadratic
 from decentral.runner.launchers import launcher_from
 from decentral.runner.run import checked_setups

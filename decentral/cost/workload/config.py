@@ -1,4 +1,4 @@
-"""Reading of the tables ``[model]`` and ``[parallelism]`` of a cost scenario."""
+"""Reading of a model's name, size, dimensions or Hugging Face configuration."""
 
 from __future__ import annotations
 
@@ -6,62 +6,50 @@ import json
 import os
 import string
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import fields
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from decentral.cost.config_tables import build_table, reporting_all
-from decentral.cost.step.layout import Layout
+from decentral.config import schema
+from decentral.config.schema import AtLeastOne, Count, NotNegative, Share
 from decentral.cost.workload.huggingface import read_config, translate_config
 from decentral.cost.workload.models import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
-from decentral.errors import Conflict, InvalidInput, RunWarning, check_choice, check_number
+from decentral.errors import InvalidInput, InvalidInputs, RunWarning, check_choice, check_number
 
 MODELS: dict[str, Any] = json.loads(files("decentral.cost").joinpath("models.json").read_text("utf-8"))
 """The packaged transformers by name, each with its dimensions and their source."""
 COUNTS = {"k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 WORKLOADS = {"transformer": Transformer, "resnet": ResNet, "measured": Measured}
-Measure = Callable[[Any, list[str]], Workload]
-"""A function that turns a ``[problem]`` table into a workload. It needs JAX, which this package does not import."""
+TYPES: dict[str, Any] = {
+    **dict.fromkeys(("layers", "hidden", "heads", "vocab", "sequence", "kv_heads", "head_dim"), Count),
+    **dict.fromkeys(("experts", "top_k", "node_limit", "imbalance", "kv_rank", "window"), AtLeastOne),
+    "windowed": Share,
+    "positions": Count,
+    **dict.fromkeys(("parameters", "forward_flops"), AtLeastOne),
+    **dict.fromkeys(("side", "classes"), Count),
+    **dict.fromkeys(("gated", "tied"), bool),
+    **dict.fromkeys(("moe", "latent"), dict),
+}
+"""The types of the model's keys that are not plain non-negative numbers. Python callers may pass arrays for most of them."""
 
 
-def read_model(
-    tables: Mapping[str, Any], wrong: list[str], notes: list[str], measure: Measure | None = None
-) -> Workload | None:
-    """Return the neural network whose training cost is to be estimated, as described in an input file of ``decentral cost``.
-
-    The file either gives the architecture in a ``[model]`` table, or gives a training problem in a ``[problem]`` table. The FLOPs
-    of a problem have to be measured.
-
-    Args:
-        tables: The contents of the file.
-        wrong: A list to which error messages are appended. The result is None if ``[model]`` has invalid entries.
-        notes: A list to which remarks for the cost report are appended.
-        measure: The function that measures a ``[problem]`` table. It is required only if the file has one.
-    """
-    if "problem" in tables:
-        if "model" in tables:
-            wrong.append(
-                "model: the cost scenario has both a [model] and a [problem] table. Remove one of them"
-            )
-        if measure is None:
-            message = (
-                "The scenario has a [problem] table, but no function was given to count its FLOPs. Pass "
-                "measure=decentral.spec.build.measured_workload to load_scenario. Alternatively, use the command "
-                "decentral cost, or replace [problem] with a [model] table."
-            )
-            raise Conflict("problem", message)
-        return measure(tables["problem"], notes)
-    table = expand_model(tables.get("model"), notes)
-    kind = check_choice("model.kind", table.pop("kind", "transformer"), WORKLOADS)
+def read_model(key: str, given: Any, problems: list[str], notes: list[str] | None = None) -> Workload | None:
+    """Convert the setting ``key`` to a model, and append its errors to ``problems`` and remarks to ``notes``."""
+    if isinstance(given, Workload):
+        return given
+    table = expand_model(given, notes)
+    kind = check_choice(f"{key}.kind", table.pop("kind", "transformer"), WORKLOADS)
     inside = {"moe": MoE, "latent": LatentAttention} if kind == "transformer" else {}
     parts = {
-        part: build_table(f"model.{part}", table.pop(part), what, wrong)
-        for part, what in inside.items()
+        part: schema.build(f"{key}.{part}", table.pop(part), build, problems, types=TYPES, number=NotNegative)
+        for part, build in inside.items()
         if part in table
     }
-    return None if None in parts.values() else build_table("model", table, WORKLOADS[kind], wrong, **parts)
+    if None in parts.values():
+        return None
+    return schema.build(key, table, WORKLOADS[kind], problems, types=TYPES, number=NotNegative, **parts)
 
 
 def expand_model(given: Any, notes: list[str] | None = None) -> dict[str, Any]:
@@ -70,8 +58,7 @@ def expand_model(given: Any, notes: list[str] | None = None) -> dict[str, Any]:
     Args:
         given: A name such as ``"llama3_8b"``, a size such as ``"1b"``, the path or the contents of a ``config.json``, or a
             ``[model]`` table. If the table has a ``name``, its other keys override those of the named model.
-        notes: A list that receives remarks on the source of the dimensions and on any parts of the model that the estimate omits.
-            With None, the omitted parts are reported as warnings.
+        notes: A list that receives the source of the dimensions. Parts of the model that are omitted cause a warning.
 
     Raises:
         InvalidInput: The name is unknown, or the configuration is unreadable or has layers that the cost model does not support.
@@ -79,12 +66,7 @@ def expand_model(given: Any, notes: list[str] | None = None) -> dict[str, Any]:
     if isinstance(given, str | os.PathLike):
         given = {"name": given}
     if not isinstance(given, Mapping):
-        raise InvalidInput(
-            "model",
-            given,
-            "a [model] table or the name of a model",
-            "A cost scenario needs either [model] or [problem].",
-        )
+        raise InvalidInput("model", given, "a table of dimensions or the name of a model")
     table, omitted = dict(given), []
     if table.keys() & {"model_type", "architectures", "num_hidden_layers"}:
         name, (known, source, omitted) = "config.json", translate_config(table)
@@ -99,8 +81,8 @@ def expand_model(given: Any, notes: list[str] | None = None) -> dict[str, Any]:
         known = _of_size(name) if sized else dict(MODELS[check_choice("model.name", name, MODELS)])
         source = known.pop("source")
     if notes is not None:
-        notes += [f"model {name}: {line}" for line in (source, *omitted)]
-    elif omitted:
+        notes.append(f"model {name}: {source}")
+    if omitted:
         warnings.warn(f"model {name}: {' '.join(omitted)}", RunWarning, stacklevel=2)
     for part in {"moe", "latent"} & known.keys():
         if isinstance(table.get(part), Mapping):
@@ -167,19 +149,14 @@ def model_from(given: str | os.PathLike | Mapping[str, Any]) -> Workload:
 
             - The name of a built-in model, such as ``"llama3_8b"``.
             - A number of parameters, such as ``"1b"``.
-            - A dictionary of dimensions, with the same keys as the ``[model]`` table of a file for ``decentral cost``.
+            - A dictionary of dimensions, with the same keys as the table ``cluster.model``.
             - A Hugging Face ``config.json``, given by its path, its folder or its contents.
 
     Raises:
         InvalidInput: The description is invalid, or the model has layers that the cost model does not support.
     """
-    return reporting_all(lambda wrong: read_model({"model": expand_model(given)}, wrong, []))
-
-
-def layout_from(table: Mapping[str, Any]) -> Layout:
-    """Convert a ``[parallelism]`` table into a ``Layout``, which describes how a model is split over devices.
-
-    Raises:
-        InvalidInputs: The table is invalid. The message lists all its problems.
-    """
-    return reporting_all(lambda wrong: build_table("parallelism", table, Layout, wrong))
+    problems: list[str] = []
+    model = read_model("model", given, problems)
+    if model is None or problems:
+        raise InvalidInputs("model", problems)
+    return model

@@ -1,158 +1,344 @@
-"""Read and validate cluster files. docs/clusters.md describes the format.
-
-This module checks keys and types and resolves the sites and the links. :mod:`decentral.topology.networks` builds the graph
-from the result, and :mod:`decentral.cost.cluster_description` builds the devices, the faults and the prices.
-"""
+"""Read and validate cluster files. docs/clusters.md describes the format."""
 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import math
 import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
+import networkx as nx
 import numpy as np
-from pydantic import Field
 from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
 from decentral import files
-from decentral.cluster import HARDWARE
-from decentral.cluster.devices import WIRE_FRACTION
-from decentral.config import schema
-from decentral.config.overrides import packaged, read_tables
-from decentral.config.schema import Count, Int32, MaybeInfinite, NotNegative, Positive
-from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt, check_choice, shown, suggest
+from decentral.cluster.cluster import Cluster, links_from
+from decentral.cluster.compute import ComputeModel, LogNormal
+from decentral.cluster.devices import HARDWARE, WIRE_FRACTION, storage
+from decentral.cluster.faults import Faults
+from decentral.cluster.graph import GraphSpec
+from decentral.cluster.hardware import hardware_from
+from decentral.cluster.job import Data, Failures, Job
+from decentral.cluster.links import LINKS, LinkModel, NodeLinks, TableLinks, link_numbers
+from decentral.cluster.measurements import (
+    MOST_SITES,
+    PLAUSIBLE_BYTES_PER_S,
+    PLAUSIBLE_LATENCY_S,
+    read_bandwidths,
+    read_latencies,
+    warn_if_implausible,
+)
+from decentral.cluster.prices import Prices
+from decentral.cluster.spec import MOST_WORKERS, ClusterSpec, Site
+from decentral.cluster.topohub import topohub_tables
+from decentral.config.kinds import function_of, made
+from decentral.config.overrides import overridden, packaged, read_tables
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    InvalidInputs,
+    attempt,
+    check_choice,
+    check_integer,
+    shown,
+    suggest,
+)
+from decentral.topology import Topology, named
 from decentral.topology.graphs import TOPOLOGIES
-from decentral.topology.measurements import MOST_SITES, read_bandwidths, read_latencies, warn_if_implausible
 from decentral.topology.nodes import require_connected
-from decentral.topology.optical_units import link_numbers
-from decentral.topology.topohub import topohub_tables
 
 FIBER_KM_PER_S = 200_000.0
 """The speed of light in optical fiber in km/s. It is two thirds of that in vacuum, because the refractive index is about 1.5."""
 TAGS = ("read", "measured", "derived", "not checked", "assumed")
 """The tags that describe the origin of a value. Every entry of the table ``sources`` starts with one of them and a colon."""
-MOST_WORKERS = 2**20
-Workers = Annotated[int, Field(ge=1, le=MOST_WORKERS)]
+STEP_SIGMA = 0.02
+"""The default standard deviation of the logarithm of a gradient's time on real devices (assumed)."""
+LARGEST_CHECKED = 256
+"""The largest graph that is validated when its file is read. Larger graphs are validated on first use."""
 Table = dict[str, Any]
-
-KEYS: dict[str, Any] = {
-    **dict.fromkeys(("file", "name", "description"), str),
-    **dict.fromkeys(("graph", "hardware", "sites", "prices", "sources", "parallelism"), Table),
-    **dict.fromkeys(("compute", "links", "faults", "model"), Any),
-    "optical_units": Table | list[Table],
-    **dict.fromkeys(("flops_per_gradient", "latency_factor", "bandwidth_factor"), Positive),
-    **dict.fromkeys(("step_sigma", "slow_factor", "speed_sigma", "extra_bytes_per_parameter"), NotNegative),
-    **dict.fromkeys(("slow_workers", "server_site"), Int32),
-    **dict.fromkeys(("devices", "batch"), Count),
-    "workers": Workers,
-    "message_bits": Annotated[int, Field(ge=1, le=64)],
-    "speeds": tuple[float, ...],
-    "server_nic_bytes_per_s": MaybeInfinite,
-}
-"""The keys of a cluster file, which are also those of ``[cluster]`` in a spec or a cost scenario."""
-DEVICE_KEYS: dict[str, Any] = {
-    "device": str,
-    **dict.fromkeys(("devices_per_worker", "node_size", "compute_units"), Count),
-    **dict.fromkeys(("peak_flops_per_s", "memory_bytes", "memory_bytes_per_s", "power_w"), Positive),
-    **dict.fromkeys(("scaleup_bytes_per_s", "node_bytes_per_s"), Positive),
-    **dict.fromkeys(("peaks", "ceilings"), dict[str, Positive]),
-    "efficiency": Annotated[float, Field(gt=0, le=1)],
-}
-PRICE_KEYS: dict[str, Any] = dict.fromkeys(("device_hour", "traffic_gb"), NotNegative)
-_CSV_KEYS: Table = dict.fromkeys(("file", "unit", "column", "source", "target"), str)
-_TABLES: dict[str, dict[str, Any]] = {
-    "cluster": KEYS,
-    "hardware": DEVICE_KEYS,
-    "prices": PRICE_KEYS,
-    "site": DEVICE_KEYS | {"workers": Workers, "prices": Table},
-    "graph": {
-        "n": Workers,
-        "sites": Annotated[list[str], Field(min_length=2, max_length=MOST_SITES)],
-        "coordinates": list[tuple[float, float]],
-        "edges": list[tuple[str, str]],
-    },
-    "latency_s": _CSV_KEYS | {"round_trip": bool},
-    "bandwidth_bytes_per_s": _CSV_KEYS,
-    "trace": {"file": str, "unit": str, "machines": Count, "start": NotNegative}
-    | dict.fromkeys(("end", "time_scale"), Positive),
-}
+Source = str | os.PathLike | Mapping[str, Any]
+_SPEEDS = ("speeds", "slow_workers", "slow_factor", "speed_sigma")
+_SERVER = ("server_site", "server_nic_bytes_per_s")
+_GRAPH = ("kind", "n", "sites", "coordinates", "edges")
 _PATHS = (("links", "latency_s"), ("links", "bandwidth_bytes_per_s"), ("faults", "trace"))
 """The keys whose value may be a path, or a table with the key ``file``."""
 KNOWN_CLUSTERS: dict[str, Any] = {entry["name"]: entry for entry in HARDWARE["clusters"]}
 """The data centers of the hardware catalog, which can be named like packaged files."""
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
-class ClusterFile:
-    """The validated contents of a cluster file, which is a TOML description of a cluster's machines and network.
-
-    Attributes:
-        tables: The file's settings as nested dicts. If the file inherits from another cluster file, the inherited settings are
-            included. Paths are relative to the working directory.
-        given: The names of the settings that the user wrote, such as ``"links.latency_s"``. Settings that were inherited from a
-            built-in cluster are not listed.
-        paths: The paths of the user's files that were read.
-        sites: The names of the sites (locations of workers). It is empty if the file names none.
-        links: The latencies and bandwidths, as a dict of the ``[links]`` section. The key ``kind`` (the type of link model) is
-            always set. Values that the file gives as CSV files or as distances have been converted to matrices.
-        warnings: The warnings about doubtful latencies or bandwidths. They are only collected here, and the caller must issue
-            them.
-    """
-
-    tables: Table
-    given: tuple[str, ...]
-    paths: tuple[str, ...]
-    sites: tuple[str, ...]
-    links: Table
-    warnings: tuple[str, ...]
-
-    @property
-    def name(self) -> str:
-        """The name of the cluster. It defaults to the file's name without its suffix, or to ``"cluster"`` if there is no file."""
-        return self.tables.get("name", "cluster")
+def cluster_names() -> dict[str, Path]:
+    """Return the path of each packaged cluster file by its name."""
+    return packaged("topologies")
 
 
-def read_cluster_file(
-    source: str | os.PathLike | Mapping[str, Any], check: Callable[[Table, list[str]], None] | None = None
-) -> ClusterFile:
-    """Read and validate the description of a cluster, which is given as a name, a TOML file or a dict.
+def load_cluster(source: Source, *, default_workers: int | None = None, **settings: Any) -> Cluster:
+    """Read a cluster file, and return a cluster for simulations. docs/clusters.md describes the format.
+
+    :func:`decentral.simulate` also accepts the name or the path of the file directly.
 
     Args:
-        source: The name of a cluster that comes with the package, the path of a cluster file, or a dict of settings. A dict can
-            build on an existing cluster by giving that cluster's name or path under the key ``file``. The other keys then
-            override the settings of that cluster.
-        check: An optional function ``check(settings, problems)`` for further validation. It appends error messages to the list
-            ``problems``, so that all errors are reported together.
+        source: The name of a packaged cluster, the path of a cluster file, or its contents as a dict.
+        default_workers: The number of workers if the cluster has no key ``workers``. The default follows from
+            the size of the cluster.
+        **settings: Keys that override those of the file, such as ``model="7b"`` or ``faults={"loss": 0.01}``.
 
     Raises:
-        InvalidInputs: The description is invalid. The error message names each invalid setting with the prefix ``cluster.``.
+        InvalidInput: The file does not exist or is invalid.
+
+    Example:
+        >>> import decentral
+        >>> cluster = decentral.load_cluster("wan_five", flops_per_gradient=1e15)
+        >>> cluster.links.n_sites
+        5
+        >>> round(cluster.compute.mean_s, 2)  # Seconds per gradient on 8 H100 at 40% of their peak.
+        0.32
+    """
+    spec = read_cluster(source, **settings)
+    return spec.cluster(spec.workers or default_workers)
+
+
+def network_graph(n: int, name: str = "jean_zay_a100") -> nx.Graph:
+    """Build the communication graph that a cluster file describes.
+
+    In a data center, the workers of a machine are all adjacent, and the machines form a ring.
+
+    Args:
+        n: The number of workers.
+        name: The name or the path of the cluster file.
+    """
+    return read_cluster(name).graph(n)
+
+
+def named_topology(kind: str, **arguments: Any) -> Topology:
+    """Create a topology from a graph family, or from a cluster file if ``kind`` is ``"network"``."""
+    if kind != "network":
+        return named(kind, **arguments)
+    rates = {key: arguments.pop(key) for key in ("rate", "rates") if key in arguments}
+    graph = function_of("topology", {kind: network_graph}, kind, arguments)(**arguments)
+    return Topology.from_graph(graph, kind, **rates)
+
+
+def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
+    """Read and validate the description of a cluster.
+
+    Args:
+        source: The name of a packaged cluster, the path of a cluster file, a network of the TopoHub collection
+            such as ``"topohub:topozoo/Geant2012"``, or a dict of settings. The key ``file`` of a dict names a
+            cluster whose settings the other keys override.
+        **settings: Further keys that override those of the source.
+
+    Raises:
+        InvalidInputs: The description is invalid. The message lists all its problems.
+        MissingExtra: The source is in the TopoHub collection, which is not installed.
     """
     if not isinstance(source, str | os.PathLike | Mapping):
-        raise InvalidInput(
-            "cluster", source, "the name or path of a cluster file, or a table of cluster settings"
-        )
-    problems: list[str] = []
+        allowed = "a Cluster, the name or path of a cluster file, or a table of cluster settings"
+        raise InvalidInput("cluster", source, allowed)
     top = source if isinstance(source, Mapping) else {"file": source}
-    merged, given, paths = _with_bases(read_tables(top), ())
+    merged, given, paths = _with_bases(read_tables(overridden(top, settings)), ())
     if merged.get("kind") == "uniform":  # A spec adds the only kind that there is.
         del merged["kind"]
-    tables = _check_tables(merged, problems)
+    problems: list[str] = []
+    spec = _spec(_check_tables(merged, problems), tuple(dict.fromkeys(given)), paths, problems)
+    if spec is not None and any(key.startswith("graph.") for key in given):
+        n = spec.graph_spec.n or len(spec.sites) or spec.workers or 0
+        if 2 <= n <= LARGEST_CHECKED:
+            attempt(
+                lambda: spec.graph(n), problems, lambda key: f"cluster.{key.replace('topology.', 'graph.')}"
+            )
+    if spec is None or problems:
+        raise InvalidInputs(str(top.get("file", "cluster")), dict.fromkeys(problems))
+    return spec
+
+
+# -- typed parts ---------------------------------------------------------------------------------------------------------
+
+
+def _spec(tables: Table, given: tuple[str, ...], paths: list[str], problems: list[str]) -> ClusterSpec | None:
+    """Convert checked tables to a spec, or append all their errors to ``problems`` and return None."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         resolved = attempt(lambda: _sites_and_links(tables, given), problems, in_cluster)
-    if check is not None:
-        check(tables | {"links": resolved[1] if resolved else {}}, problems)
+    names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
+    default_site = _site("", tables, problems)
+    sites = tuple(_site(name, tables, problems) for name in names)
+    has_hardware = any(site.hardware for site in (default_site, *sites))
+    derives_times = has_hardware and ("model" in tables or not _gives_mean_time(tables))
+    links = attempt(lambda: _links(link_table, default_site, sites, problems), problems)
+    faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
+    compute = attempt(lambda: _compute(tables, derives_times), problems)
+    base = attempt(lambda: Cluster(**_entries(tables, *_SPEEDS, *_SERVER)), problems)
+    job = attempt(lambda: _job(tables, problems), problems, in_cluster)
     if problems:
-        raise InvalidInputs(str(top.get("file", "cluster")), dict.fromkeys(problems))
-    paths += [table["file"] for table in _file_tables(tables)]
-    messages = tuple(f"cluster.{one.message}" for one in caught)
-    sites, links = resolved
-    return ClusterFile(tables, tuple(dict.fromkeys(given)), tuple(paths), sites, links, messages)
+        return None
+    messages = [f"cluster.{warning.message}" for warning in caught]
+    if isinstance(link_table, dict):
+        messages += _doubtful_links(
+            link_table, given, has_hardware or bool(tables["graph"]), "model" in tables
+        )
+    prices = Prices(**_entries(tables["prices"], "opu_hour", "kg_co2_per_kwh", "pue", "load_power_w"))
+    graph = tables["graph"]
+    model = tables.get("model")
+    named_files = [model.get("name") if isinstance(model, dict) else model, getattr(compute, "path", None)]
+    return ClusterSpec(
+        dataclasses.replace(
+            base, compute=compute, links=links, faults=faults, prices=prices, warnings=tuple(messages)
+        ),
+        job,
+        default_site,
+        sites,
+        GraphSpec(
+            graph.get("kind", "nodes" if getattr(links, "node_size", None) else "sites"),
+            edges=edge_indices(graph, names).tolist(),
+            arguments={key: value for key, value in graph.items() if key not in _GRAPH},
+            **_entries(graph, "n", "coordinates"),
+        ),
+        derives_times=derives_times,
+        outage_trace=tables["faults"].get("trace") if isinstance(tables.get("faults"), dict) else None,
+        given=given,
+        paths=(
+            *paths,
+            *(table["file"] for table in _file_tables(tables)),
+            *(path for path in named_files if path and os.path.exists(path)),
+        ),
+        **_entries(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
+        **_entries(tables, "flops_per_gradient", "latency_factor", "bandwidth_factor"),
+    )
+
+
+def _entries(table: Table, *keys: str) -> Table:
+    return {key: table[key] for key in keys if key in table}
+
+
+def _site(name: str, tables: Table, problems: list[str]) -> Site:
+    """Return a site whose own settings override those of the whole cluster."""
+    own = tables["sites"].get(name, {})
+    settings = _merge(tables["hardware"], own)
+    key = f"cluster.sites.{name}" if own.keys() - {"workers", "prices"} else "cluster.hardware"
+    was_rejected = any(problem.startswith(key) for problem in problems)
+    return Site(
+        name,
+        hardware=None if was_rejected else attempt(lambda: hardware_from(key, settings), problems),
+        **_entries(settings, "workers", "devices_per_worker"),
+        **_entries(tables["prices"] | own.get("prices", {}), "device_hour", "traffic_gb"),
+    )
+
+
+def _gives_mean_time(tables: Table) -> bool:
+    """Return whether the tables state the mean time of a gradient, rather than at most its distribution."""
+    compute = tables.get("compute", {})
+    is_shape = isinstance(compute, dict) and compute.keys() <= {"kind", "sigma", "shape", "alpha"}
+    return "flops_per_gradient" in tables or not is_shape or compute.get("kind") == "measured"
+
+
+def _compute(tables: Table, derives_times: bool) -> ComputeModel:
+    if "compute" in tables and "flops_per_gradient" in tables:
+        message = "Both cluster.compute and cluster.flops_per_gradient set the time of a gradient. Remove one of them."
+        raise Conflict("cluster.compute", message)
+    compute = tables.get("compute", LogNormal(sigma=STEP_SIGMA) if derives_times else 1.0)
+    if derives_times and isinstance(compute, dict) and compute.get("kind") in ("gamma", "pareto"):
+        compute = {"mean_s": 1.0} | compute
+    return Cluster(compute).compute  # type: ignore[arg-type]
+
+
+def _known_keys(name: str, table: Table, build: Callable, problems: list[str], *more: str) -> Table:
+    """Return the entries of a table that ``build`` accepts, and report all the others."""
+    keys = [*inspect.signature(build).parameters, "kind", *more]
+    problems += [
+        f"cluster.{name}.{key}: unknown key. {suggest(key, keys)}" for key in table if key not in keys
+    ]
+    return _entries(table, *keys)
+
+
+def _links(
+    table: Table | LinkModel, default_site: Site, sites: Sequence[Site], problems: list[str]
+) -> LinkModel:
+    if isinstance(table, LinkModel):
+        return table
+    links = links_from(_known_keys("links", table, LINKS.get(table["kind"], TableLinks), problems, "km"))
+    if any(site.workers for site in sites):
+        counts = [site.workers or 1 for site in sites]
+        check_integer("cluster.workers", sum(counts), 1, MOST_WORKERS)
+        return links.placed(np.repeat(np.arange(len(sites)), counts).tolist())
+    hardware = default_site.hardware
+    if (
+        hardware
+        and isinstance(links, NodeLinks)
+        and min(links.port_bytes_per_s, links.intra_bytes_per_s) == math.inf
+    ):
+        # The devices bring their own interconnect.
+        port_bytes_per_s = hardware.port_bytes_per_s * (default_site.devices_per_worker or 1)
+        return dataclasses.replace(links, port_bytes_per_s=port_bytes_per_s)
+    return links
+
+
+def _doubtful_links(table: Table, given: Sequence[str], is_real: bool, has_model: bool) -> Iterator[str]:
+    """Yield warnings about the settings of links that are probably mistakes."""
+    for single, shared, what in (
+        ("inter_bytes_per_s", "nic_bytes_per_s", "a node's NICs together"),
+        ("intra_bytes_per_s", "port_bytes_per_s", "a worker's port within its node"),
+    ):
+        if not is_real or single not in table or table.get("node_size") == 1:
+            continue
+        if shared not in table:
+            yield (
+                f"cluster.links.{single} limits each link between two workers separately, and nothing limits "
+                f"their sum. The rate of {what} is links.{shared}. Set it to inf if there is no such limit."
+            )
+        elif f"links.{single}" in given and math.inf > table[single] > table[shared]:
+            yield f"cluster.links.{single} is not used: links.{shared} is lower."
+    for key, value in table.items():
+        # A small problem may run on links of any scale, and matrices were checked when they were read.
+        if not has_model or (table["kind"] == "sites" and key in ("latency_s", "bandwidth_bytes_per_s")):
+            continue
+        if key.endswith("latency_s") and np.max(value) > PLAUSIBLE_LATENCY_S[1]:
+            yield f"cluster.links.{key}: {np.max(value):.3g} s is implausible. Are these milliseconds?"
+        if key.endswith("bytes_per_s") and 0 < np.min(value) < PLAUSIBLE_BYTES_PER_S[0]:
+            yield f"cluster.links.{key}: {np.min(value):.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
+
+
+def _faults(table: Any, problems: list[str]) -> Faults:
+    """Convert the table ``[faults]`` without its file of outages, which depends on the number of workers."""
+    if isinstance(table, dict):
+        table = _known_keys("faults", table, Faults, problems, "trace")
+        if not isinstance(trace := table.pop("trace", {}), dict):
+            allowed = "the path of a file of outages, or a table whose key 'file' is that path"
+            raise InvalidInput("cluster.faults.trace", trace, allowed)
+    return made("cluster.faults", table, {"uniform": Faults}, Faults, "uniform")
+
+
+def _job(tables: Table, problems: list[str]) -> Job:
+    settings = _entries(tables, "batch", "global_batch", "message_bits", "optimizer_bytes", "tokens")
+    notes: list[str] = []
+    if "model" in tables:
+        from decentral.cost.workload.config import read_model  # This imports pydantic.
+
+        settings["model"] = read_model("cluster.model", tables["model"], problems, notes)
+    for key, kind in (("failures", Failures), ("data", Data)):
+        if tables[key]:
+            settings[key] = made(f"cluster.{key}", _with_storage(key, tables[key]), {key: kind}, kind, key)
+    return Job(parallelism=tuple(tables["parallelism"].items()), notes=tuple(notes), **settings)
+
+
+def _with_storage(key: str, table: Table) -> Table:
+    """Replace the name of a storage system in the table ``data`` or ``failures`` by its bandwidth."""
+    if "storage" not in table:
+        return table
+    system = storage(table.pop("storage"), f"cluster.{key}.storage")
+    if key == "data":
+        rates = {"read_bytes_per_s" if system.shared else "node_read_bytes_per_s": system.read_bytes_per_s}
+    else:
+        rates = {
+            "storage_bytes_per_s" if system.shared else "node_write_bytes_per_s": system.write_bytes_per_s
+        }
+    if None in rates.values():
+        advice = f"Set cluster.{key}.{next(iter(rates))} instead."
+        raise InvalidInput(f"cluster.{key}.storage", system.name, "a storage with a known bandwidth", advice)
+    return rates | table
 
 
 def in_cluster(key: str) -> str:
@@ -246,8 +432,9 @@ def _dotted_keys(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
 def _merge(base: Table, changes: Table) -> Table:
     """Merge two nested dicts of cluster settings key by key, so that the values in ``changes`` override those in ``base``.
 
-    There are two exceptions to this rule:
+    There are three exceptions to this rule:
 
+    - A key such as ``global_batch`` replaces its alternatives, such as ``batch``.
     - If ``changes`` gives a section another ``kind`` (type of model), the section in ``base`` is discarded entirely.
     - If ``changes`` names another ``device``, the specifications of the old device, such as its peak FLOP/s, are discarded.
     """
@@ -257,18 +444,16 @@ def _merge(base: Table, changes: Table) -> Table:
     ):
         return changes
     if changes.get("device", base.get("device")) != base.get("device"):
-        base = without_device(base)
+        kept = ("devices_per_worker", "node_size", "node_bytes_per_s", "efficiency", "workers", "prices")
+        base = _entries(base, *kept, "count", "devices_per_unit", "serves", "latency_s")
     merged = dict(base)
+    for alternatives in ({"batch", "global_batch"}, {"count", "devices_per_unit", "serves"}):
+        if changes.keys() & alternatives:
+            merged = {key: value for key, value in merged.items() if key not in alternatives}
     for key, value in changes.items():
         both = isinstance(value, dict) and isinstance(base.get(key), dict) and key != "model"
         merged[key] = _merge(base[key], value) if both else value
     return merged
-
-
-def without_device(hardware: Table) -> Table:
-    """Return a cluster's ``[hardware]`` settings without the device's name and specifications, such as its peak FLOP/s."""
-    kept = ("devices_per_worker", "node_size", "node_bytes_per_s", "efficiency")
-    return {key: value for key, value in hardware.items() if key in kept or key not in DEVICE_KEYS}
 
 
 def _catalog_tables(entry: Mapping[str, Any]) -> Table:
@@ -289,37 +474,30 @@ def _catalog_tables(entry: Mapping[str, Any]) -> Table:
 # -- keys and types ------------------------------------------------------------------------------------------------------
 
 
-@cache
-def _table_type(name: str) -> type:
-    return schema.table_type(name, more=_TABLES[name])
-
-
 def _check(key: str, table: Any, name: str, problems: list[str]) -> Table:
-    """Validate one section of a cluster file, return a dict of its valid entries, and append errors to the list ``problems``.
+    """Return the valid entries of the table ``key`` of the type ``name``, and append its errors to ``problems``."""
+    if table == {}:
+        return {}
+    from decentral.cluster.keys import valid_entries  # A plain run does not wait for pydantic's import.
 
-    Args:
-        key: The name of the section in error messages, such as ``"cluster.hardware"``.
-        table: The contents of the section.
-        name: The type of the section, such as ``"hardware"``. The dict ``_TABLES`` lists the allowed keys of each type.
-        problems: The list of error messages.
-    """
-    valid: Table = {}
-    schema.read(key, table, _table_type(name), lambda read: valid.update(schema.arguments(read)), problems)
-    return valid
+    return valid_entries(key, table, name, problems)
 
 
 def _check_tables(merged: Table, problems: list[str]) -> Table:
     # The parts may be objects, or hold infinite values, and are checked by their own classes.
-    parts = {key: merged.pop(key) for key in ("compute", "links", "faults") if key in merged}
+    keys = ("compute", "links", "faults", "optical_units", "model", *_SPEEDS, *_SERVER)
+    parts = {key: merged.pop(key) for key in keys if key in merged}
     tables = _check("cluster", merged, "cluster", problems) | parts
-    for key in ("hardware", "prices"):
+    for key in ("hardware", "prices", "parallelism", "failures", "data"):
         tables[key] = _check(f"cluster.{key}", tables.get(key, {}), key, problems)
     tables["sites"] = {
         name: _check(f"cluster.sites.{name}", site, "site", problems)
         for name, site in tables.get("sites", {}).items()
     }
     for name, site in tables["sites"].items():
-        site["prices"] = _check(f"cluster.sites.{name}.prices", site.get("prices", {}), "prices", problems)
+        site["prices"] = _check(
+            f"cluster.sites.{name}.prices", site.get("prices", {}), "site prices", problems
+        )
     tables["graph"] = _check_graph(tables.get("graph", {}), problems)
     tables["sources"] = dict(_sources(tables.get("sources", {}), "", problems))
     for parent, key in _PATHS:
@@ -344,16 +522,12 @@ def _check_graph(graph: Table, problems: list[str]) -> Table:
 
     Arguments that are specific to a graph family, such as ``degree``, are kept unchecked until the graph is built.
     """
-    kinds = ["nodes", "sites", *(kind for kind in TOPOLOGIES if kind != "network")]
+    kinds = ["nodes", "sites", *TOPOLOGIES]
     kind = graph.get("kind", "sites")
     if attempt(lambda: check_choice("cluster.graph.kind", kind, kinds), problems) is None:
         return {}
     is_named = kind in TOPOLOGIES
-    own = {
-        key: value
-        for key, value in graph.items()
-        if key == "kind" or (is_named and key not in _TABLES["graph"])
-    }
+    own = {key: value for key, value in graph.items() if key == "kind" or (is_named and key not in _GRAPH)}
     common = {key: value for key, value in graph.items() if key not in own}
     return _check("cluster.graph", common, "graph", problems) | own
 
@@ -389,8 +563,10 @@ def _kind_of(links: Table) -> Literal["nodes", "sites", "uniform"]:
     return "sites" if tabular else "uniform"
 
 
-def _sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...], Table]:
+def _sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:
     links, graph = tables.get("links", {}), tables["graph"]
+    if isinstance(links, LinkModel):
+        return tuple(tables["sites"]), links
     if not isinstance(links, dict):
         raise InvalidInput("links", links, "a table (dict) of network settings, such as latency_s")
     if (
@@ -400,7 +576,7 @@ def _sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ..
     ):
         links = {"node_size": tables["devices"]}  # Devices without a network are in one node.
     links = {"kind": _kind_of(links)} | links
-    check_choice("links.kind", links["kind"], ("uniform", "nodes", "sites", "table"))
+    check_choice("links.kind", links["kind"], (*LINKS, "sites"))
     sites = graph.get("sites")
     if sites is not None and len(set(sites)) < len(sites):
         raise InvalidInput("graph.sites", sites, "a list of site names without duplicates")

@@ -1,0 +1,168 @@
+"""The devices of one worker."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from decentral.cluster.devices import CHANGED, Device, device
+from decentral.errors import Conflict, InvalidInput, check_choice
+
+SCALEUP_FRACTION = 0.79
+"""The bandwidth of a ring all-reduce within a node, as a fraction of the specified rate, for devices without a measurement.
+
+It is about the mean of 0.783 on A100, 0.812 on H200 and 0.758 on B200 (measured in stas00/ml-engineering).
+"""
+FLOPS_PER_MEMORY_BYTE = 160.0
+"""The assumed ratio of peak FLOP/s to memory bandwidth for a device that is not in the catalog.
+
+An A100 80GB has 153 and an RTX 4090 has 164.
+"""
+PCIE_BYTES_PER_S = 31e9
+"""The assumed one-way bandwidth within a node for devices that are not in the catalog (PCIe 4.0 x16)."""
+DEFAULT_EFFICIENCY = 0.4
+"""The default fraction of its peak FLOP/s that a device achieves, as in :class:`~decentral.cluster.DeviceTime`.
+
+It is used to convert ``flops_per_gradient`` to a compute time.
+"""
+_DTYPES = ("fp64", "fp32", "tf32", "bf16", "fp16", "fp8", "mxfp8", "fp6", "fp4", "nvfp4", "int8")
+_UNIT_EXAMPLES = {
+    "peak_flops_per_s": "25.5 TFLOP/s is 25.5e12",
+    "memory_bytes": "12 GB is 12e9",
+    "memory_bytes_per_s": "360 GB/s is 360e9",
+    "scaleup_bytes_per_s": "31 GB/s is 31e9",
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Hardware:
+    """The devices of one worker, and the network between them.
+
+    Attributes:
+        device: The specifications of one device. Its memory is NaN if it is not known.
+        devices: The number of devices.
+        node_size: The devices per node.
+        node_bytes_per_s: The achieved one-way rate of a node's NICs together. The default is 8 x 400 Gb/s.
+        latency_s: The latency between two nodes.
+        efficiency: The fraction of the peak FLOP/s that computation reaches, or None to predict it.
+    """
+
+    device: Device = dataclasses.field(hash=False)
+    devices: int = 1
+    node_size: int = 8
+    node_bytes_per_s: float = 400e9
+    latency_s: float = 0.0
+    efficiency: float | None = None
+
+    @property
+    def precision(self) -> str:
+        """The 16-bit number format of the device: "bf16" if it supports that format, and "fp16" otherwise."""
+        return "bf16" if "bf16" in self.device.peaks else "fp16"
+
+    @property
+    def flops_per_s(self) -> float:
+        """The FLOP/s that the worker's devices achieve together: their peak times ``efficiency`` (0.4 by default)."""
+        return self.devices * self.device.peak_flops(self.precision) * (self.efficiency or DEFAULT_EFFICIENCY)
+
+    @property
+    def port_bytes_per_s(self) -> float:
+        """The achieved bandwidth from one device to the others in its node, or infinity if it is not known."""
+        return self.device.ring_bytes_per_s or SCALEUP_FRACTION * (
+            self.device.scaleup_bytes_per_s or math.inf
+        )
+
+
+def hardware_from(key: str, table: Mapping[str, Any]) -> Hardware | None:
+    """Convert the validated hardware table ``key`` of a cluster file, or return None if it has no device."""
+    if not table.keys() & {"device", "peak_flops_per_s", "peaks"}:
+        return None
+    settings = {
+        name: table[name] for name in ("node_size", "node_bytes_per_s", "efficiency") if name in table
+    }
+    return Hardware(_device(key, table), **settings)
+
+
+def _device(key: str, table: Mapping[str, Any]) -> Device:
+    """Return the specifications of the accelerator that a hardware table of a cluster file describes.
+
+    If the table names a device of the hardware catalog, the table's values override those of the catalog. Otherwise, the table's
+    values define a new device.
+    """
+    name, peaks = table.get("device", ""), dict(table.get("peaks", {}))
+    for number, example in _UNIT_EXAMPLES.items():
+        if table.get(number, math.inf) < 1e6:
+            raise InvalidInput(
+                f"{key}.{number}",
+                table[number],
+                "at least 1e6",
+                f"Give the value in base units (bytes, bytes/s or FLOP/s), without a unit prefix. For example, {example}.",
+            )
+    for part in ("peaks", "ceilings"):
+        for dtype in table.get(part, ()):
+            check_choice(f"{key}.{part}", dtype, _DTYPES)
+    if "peak_flops_per_s" in table:
+        if peaks.keys() & {"bf16", "fp16"}:
+            message = f"Both peaks = {peaks} and peak_flops_per_s set the 16-bit peak. Remove one of the two values."
+            raise Conflict(f"{key}.peaks", message, got=peaks)
+        peaks |= dict.fromkeys(("bf16", "fp16"), table["peak_flops_per_s"])
+    peak, base = peaks.get("bf16", peaks.get("fp16")), None
+    try:
+        base = device(name)
+    except InvalidInput as error:
+        if peak is None:
+            advice = f"For a device that is not in the catalog, give peak_flops_per_s and memory_bytes. {error.advice}"
+            if not name:
+                raise Conflict(
+                    f"{key}.device",
+                    f"No device is given. Set this key to the name of a device in the hardware catalog. {advice}",
+                ) from None
+            raise InvalidInput(f"{key}.device", name, error.allowed, advice) from None
+    # With its own peak, "L4" is another device than the "L40S" whose name starts like it.
+    if base is None or (peak is not None and base.name[len(name) : len(name) + 1].isalnum()):
+        assert peak is not None
+        base = Device(
+            name or "device",
+            "",
+            {},
+            math.nan,
+            peak / FLOPS_PER_MEMORY_BYTE,
+            PCIE_BYTES_PER_S,
+            None,
+            None,
+            (),
+            "",
+        )
+    numbers = ("memory_bytes", "memory_bytes_per_s", "scaleup_bytes_per_s", "power_w", "compute_units")
+    changes = {number: table[number] for number in numbers if number in table}
+    if not (changes or peaks or "ceilings" in table):
+        return base
+    if "peak_flops_per_s" in table and (listed := base.peaks.get("bf16", base.peaks.get("fp16"))):
+        peaks = {
+            dtype: rate * table["peak_flops_per_s"] / listed for dtype, rate in base.peaks.items()
+        } | peaks
+    peaks = base.peaks | peaks
+    # The largest matrix product reaches the same share of a changed peak.
+    ceilings = {dtype: rate * peaks[dtype] / base.peaks[dtype] for dtype, rate in base.ceilings.items()}
+    for dtype, rate in table.get("ceilings", {}).items():
+        if rate > peaks.get(dtype, math.inf):
+            raise InvalidInput(
+                f"{key}.ceilings.{dtype}",
+                rate,
+                f"a rate of at most the device's peak, which is {peaks[dtype]:.4g} FLOP/s",
+            )
+    if "scaleup_bytes_per_s" in changes:  # The measured rate belongs to the listed links.
+        changes["ring_bytes_per_s"] = None
+    suffix = CHANGED + (
+        " memory" if "memory_bytes" in changes else ""
+    )  # A given capacity is taken literally.
+    return dataclasses.replace(
+        base,
+        **changes,
+        name=base.name + suffix if base.vendor else base.name,
+        peaks=peaks,
+        ceilings=ceilings | table.get("ceilings", {}),
+        sources=("the user's",),
+        tag="assumed",
+    )

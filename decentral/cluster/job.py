@@ -1,0 +1,105 @@
+"""The training job from which a cluster derives its compute times and message sizes."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+
+from decentral.cost.workload.models import Workload
+from decentral.errors import Conflict, InvalidInput
+
+TOKENS_PER_DEVICE = 16384
+"""The default number of tokens that one device contributes to a gradient."""
+SAMPLES_PER_DEVICE = 32
+"""The default number of samples that one device contributes to a gradient of a model without tokens."""
+OPTIMIZER_BYTES = 12
+"""The optimizer's bytes per parameter: Adam's two moments and a master copy, all in float32."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Failures:
+    """Device failures after which the whole job restarts from a checkpoint.
+
+    Attributes:
+        device_mtbf_s: The mean time between failures of one device.
+        restart_s: The time from a failure until useful work resumes.
+        storage_bytes_per_s: The rate at which the storage accepts checkpoints from all nodes together.
+        node_write_bytes_per_s: The rate at which one node writes a checkpoint.
+    """
+
+    device_mtbf_s: float
+    restart_s: float = 600.0
+    storage_bytes_per_s: float = math.inf
+    node_write_bytes_per_s: float = math.inf
+
+
+@dataclasses.dataclass(frozen=True)
+class Data:
+    """The reading of training data, which overlaps with computation.
+
+    Attributes:
+        sample_bytes: The bytes that are read per sample.
+        read_bytes_per_s: The rate at which all nodes together read.
+        node_read_bytes_per_s: The rate at which one node reads.
+    """
+
+    sample_bytes: float
+    read_bytes_per_s: float = math.inf
+    node_read_bytes_per_s: float = math.inf
+
+
+@dataclasses.dataclass(frozen=True)
+class Job:
+    """The model that a cluster trains, and how it is trained.
+
+    Attributes:
+        model: The model whose times and sizes are simulated, or None for the run's own problem.
+        batch: The sequences or samples in one gradient of one worker.
+        global_batch: The sequences or samples in one update of all workers together, instead of ``batch``.
+        parallelism: Pairs of a field of :class:`~decentral.cost.Layout` and its value. The other fields are
+            searched for each algorithm.
+        message_bits: The bits of an uncompressed value in a message. The default is 16 with ``model``, and
+            otherwise the precision of the problem.
+        optimizer_bytes: The optimizer's memory per trainable parameter.
+        tokens: The tokens or samples of the whole training, for which ``decentral cost`` gives totals.
+        failures: The failures that restart the job, or None.
+        data: The speed of reading data, or None if it is unlimited.
+        notes: Remarks on the source of the model's dimensions.
+
+    Raises:
+        InvalidInput: Both ``batch`` and ``global_batch`` are given.
+    """
+
+    model: Workload | None = None
+    batch: int | None = None
+    global_batch: int | None = None
+    parallelism: tuple[tuple[str, float | str], ...] = ()
+    message_bits: float | None = None
+    optimizer_bytes: float = OPTIMIZER_BYTES
+    tokens: float | None = None
+    failures: Failures | None = None
+    data: Data | None = None
+    notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+
+    def __post_init__(self) -> None:
+        if self.batch and self.global_batch:
+            raise Conflict("cluster.batch", "Both batch and global_batch are set. Remove one of them.")
+
+    def gradient_batch(self, devices: int, gradients_per_update: int) -> int:
+        """Return the sequences or samples in one gradient of a worker.
+
+        Args:
+            devices: The worker's number of devices.
+            gradients_per_update: The number of gradients among which ``global_batch`` is divided.
+
+        Raises:
+            InvalidInput: ``global_batch`` cannot be divided evenly.
+        """
+        if self.global_batch is not None:
+            if self.global_batch % gradients_per_update:
+                allowed = f"a multiple of {gradients_per_update}, the gradients of all workers per update"
+                raise InvalidInput("cluster.global_batch", self.global_batch, allowed)
+            return self.global_batch // gradients_per_update
+        sequence = self.model and self.model.tokens_per_sample
+        per_device = math.ceil(TOKENS_PER_DEVICE / sequence) if sequence else SAMPLES_PER_DEVICE
+        return self.batch or devices * per_device

@@ -1,0 +1,161 @@
+"""Optical processing units (OPUs) in a cluster. An OPU is a device that serves workers and holds no copy of the model."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from decentral.cluster.devices import OpticalDevice, optical_unit
+from decentral.cluster.links import check_rate
+from decentral.config.kinds import function_of
+from decentral.errors import Conflict, InvalidInput, check_integer, check_number
+
+
+@dataclasses.dataclass(frozen=True)
+class OpticalUnitNode:
+    """An optical processing unit (OPU) of a cluster, with the workers that it serves and its link to them.
+
+    The link carries one message at a time in each direction, in order of arrival. The OPU processes one request at a time.
+
+    Args:
+        name: The name shown in tables and charts.
+        device: A key of ``decentral.cluster.OPTICAL_UNITS``, or a prefix that matches only one key.
+        serves: The indices of the workers that use this OPU, without duplicates.
+        latency_s: The one-way latency of the link in seconds.
+        bandwidth_bytes_per_s: The bandwidth of the link in each direction. The default is that of the device's own interface.
+
+    Raises:
+        InvalidInput: ``serves`` is empty or has duplicates, the device is unknown, or the latency or bandwidth is out of range.
+    """
+
+    name: str
+    device: str
+    serves: tuple[int, ...]
+    latency_s: float = 0.0
+    bandwidth_bytes_per_s: float | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.device, str):
+            raise InvalidInput(
+                "cluster.optical_units.device",
+                self.device,
+                "a string that names an optical processing unit in decentral.cluster.OPTICAL_UNITS",
+            )
+        device, rate = optical_unit(self.device), self.bandwidth_bytes_per_s
+        serves = sorted(check_integer("cluster.optical_units.serves", worker, 0) for worker in self.serves)
+        if not serves or len(set(serves)) < len(serves):
+            message = (
+                f"The optical processing unit '{self.name}' {'lists a worker twice' if serves else 'serves no worker'}. List at "
+                "least one worker in its setting 'serves', without duplicates."
+            )
+            raise Conflict("cluster.optical_units", message, self.serves)
+        checked = {
+            "name": str(self.name),
+            "device": device.name,
+            "serves": tuple(serves),
+            "latency_s": check_number("cluster.optical_units.latency_s", self.latency_s, 0, math.inf),
+            "bandwidth_bytes_per_s": check_rate(
+                "cluster.optical_units.bandwidth_bytes_per_s",
+                device.link_bytes_per_s if rate is None else rate,
+            ),
+        }
+        for field, value in checked.items():
+            object.__setattr__(self, field, value)
+
+    @property
+    def hardware(self) -> OpticalDevice:
+        """The specifications of this optical processing unit, from the entry for its ``device`` in the hardware catalog."""
+        return optical_unit(self.device)
+
+
+def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[OpticalUnitNode, ...]:
+    """Create the optical processing units (OPUs) of a cluster, and assign the workers to them.
+
+    A dict describes one OPU or several identical ones. It has the key ``device``, and optionally ``name``,
+    ``latency_s`` and ``bandwidth_bytes_per_s`` of :class:`OpticalUnitNode`. By default, one OPU serves all
+    workers. One of the following keys changes this:
+
+    - ``serves`` lists the workers of one OPU.
+    - ``count`` divides the cluster's devices among this many OPUs.
+    - ``devices_per_unit`` gives an OPU to each block of this many consecutive devices.
+
+    An OPU serves the workers that own its devices, so a worker may share an OPU or have several.
+
+    Args:
+        given: A dict as above, an :class:`OpticalUnitNode`, or a list of these.
+        devices: The number of devices of each worker, or the number of workers if each has one device.
+
+    Raises:
+        InvalidInput: A key or its value is invalid, a worker does not exist, or two OPUs have the same name.
+    """
+    devices = [1] * devices if isinstance(devices, int) else devices
+    units: list[OpticalUnitNode] = []
+    for entry in given if isinstance(given, list | tuple) else [given]:
+        if isinstance(entry, OpticalUnitNode):
+            units.append(entry)
+        elif isinstance(entry, Mapping):
+            build = function_of("cluster.optical_units", {"optical_units": _several}, "optical_units", entry)
+            units += build(np.repeat(np.arange(len(devices)), devices), len(units), **entry)
+        else:
+            allowed = "an OpticalUnitNode, or a table with the key device and optional keys such as count"
+            raise InvalidInput("cluster.optical_units", entry, allowed)
+    names = Counter(unit.name for unit in units)
+    for unit in units:
+        if names[unit.name] > 1:
+            raise Conflict(
+                "cluster.optical_units",
+                f"Two optical processing units have the name '{unit.name}'. Give them different names.",
+            )
+        if unit.serves[-1] >= len(devices):
+            raise Conflict(
+                "cluster.optical_units",
+                f"The optical processing unit '{unit.name}' serves worker {unit.serves[-1]}, but there are "
+                f"only workers 0 to {len(devices) - 1}. Correct the list of workers in its setting 'serves'.",
+            )
+    return tuple(units)
+
+
+def _several(
+    owners: np.ndarray,
+    first: int,
+    /,
+    device: str,
+    name: str | None = None,
+    serves: Sequence[int] | None = None,
+    count: int | None = None,
+    devices_per_unit: int | None = None,
+    latency_s: float = 0.0,
+    bandwidth_bytes_per_s: float | None = None,
+) -> list[OpticalUnitNode]:
+    """Create the OPUs of one table, numbered from ``first``, given the worker that owns each device."""
+    if [serves, count, devices_per_unit].count(None) < 2:
+        message = (
+            "An entry sets more than one of the keys serves, count and devices_per_unit, which are alternative ways to assign "
+            "workers to optical processing units. Keep only one of these keys."
+        )
+        raise Conflict("cluster.optical_units", message)
+    if serves is not None:
+        if isinstance(serves, str) or not isinstance(serves, Sequence):
+            raise InvalidInput("cluster.optical_units.serves", serves, "a list of worker indices")
+        blocks = [serves]
+    elif devices_per_unit is not None:
+        size = check_integer("cluster.optical_units.devices_per_unit", devices_per_unit, 1)
+        blocks = [np.unique(owners[k : k + size]).tolist() for k in range(0, len(owners), size)]
+    else:
+        count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, 2**20)
+        if count > len(owners):
+            owners = owners[np.arange(count) * len(owners) // count]
+        blocks = [np.unique(part).tolist() for part in np.array_split(owners, count)]
+    if name is None:
+        names = [f"unit {first + k}" for k in range(len(blocks))]
+    else:
+        names = [f"{name} {k}" for k in range(len(blocks))] if len(blocks) > 1 else [name]
+    return [
+        OpticalUnitNode(name, device, tuple(block), latency_s, bandwidth_bytes_per_s)
+        for name, block in zip(names, blocks, strict=True)
+    ]

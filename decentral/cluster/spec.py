@@ -1,0 +1,467 @@
+"""The validated description of a cluster, and its division into workers."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import warnings
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.compute import Constant
+from decentral.cluster.faults import Faults
+from decentral.cluster.graph import GraphSpec
+from decentral.cluster.hardware import Hardware
+from decentral.cluster.job import Job
+from decentral.cluster.links import LinkModel, Links, NodeLinks, TableLinks
+from decentral.cluster.optical_units import optical_units_from
+from decentral.cluster.outages import read_outages
+from decentral.cluster.prices import Prices
+from decentral.config.kinds import as_tuples
+from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.topology import Topology
+
+MOST_WORKERS = 2**20
+"""The largest number of workers, for which lists with one entry per worker still fit into memory."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Site:
+    """A location of workers. Attributes that the cluster file does not give are None.
+
+    Attributes:
+        name: The name of the site.
+        workers: The number of workers.
+        hardware: One of the site's devices, and the network within a worker.
+        devices_per_worker: The number of devices of a worker.
+        device_hour: The price of one hour of one device.
+        traffic_gb: The price of 1e9 bytes that are sent to another site.
+    """
+
+    name: str = ""
+    workers: int | None = None
+    hardware: Hardware | None = None
+    devices_per_worker: int | None = None
+    device_hour: float | None = None
+    traffic_gb: float | None = None
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class ClusterSpec:
+    """The contents of a cluster file or of a spec's ``[cluster]``, as :func:`read_cluster` returns them.
+
+    A *rank* is the smallest unit that the links connect, such as one GPU. On identical nodes, several ranks
+    can form one worker. On any other cluster, each rank is a worker.
+
+    Attributes:
+        base: The settings that do not depend on the number of workers. Its links connect ranks.
+        job: The model and how it is trained.
+        default_site: The hardware and prices of a cluster without sites.
+        sites: The named locations of workers.
+        graph_spec: The communication graph.
+        name: The name of the cluster.
+        description: A sentence about the cluster.
+        workers: The number of workers, if it is given.
+        devices: The total number of devices, if it is given.
+        derives_times: Whether a run derives the mean compute time from the hardware and a model.
+        flops_per_gradient: The FLOPs that determine the compute time instead.
+        latency_factor: The factor on all latencies.
+        bandwidth_factor: The factor on all bandwidths between devices and to servers.
+        optical_units: The tables that :func:`optical_units_from` takes.
+        outage_trace: The arguments of :func:`read_outages`, or None.
+        sources: The origin of each value, by its dotted key.
+        given: The dotted keys that the user wrote, without those of a packaged cluster.
+        paths: The user's files that were read.
+    """
+
+    base: Cluster
+    job: Job
+    default_site: Site
+    sites: tuple[Site, ...]
+    graph_spec: GraphSpec
+    name: str = "cluster"
+    description: str = ""
+    workers: int | None = None
+    devices: int | None = None
+    derives_times: bool = False
+    flops_per_gradient: float | None = None
+    latency_factor: float = 1.0
+    bandwidth_factor: float = 1.0
+    optical_units: object = ()
+    outage_trace: Mapping[str, Any] | None = None
+    sources: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    given: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+
+    @property
+    def has_hardware(self) -> bool:
+        """Whether the cluster names its devices."""
+        return any(site.hardware for site in (self.default_site, *self.sites))
+
+    @property
+    def has_nodes(self) -> bool:
+        """Whether the cluster consists of identical nodes, which can form workers of several sizes."""
+        links = self.base.links
+        return isinstance(links, NodeLinks) and links.placement is None and not self.sites
+
+    @property
+    def total_devices(self) -> int:
+        """The number of devices of the whole cluster."""
+        if self.has_nodes:
+            return self._ranks() * self._rank_devices
+        return sum(self._devices_of(self._ranks()))
+
+    def worker_counts(self) -> list[int]:
+        """List the numbers of equal workers into which the cluster can be divided, with the default first.
+
+        For example, 2 nodes of 4 GPUs give ``[2, 1, 8, 4]``. The default is one worker per node, or one per
+        rank if there is a single node.
+
+        Raises:
+            InvalidInput: The size of the cluster is not given, or its sizes contradict each other.
+        """
+        ranks = self._ranks()
+        if not self.has_nodes:
+            return [ranks]
+        nodes = math.ceil(ranks / self._node_size)
+        small = [count for count in range(1, math.isqrt(ranks) + 1) if ranks % count == 0]
+        divisors = sorted({*small, *(ranks // count for count in small)}, reverse=True)
+        even = [count for count in divisors if nodes % count == 0 or count % nodes == 0]
+        return sorted(even, key=lambda count: count > nodes > 1)
+
+    def cluster(self, workers: int | None = None, *, graph_used: bool = False) -> Cluster:
+        """Return the cluster on which a number of workers run.
+
+        With ``model``, ``devices`` or ``workers`` in the description, the workers divide its devices among
+        them. Otherwise, the cluster grows or shrinks so that each worker is one rank.
+
+        Args:
+            workers: The number of workers. The default is that of the description.
+            graph_used: Whether the run uses :meth:`graph`. If not, the keys of ``[graph]`` cause a warning.
+
+        Raises:
+            InvalidInput: The cluster cannot have this number of workers, or a site lacks a device or a price.
+        """
+        if workers is None:
+            workers = self.workers or (self.worker_counts()[0] if self.job.model else self._ranks())
+        self._check_workers(workers)
+        links = self._links_between(workers)
+        faults, messages = self._faults(workers)
+        if self.job.model is not None and workers > 1:
+            messages += _link_warnings(links, workers)
+        server_rate = self.base.server_nic_bytes_per_s
+        cluster = dataclasses.replace(
+            self.base,
+            links=links,
+            faults=faults,
+            server_nic_bytes_per_s=server_rate and server_rate * self.bandwidth_factor,
+            hardware=self.hardware_of(workers) if self.derives_times else (),
+            workload=self.job if self.derives_times or self.job.model else None,
+            optical_units=optical_units_from(self.optical_units, self._devices_of(workers)),
+            prices=self._prices(workers),
+            warnings=(*self.base.warnings, *messages, *self._unused(workers, graph_used)),
+        )
+        if self.derives_times or not (self.has_hardware or self.flops_per_gradient):
+            return cluster
+        flops_per_s = np.array([worker.flops_per_s for worker in self.hardware_of(workers)])
+        if self.flops_per_gradient:
+            compute = Constant(self.flops_per_gradient / float(flops_per_s.max()))
+            cluster = dataclasses.replace(cluster, compute=compute)
+        return cluster.with_relative_speeds(flops_per_s)
+
+    def hardware_of(self, workers: int) -> tuple[Hardware, ...]:
+        """Return the hardware of each of ``workers`` workers.
+
+        Raises:
+            InvalidInput: A worker has no device.
+        """
+        placed = list(zip(self._sites_of(workers), self._devices_of(workers), strict=True))
+        hardware = {pair: self._hardware_at(*pair) for pair in dict.fromkeys(placed)}
+        return tuple(hardware[pair] for pair in placed)
+
+    def graph(self, n: int | None = None) -> nx.Graph:
+        """Return the communication graph of ``n`` workers, or of all ranks by default.
+
+        If each site of a latency matrix has one worker, the nodes have the names of the sites.
+
+        Raises:
+            InvalidInput: The graph cannot have ``n`` workers.
+        """
+        n = check_integer("topology.n", self._ranks() if n is None else n, 2, MOST_WORKERS)
+        graph = self.graph_spec.build(n, len(self.sites), self._node_size if self.has_nodes else None)
+        graph.name = self.name
+        if isinstance(self.base.links, TableLinks) and n == len(self.sites):
+            return nx.relabel_nodes(graph, {index: site.name for index, site in enumerate(self.sites)})
+        return graph
+
+    def topology(self, n: int | None = None, rate: float = 1.0) -> Topology:
+        """Return :meth:`graph` as a topology with ``rate`` exchanges per worker and unit of time."""
+        return Topology.from_graph(self.graph(n), rate=rate)
+
+    # -- sizes ---------------------------------------------------------------------------------------------
+
+    @property
+    def _node_size(self) -> int:
+        return getattr(self.base.links, "node_size", None) or 1
+
+    @property
+    def _rank_devices(self) -> int:
+        return self.default_site.devices_per_worker or 1
+
+    @property
+    def _placed(self) -> int:
+        """The number of workers that the description assigns to sites, or 0."""
+        if any(site.workers for site in self.sites):
+            return sum(site.workers or 1 for site in self.sites)
+        return len(getattr(self.base.links, "placement", None) or ())
+
+    def _ranks(self) -> int:
+        """Return the number of ranks that the description gives."""
+        of_devices = self.devices and self.devices // self._rank_devices
+        if self.has_nodes:
+            ranks = of_devices or self.graph_spec.n or self.workers
+        elif of_devices and self.default_site.devices_per_worker:
+            ranks = of_devices
+        else:
+            ranks = self._placed or self.workers or self.graph_spec.n or len(self.sites) or of_devices
+        if not ranks:
+            message = "The size of the cluster is not given. Set cluster.workers or cluster.devices."
+            raise Conflict("cluster.workers", message)
+        return ranks
+
+    def _ranks_per_worker(self, workers: int) -> int:
+        if not (self.has_nodes and (self.devices or self.graph_spec.n)):
+            return 1
+        counts = self.worker_counts()
+        must_divide = self.devices or self.job.model
+        if must_divide and workers not in counts:
+            listed = ", ".join(map(str, sorted(counts)))
+            allowed = f"a number of workers among which the devices divide evenly: {listed}"
+            raise InvalidInput("cluster.workers", workers, allowed, "Change it, or set cluster.devices.")
+        return (
+            self._ranks() // workers if must_divide or (workers == self.workers and workers in counts) else 1
+        )
+
+    def _check_workers(self, workers: int) -> None:
+        check_integer("cluster.workers", workers, 1, MOST_WORKERS)
+        if any(site.workers for site in self.sites) and workers != self._placed:
+            raise Conflict(
+                "cluster.workers" if workers == self.workers else "topology.n",
+                f"This key is {workers}, but the sites have {self._placed} workers in total. Make the two equal.",
+                workers,
+            )
+        if self.job.model and self.workers not in (None, workers):
+            raise Conflict(
+                "topology.n",
+                f"The topology has {workers} workers, but the cluster has {self.workers}. "
+                "Make topology.n and cluster.workers equal.",
+                workers,
+            )
+        if self.devices not in (None, used := sum(self._devices_of(workers))):
+            raise Conflict(
+                "cluster.devices",
+                f"This key is {self.devices}, but {workers} workers of equal size have {used} devices. Make it "
+                "the number of workers times the devices per worker.",
+                self.devices,
+            )
+
+    def _devices_of(self, workers: int) -> list[int]:
+        if self.has_nodes:
+            return [self._ranks_per_worker(workers) * self._rank_devices] * workers
+        default = math.ceil((self.devices or 1) / workers)
+        return [site.devices_per_worker or default for site in self._sites_of(workers)]
+
+    def _site_indices(self, workers: int) -> np.ndarray:
+        """Return each worker's site. Without named sites, each node or else each worker counts as one."""
+        links = self._links_between(workers)
+        indices = np.arange(workers)
+        if isinstance(links, TableLinks | NodeLinks):
+            return links.site_of(indices)
+        if self._placed:
+            return np.repeat(np.arange(len(self.sites)), [site.workers or 1 for site in self.sites])
+        return indices * len(self.sites) // workers if 0 < len(self.sites) < workers else indices
+
+    def _sites_of(self, workers: int) -> list[Site]:
+        if not self.sites:
+            return [self.default_site] * workers
+        return [self.sites[index] for index in self._site_indices(workers)]
+
+    # -- parts ---------------------------------------------------------------------------------------------
+
+    def _hardware_at(self, site: Site, devices: int) -> Hardware:
+        hardware = site.hardware
+        if hardware is None:
+            key = f"cluster.sites.{site.name}.device" if self.has_hardware else "cluster.hardware.device"
+            raise Conflict(
+                key, "No device is given. Set this key to the name of a device in the hardware catalog."
+            )
+        links = self.base.links
+        port_rate = hardware.port_bytes_per_s
+        if self.has_nodes and isinstance(links, NodeLinks):
+            hardware = dataclasses.replace(
+                hardware,
+                node_size=self._node_size * self._rank_devices,
+                node_bytes_per_s=min(links.nic_bytes_per_s, links.inter_bytes_per_s * self._node_size),
+                latency_s=links.inter_latency_s,
+            )
+            if "hardware.scaleup_bytes_per_s" not in self.given:
+                port_rate = min(links.port_bytes_per_s, links.intra_bytes_per_s) / self._rank_devices
+        ring_rate = port_rate * self.bandwidth_factor if port_rate < math.inf else None
+        return dataclasses.replace(
+            hardware,
+            device=dataclasses.replace(hardware.device, ring_bytes_per_s=ring_rate),
+            devices=devices,
+            node_bytes_per_s=hardware.node_bytes_per_s * self.bandwidth_factor,
+            latency_s=hardware.latency_s * self.latency_factor,
+        )
+
+    def _links_between(self, workers: int) -> LinkModel:
+        links = self.base.links
+        if isinstance(links, NodeLinks):
+            links = _grouped(links, self._ranks_per_worker(workers), workers)
+        links = _scaled(links.for_workers(workers), "latency_s", self.latency_factor)
+        return _scaled(links, "bytes_per_s", self.bandwidth_factor)
+
+    def _faults(self, workers: int) -> tuple[Faults, list[str]]:
+        """Return the faults with the outages of ``outage_trace`` added, and the warnings about that file."""
+        faults = self.base.faults
+        if self.outage_trace is None:
+            return faults, []
+        names = [site.name for site in self._sites_of(workers) if self.sites]
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            try:
+                down = read_outages(workers=workers, sites=names, **self.outage_trace)
+            except InvalidInput as error:
+                raise error.renamed(f"cluster.{error.name.removeprefix('cluster.')}") from None
+        messages = [f"cluster.{warning.message}" for warning in caught]
+        return dataclasses.replace(faults, down=faults.down + down), messages
+
+    def _prices(self, workers: int) -> Prices:
+        prices = self.base.prices
+        for key in ("device_hour", "traffic_gb"):
+            values = tuple(getattr(site, key) for site in self._sites_of(workers))
+            if None not in values:
+                sites = tuple(self._site_indices(workers).tolist())
+                devices = tuple(self._devices_of(workers))
+                prices = dataclasses.replace(prices, devices=devices, sites=sites, **{key: values})
+            elif values.count(None) < workers:
+                raise Conflict(
+                    f"cluster.prices.{key}",
+                    f"Only some sites have this price. Give it for every site, or set prices.{key} as the default.",
+                )
+        return prices
+
+    def _unused(self, workers: int, graph_used: bool) -> list[str]:
+        """Return warnings about the keys that the user wrote and that have no effect."""
+        hardware = set(self.hardware_of(workers)) if self.has_hardware else set()
+        occupied = set(self._sites_of(workers))
+        shares_nodes = self._ranks_per_worker(workers) < self._node_size
+        gives_speeds = self.flops_per_gradient or len({worker.flops_per_s for worker in hardware}) > 1
+        details = _hardware_keys("memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units")
+        rules = [
+            (self.workers != workers, ["workers"], f"the topology has {workers} workers"),
+            (
+                not graph_used,
+                ["graph.kind", "graph.coordinates", *(f"graph.{key}" for key in self.graph_spec.arguments)]
+                + ([] if "links.km" in self.given else ["graph.edges"]),
+                'the run has its own topology. To use this one, set topology.kind = "network" and topology.name',
+            ),
+            (
+                True,
+                [f"sites.{site.name}.*" for site in self.sites if site not in occupied],
+                f"none of the {workers} workers is at this site",
+            ),
+            (self.has_nodes and not shares_nodes, ["links.intra_latency_s"], "no two workers share a node"),
+            (not self.job.model, ["batch", "global_batch"], "cluster.model is not set"),
+            (not (self.job.model or self.derives_times), ["message_bits"], "cluster.model is not set"),
+            (
+                not self.derives_times,
+                ["*batch", "parallelism.*", "optimizer_bytes", "data.*", "failures.*", "tokens", *details]
+                + ["prices.pue", "prices.kg_co2_per_kwh", "prices.load_power_w", "prices.opu_hour"]
+                + ([] if gives_speeds else _hardware_keys("device", "peak*", "efficiency")),
+                "the time of a gradient is not derived from a model and the hardware",
+            ),
+            (self.derives_times, ["flops_per_gradient"], "cluster.model determines the time of a gradient"),
+            (
+                self.derives_times and not any(key.endswith(("std_s", "shift_s")) for key in self.given),
+                ["compute", "compute.mean_s"],
+                "cluster.model determines the time of a gradient",
+            ),
+            (self.has_nodes, _hardware_keys("node_*"), "cluster.links describes the nodes"),
+            (
+                not shares_nodes and all(worker.devices == 1 for worker in hardware),
+                _hardware_keys("node_size", "scaleup_*"),
+                "every worker has one device",
+            ),
+            (
+                all(worker.devices <= worker.node_size for worker in hardware),
+                _hardware_keys("node_bytes_per_s"),
+                "no worker spans several nodes",
+            ),
+            (
+                all(worker.efficiency for worker in hardware),
+                _hardware_keys("memory_bytes_per_s", "ceilings*", "compute_units"),
+                "efficiency determines the speed",
+            ),
+        ]
+        unused: dict[str, list[str]] = {}
+        for key in self.given:
+            for applies, patterns, reason in rules:
+                if applies and any(fnmatchcase(key, pattern) for pattern in patterns):
+                    unused.setdefault(reason, []).append(f"cluster.{key}")
+                    break
+        return [
+            f"{', '.join(keys)} {'is' if len(keys) == 1 else 'are'} not used: {reason}."
+            for reason, keys in unused.items()
+        ]
+
+
+def _hardware_keys(*keys: str) -> list[str]:
+    return [f"{table}.{key}" for key in keys for table in ("hardware", "sites.*")]
+
+
+def _scaled(links: LinkModel, suffix: str, factor: float) -> LinkModel:
+    """Multiply the fields of a link model whose names end with ``suffix`` by a factor."""
+    if factor == 1:
+        return links
+    names = [field.name for field in dataclasses.fields(links) if field.name.endswith(suffix)]
+    changes = {name: as_tuples(np.multiply(getattr(links, name), factor).tolist()) for name in names}
+    return dataclasses.replace(links, **changes)
+
+
+def _grouped(links: NodeLinks, ranks: int, workers: int) -> LinkModel:
+    """Return the links between workers of ``ranks`` ranks each, which send in parallel."""
+    if ranks == 1 or links.node_size is None:
+        return links
+    nodes = math.ceil(ranks * workers / links.node_size)
+    if workers <= nodes:
+        common = {field.name: getattr(links, field.name) for field in dataclasses.fields(LinkModel)}
+        nic_bytes_per_s = links.nic_bytes_per_s * nodes / workers
+        return Links(links.inter_latency_s, links.inter_bytes_per_s * ranks, nic_bytes_per_s, **common)
+    return dataclasses.replace(
+        links,
+        node_size=workers // nodes,
+        intra_bytes_per_s=links.intra_bytes_per_s * ranks,
+        inter_bytes_per_s=links.inter_bytes_per_s * ranks,
+        port_bytes_per_s=links.port_bytes_per_s * ranks,
+    )
+
+
+def _link_warnings(links: LinkModel, workers: int) -> list[str]:
+    """Return a warning if the links let a real model's messages travel at an unlimited rate."""
+    limits = [value for key, value in vars(links).items() if key.endswith(("bytes_per_s", "window_bytes"))]
+    if not any(np.isfinite(limit).any() for limit in limits):
+        return ["cluster.links has no bandwidth, so messages of any size take only the latency."]
+    if (
+        isinstance(links, NodeLinks)
+        and links.site_of(np.arange(workers)).any()
+        and min(links.nic_bytes_per_s, links.inter_bytes_per_s, links.tcp_window_bytes) == math.inf
+    ):
+        return ["cluster.links.nic_bytes_per_s is not set, so the bandwidth between nodes is unlimited."]
+    return []
