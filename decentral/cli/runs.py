@@ -225,16 +225,16 @@ def _print_results(finished) -> None:
                 f"{synchronization_s:.2g} s to each synchronization"
             )
         cost = result.info.get("cost", {})
-        if "money" in cost:
+        if "traffic_money" in cost:
             devices, traffic = (
                 "an unknown amount" if cost[key] is None else f"{cost[key]:.3g}"
                 for key in ("money", "traffic_money")
             )
             print(f"{name}: the devices cost {devices}, and the traffic between sites costs {traffic}")
-        if "tokens" in cost:
+        if "layout" in cost:
             energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"
             print(
-                f"{name}: {cost['tokens']:.3g} tokens at {cost['mfu']:.0%} MFU, {cost['device_hours']:.3g} device hours{energy}"
+                f"{name}: batch {cost['batch']:g} per worker ({cost['layout']}), {cost['device_hours']:.3g} device hours{energy}"
             )
         for unit in next(iter(result.optical_units), ()):
             print(f"{name}: {unit.description}" + " (first seed)" * (len(result.optical_units) > 1))

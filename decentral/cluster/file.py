@@ -17,7 +17,7 @@ from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
 from decentral import files
 from decentral.cluster.cluster import Cluster, links_from
-from decentral.cluster.compute import ComputeModel, LogNormal
+from decentral.cluster.compute import ComputeModel, DeviceTime, LogNormal, MeasuredTime
 from decentral.cluster.devices import HARDWARE, WIRE_FRACTION, storage
 from decentral.cluster.faults import Faults
 from decentral.cluster.graph import GraphSpec
@@ -242,7 +242,12 @@ def _compute(tables: Table, derives_times: bool) -> ComputeModel:
     compute = tables.get("compute", LogNormal(sigma=STEP_SIGMA) if derives_times else 1.0)
     if derives_times and isinstance(compute, dict) and compute.get("kind") in ("gamma", "pareto"):
         compute = {"mean_s": 1.0} | compute
-    return Cluster(compute).compute  # type: ignore[arg-type]
+    model = Cluster(compute).compute  # type: ignore[arg-type]
+    if derives_times and isinstance(model, DeviceTime | MeasuredTime):
+        raise Conflict(
+            "cluster.compute", "The model and the hardware determine the time of a gradient. Remove this key."
+        )
+    return model
 
 
 def _known_keys(name: str, table: Table, build: Callable, problems: list[str], *more: str) -> Table:

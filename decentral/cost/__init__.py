@@ -11,7 +11,7 @@ Example::
     cluster = cost.of_device(decentral.cluster.device("H100-SXM5"), devices=64, node_size=8, node_bytes_per_s=400e9)
     model = cost.Transformer(layers=32, hidden=4096, heads=32, ffn=14336, vocab=128256, sequence=8192, gated=True, kv_heads=8)
     layout = cost.Layout(dp=64, global_batch=256, micro_batch=1, sharding="zero_3", recompute="full")
-    cost.estimate(model, layout, cluster, cost.Strategy("ddp")).mfu
+    cost.estimate(model, layout, cluster).mfu
 """
 
 import lazy_loader

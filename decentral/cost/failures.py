@@ -1,4 +1,4 @@
-"""The time that a training job loses to failures, checkpoints and slow storage.
+"""The time that a training job loses to failures and checkpoints.
 
 The failures of each worker form a Poisson process with a mean time between failures of ``worker_mtbf_s`` seconds. All functions
 broadcast over arrays.
@@ -9,7 +9,11 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import ArrayLike
 
+from decentral.cluster.cluster import Cluster
 from decentral.cost.step.checks import check_numbers
+
+CHECKPOINT_BYTES = 14
+"""The size of a checkpoint in bytes per parameter: 2 for the parameter and 12 for Adam's state."""
 
 
 def checkpoint_interval_s(checkpoint_s: ArrayLike, worker_mtbf_s: ArrayLike, n: ArrayLike) -> np.ndarray:
@@ -84,17 +88,21 @@ def checkpoint_s(
     )
 
 
-def data_stall(sample_bytes: ArrayLike, samples_per_s: ArrayLike, read_bytes_per_s: ArrayLike) -> np.ndarray:
-    """Return the share of the time in which training waits for data, assuming that reading overlaps with computation.
-
-    Args:
-        sample_bytes: The bytes that are read per sample.
-        samples_per_s: The training throughput without waiting.
-        read_bytes_per_s: The read bandwidth of the storage.
-    """
-    needed = check_numbers("sample_bytes", sample_bytes, 0) * check_numbers("samples_per_s", samples_per_s, 0)
-    read = check_numbers("read_bytes_per_s", read_bytes_per_s, 0, above=True)
-    return 1 - read / np.maximum(needed, read)
+def restart_goodput(cluster: Cluster, parameters: float) -> float:
+    """Return the share of useful time under a cluster's ``failures``, with checkpoints of ``parameters``."""
+    failures = cluster.workload and cluster.workload.failures
+    if not failures or not cluster.hardware:
+        return 1.0
+    saving_s = checkpoint_s(
+        CHECKPOINT_BYTES * parameters,
+        cluster.nodes,
+        failures.node_write_bytes_per_s,
+        failures.storage_bytes_per_s,
+    )
+    devices = sum(worker.devices for worker in cluster.hardware)
+    return float(
+        synchronous_goodput(np.maximum(saving_s, 1.0), failures.restart_s, failures.device_mtbf_s, devices)
+    )
 
 
 def _job_mtbf_s(worker_mtbf_s: ArrayLike, n: ArrayLike) -> np.ndarray:

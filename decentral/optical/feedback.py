@@ -248,7 +248,7 @@ class Feedback:
 
     # -- cost ----------------------------------------------------------------------------------------------------------
 
-    def service(self, problem: Problem) -> Service | None:
+    def service(self, task: RandomProjection | None) -> Service | None:
         """Return the amount of work in one gradient of this feedback method, which the simulator uses to time the gradient.
 
         Backpropagation is modeled as three parts of equal duration: the forward pass, the activation gradients and the weight
@@ -258,7 +258,7 @@ class Feedback:
         * ``"shallow"`` is charged only for the forward pass, although it also computes the weight gradient of the last layer.
 
         Args:
-            problem: The problem whose neural network is trained.
+            task: The optical projection of one gradient, as :meth:`projection` returns it.
 
         Returns:
             A ``Service`` object. It gives the worker's computation as fractions of the time of backpropagation. If an optical
@@ -269,12 +269,12 @@ class Feedback:
             return None
         if self.kind == "shallow":
             return Service(None, 1 / 3, 0.0)
-        return Service(self.projection(problem), 1 / 3, 1 / 3)
+        return Service(task, 1 / 3, 1 / 3)
 
     def projection(self, problem: Problem) -> RandomProjection | None:
         """Return the size of the random projection that an optical processing unit (OPU) computes for one gradient.
 
-        The simulator combines this size with the speed of the OPU in the run's topology to compute how long the OPU is busy.
+        The simulator combines this size with the speed of the OPU in the run's cluster to compute how long the OPU is busy.
 
         The inputs of the projection are the neural network's output errors for one mini-batch. The outputs are the feedback
         signals of all hidden layers together. Each error vector is split into binary vectors (bit planes), each of which takes
@@ -292,6 +292,12 @@ class Feedback:
         scores = problem.stages.scores.shape
         batch = round(problem.samples_per_gradient * math.prod(scores[1:-1]))
         inputs, outputs = scores[-1] if len(scores) > 1 else 1, sum(problem.stages.widths)
+        return self.optical_task(inputs, outputs, batch)
+
+    def optical_task(self, inputs: int, outputs: int, batch: int) -> RandomProjection | None:
+        """Return the optical projection of ``batch`` errors of a given size, or None if no OPU is used."""
+        if not self.is_random or self.matrix != "optical":
+            return None
         return RandomProjection(inputs, outputs, batch, "anchor", bits=self._precision, signed=True)
 
     # -- gradients -----------------------------------------------------------------------------------------------------

@@ -263,7 +263,14 @@ class Pipeline(NodeProtocol):
     def _two_streams(self) -> bool:
         return (self.schedule == "petra") if self.streams is None else self.streams == 2
 
-    def _window(self, stages: int) -> int:
+    @property
+    def occupancy(self) -> float:
+        """The time for which one batch occupies the busiest stage, as a multiple of the cluster's compute time."""
+        forward, backward, turn = self.costs
+        passes = max(forward, backward) if self._two_streams else forward + backward
+        return passes if self._dfa else max(passes, turn)
+
+    def most_in_flight(self, stages: int) -> int:
         """Return the largest number of batches that may be in flight in a pipeline with this number of stages."""
         if self.window is not None:
             return _NEVER if self.window == "unlimited" else int(self.window)
@@ -302,12 +309,12 @@ class Pipeline(NodeProtocol):
             if self.micro_batches is not None:
                 longest = dfa_times(self.micro_batches, stages, forward, backward, streams=streams).period
                 longest /= self.micro_batches
-            return min(1 / longest, self._window(stages) / (stages * forward + backward))
+            return min(1 / longest, self.most_in_flight(stages) / (stages * forward + backward))
         round_trip = (stages - 1) * (forward + backward) + turn
         longest = max(forward, backward, turn) if self._two_streams else max(forward + backward, turn)
         if self.micro_batches is not None:
             return self.micro_batches / (round_trip + (self.micro_batches - 1) * longest)
-        return min(1 / longest, self._window(stages) / round_trip)
+        return min(1 / longest, self.most_in_flight(stages) / round_trip)
 
     def environment(
         self,
@@ -443,7 +450,9 @@ class Pipeline(NodeProtocol):
         """Return a dictionary from each worker's rank to the function that creates its node, which runs one pipeline stage."""
         n = environment.topology.n
         stages = len(environment.costs.stages)
-        limits = [self._window(stages) if self._dfa or stage == 0 else _NEVER for stage in range(stages)]
+        limits = [
+            self.most_in_flight(stages) if self._dfa or stage == 0 else _NEVER for stage in range(stages)
+        ]
         plan = StagePlan(
             ops={op.name: op for op in self.ops(environment)},
             compute_times=ComputeTimes(environment.cluster_or_default, n, seed),

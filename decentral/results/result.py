@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
     from decentral.analysis.optical_units import OpticalUnitUsage
+    from decentral.cost.step.worker import Performance
     from decentral.engine.trace import Trace
     from decentral.plotting.figure import ShownFigure
 
@@ -500,6 +501,19 @@ class Result:
     def diverged_seeds(self) -> tuple[int, ...]:
         """The seeds in which the loss or another error metric grew by orders of magnitude, without becoming NaN or infinite."""
         return tuple(self.info.get("diverged_seeds", ()))
+
+    @property
+    def performance(self) -> Performance | None:
+        """The tokens or samples per second, MFU, memory and power, as means over the seeds.
+
+        It is None unless the run derived its times from real devices.
+        """
+        from decentral.cost.step.worker import Performance
+
+        cost = self.info.get("cost", {})
+        if "samples_per_s" not in cost:
+            return None
+        return Performance(**{name: cost[name] for name in Performance.__dataclass_fields__})
 
     @property
     def optical_units(self) -> tuple[tuple[OpticalUnitUsage, ...], ...]:

@@ -25,6 +25,13 @@ PREFERRED = (
 )  # fmt: skip
 """The order in which default columns are chosen, after the metric by which the results are ranked."""
 BOLD = "bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple comparisons)"
+PERFORMANCE = {
+    "tokens_per_s": Column("tokens/s", "count"),
+    "samples_per_s": Column("samples/s", "count"),
+    "mfu": Column("MFU"),
+    "memory_bytes": Column("memory", "bytes"),
+}
+"""The columns that every run on real devices shows."""
 TUNED = "tuned_"
 """The prefix of the columns with tuned hyperparameters."""
 ALIASES = {"seconds": "time_s"}
@@ -282,6 +289,10 @@ def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
     for key, value in result.info.get("tuned", {}).items():
         heading = key.removeprefix("inner.").removeprefix("optimizer.")
         yield f"{TUNED}{heading}", Cell(Column(f"tuned {heading}"), _tuned_value(value, is_raw))
+    if (performance := result.performance) is not None:
+        for key in ("samples_per_s" if performance.tokens_per_s is None else "tokens_per_s", "memory_bytes"):
+            yield key, Cell(PERFORMANCE[key], getattr(performance, key))
+        yield "mfu", Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%")
     yield "protocol", Cell(Column("protocol"), result.info.get("protocol"))
     others: dict[str, Any] = {"goodput": result.info["goodput"]} if "goodput" in result.info else {}
     others |= {
@@ -336,7 +347,8 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
     first = [name for name in deciding if useful(name)][:1]
     others = [name for name in PREFERRED if useful(name) and name not in first]
     chosen = [*settings, *first, *sorted(others, key=lambda name: not differs[name])]
-    return [*chosen[: max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)], *tuned, *steps]
+    performance = [name for name in PERFORMANCE if name in found]
+    return [*chosen[: max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)], *performance, *tuned, *steps]
 
 
 def _mark_best(

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 import jax
 import numpy as np
 
-from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.engine.batching import BatchShapes
 from decentral.engine.trace import merge
 from decentral.simulation.initial_state import step_weights
@@ -34,7 +33,8 @@ def kind_of(setup: Setup) -> tuple:
     unequal = environment.cluster is not None and environment.cluster.unequal
     clock = environment.time_unit_s, unequal, trace.duration_s is None
     sizes = (
-        isinstance(environment.cluster, CostModelCluster),
+        environment.cluster_or_default.workload,
+        environment.costs.activation_bytes,
         environment.costs.message_bytes,
         environment.costs.reply_bytes,
     )

@@ -7,25 +7,31 @@ learned optimizers.
 from __future__ import annotations
 
 import dataclasses
+from functools import lru_cache
 
-from decentral.algorithm import Algorithm
-from decentral.algorithm.base import innermost, name_in_messages
-from decentral.algorithm.optimizer import as_optimizer
-from decentral.cluster import Cluster, device
+from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm.base import name_in_messages
+from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
-from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.cost.step.machine import MEMORY_FRACTION
 from decentral.cost.step.optimizers import OptimizerCost
+from decentral.engine.ops import StageShape
 from decentral.errors import Conflict
 from decentral.optical.feedback import as_feedback
-from decentral.problem import Problem
+from decentral.problem import Problem, quadratic
 from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops
 from decentral.protocol import PROTOCOLS, Environment, Poisson, Protocol, Recorded, Requirements, StepCosts
-from decentral.protocol.service import Service, require_served
+from decentral.protocol.service import require_served
+from decentral.simulation.device_costs import (
+    on_devices,
+    optimizer_costs,
+    with_model_sizes,
+    with_optimizers,
+    without_learned_optimizers,
+)
 from decentral.simulation.shapes import (
     activation_bytes,
-    bytes_per_parameter,
     check_trains_model,
     shapes_of,
     size_of,
@@ -36,26 +42,27 @@ from decentral.topology import DirectedTopology, Topology
 
 
 def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | None:
-    """Determine how long one gradient of the problem takes, and return the cluster with this compute time.
-
-    Depending on the cluster's compute model, the gradient is timed on this machine or its FLOPs are counted. If the compute time
-    does not depend on the problem, the cluster is returned unchanged.
+    """Resolve a compute model that depends on the problem, by timing a gradient or by giving each worker a device.
 
     Raises:
-        InvalidInput: The problem is split into pipeline stages, so no worker computes a gradient of the whole model.
+        InvalidInput: The gradient of a pipeline is to be timed on this machine.
     """
     if cluster is None or not cluster.compute.needs_problem:
         return cluster
     compute = cluster.compute
-    if problem.workers_per_model > 1:
-        message = (
-            f"{type(compute).__name__} gives the time of a gradient of the whole model, but each worker of a pipeline computes "
-            "only one stage. Give the compute time explicitly, for example with kind = 'constant'."
-        )
-        raise Conflict("cluster.compute", message, compute)
     if isinstance(compute, DeviceTime):
-        return dataclasses.replace(
-            cluster, compute=dataclasses.replace(compute, flops=product_flops(problem))
+        chip = device(compute.name)
+        peaks = chip.peaks | {"bf16": chip.peak_flops(compute.dtype)}
+        hardware = Hardware(
+            dataclasses.replace(chip, peaks=peaks, ceilings={}), efficiency=compute.efficiency
+        )
+        return dataclasses.replace(cluster, compute=Constant(), hardware=(hardware,) * problem.n_workers)
+    if problem.workers_per_model > 1:
+        raise Conflict(
+            "cluster.compute",
+            "MeasuredTime gives the time of a gradient of the whole model, but each worker of a pipeline computes "
+            "only one stage. Give the compute time explicitly, for example with kind = 'constant'.",
+            compute,
         )
     assert isinstance(compute, MeasuredTime)
     return dataclasses.replace(
@@ -67,34 +74,50 @@ def environment_of(
     protocol: Protocol,
     topology: Topology | DirectedTopology,
     algorithm: Algorithm,
-    problem: Problem,
+    problem: Problem | None,
     cluster: Cluster | None = None,
-    model_size: tuple[float, float] | None = None,
+    *,
+    stages: int | None = None,
 ) -> Environment:
-    """Return the ``Environment`` of an algorithm's run: its gradient and communication rates, and the sizes of its messages.
+    """Return the rates, durations and message sizes of an algorithm's run.
 
-    Message sizes normally follow from the problem's parameters. To simulate the traffic of a model of another size, pass
-    ``model_size`` as the pair (number of parameters, bits per value). If ``cluster`` is a ``CostModelCluster``, ``model_size``
-    defaults to the size of the model that this cluster was built for.
+    If the cluster names a model, the sizes are those of that model. If it has hardware, the durations are those
+    of the fastest layout of a worker in which the model and the algorithm's state fit.
+
+    Args:
+        protocol: The protocol of the run.
+        topology: The communication graph.
+        algorithm: The algorithm.
+        problem: The problem, or None if the cluster names a model and only the events are needed.
+        cluster: The cluster.
+        stages: The stages of each pipeline if there is no problem. By default, all workers form one pipeline.
 
     Raises:
+        TooLarge: No layout of a worker fits into memory.
         InvalidInput: The protocol or the cluster does not support this algorithm.
     """
-    check_trains_model(problem, algorithm)
-    if not isinstance(protocol, Recorded):
-        cluster = linked(cluster, topology)
+    if problem is not None:
+        cluster = with_gradient_time(cluster, problem)
+    job = (cluster and cluster.workload) or Job()
+    has_hardware = cluster is not None and bool(cluster.hardware)
     requirements = algorithm.requirements(Environment(topology))
     requirements = dataclasses.replace(requirements, algorithm_name=name_in_messages(algorithm))
-    costs = StepCosts()
-    if {"stages", "feedback"} & set(requirements.patterns):
-        resolved = algorithm.resolve(problem, None)  # This rejects a problem without stages.
-        elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
-        costs = StepCosts(
-            stages=problem.stages.shapes,
-            activation_bytes=activation_bytes(problem, elements),
-            error_bytes=size_of(elements.get("error")),
+    is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
+    if problem is None:
+        _check_needs_no_problem(algorithm, job, has_hardware)
+        costs = StepCosts(stages=_stage_shapes(stages or topology.n) if is_pipeline else ())
+        sized = _for_stand_in(algorithm)
+        problem = _stand_in(topology.n)
+    else:
+        check_trains_model(problem, algorithm)
+        costs = _stage_costs(algorithm, problem) if is_pipeline else StepCosts()
+        sized = algorithm
+    if not isinstance(protocol, Recorded):
+        cluster = linked(cluster, topology)
+    if not has_hardware:
+        costs, cluster = with_compute_costs(
+            protocol, topology, algorithm, problem, requirements, costs, cluster
         )
-    costs, cluster = with_compute_costs(protocol, topology, algorithm, problem, requirements, costs, cluster)
     environment = protocol.environment(topology, requirements, cluster, costs)
     # With time-varying graphs or a mixing matrix, the required communication rate follows from those instead of the topology.
     if (environment.worst or environment.schedule) is not None:
@@ -102,34 +125,92 @@ def environment_of(
             algorithm.requirements(environment), algorithm_name=requirements.algorithm_name
         )
         if again != requirements:
-            environment = protocol.environment(topology, again, cluster, costs)
-    resolved = algorithm.resolve(problem, environment)
-    shapes = shapes_of(problem, resolved)
+            requirements = again
+            environment = protocol.environment(topology, requirements, cluster, costs)
+
+    if is_pipeline and job.model is not None:
+        if not has_hardware:
+            raise Conflict(
+                "cluster.hardware", "A pipeline can simulate cluster.model only on real devices. Name one."
+            )
+    else:
+        sized = sized.resolve(problem, environment)
+        costs = _with_sizes(environment.costs, sized, problem, job)
+    environment = dataclasses.replace(environment, costs=costs)
+    if has_hardware:
+        costs, cluster = on_devices(protocol, algorithm, sized, problem, environment)
+        if costs.service is not None:
+            _check_optical_units(protocol, topology, cluster)
+    # The links limit the rates of the edge clocks.
+    if has_hardware or (environment.exchanges_overlap and environment.worst is None):
+        environment = protocol.environment(topology, requirements, cluster, costs)
     if environment.topology.labels != topology.labels:  # The graph of a schedule has no labels.
         named = dataclasses.replace(environment.topology, labels=topology.labels)
         environment = dataclasses.replace(environment, topology=named)
-    sizes = wire_bytes(shapes, size_of)
-    if isinstance(cluster, CostModelCluster):
-        if cluster.workers != topology.n or costs.stages:
-            message = (
-                f"The algorithm splits the model over {topology.n} pipeline stages, but each of the cluster's {cluster.workers} "
-                "workers holds a whole model. Use an algorithm without pipeline stages, or a cluster without cluster.model."
-                if costs.stages
-                else f"The topology has {topology.n} workers, but the cluster has {cluster.workers}. "
-                "Make topology.n and cluster.workers equal."
-            )
-            raise Conflict("topology.n", message, topology.n)
-        model_size = model_size or (cluster.parameters, cluster.message_bits)
-    if model_size is not None:
-        parameters, bits = model_size
-        sizes = {
-            name: round(value * parameters) for name, value in bytes_per_parameter(resolved, bits).items()
-        }
-    costs = dataclasses.replace(environment.costs, **sizes)
-    # The links limit the rates of the edge clocks.
-    if environment.exchanges_overlap and environment.worst is None:
-        return protocol.environment(topology, environment.requirements, cluster, costs)
     return dataclasses.replace(environment, costs=costs)
+
+
+def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Job) -> StepCosts:
+    """Return the costs with the sizes of the messages of the job's model, or else of the problem."""
+    if job.model is not None:
+        return with_model_sizes(
+            costs, resolved, float(job.model.trainable_parameters), job.message_bits or 16
+        )
+    if job.message_bits is None:
+        return dataclasses.replace(costs, **wire_bytes(shapes_of(problem, resolved), size_of))
+    if costs.stages:
+        raise Conflict(
+            "cluster.message_bits", "A pipeline sends the problem's own activations. Remove this key."
+        )
+    return with_model_sizes(costs, resolved, parameters_of(problem), job.message_bits)
+
+
+def _stage_costs(algorithm: Algorithm, problem: Problem) -> StepCosts:
+    resolved = algorithm.resolve(problem, None)  # This rejects a problem without stages.
+    elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
+    return StepCosts(
+        stages=problem.stages.shapes,
+        activation_bytes=activation_bytes(problem, elements),
+        error_bytes=size_of(elements.get("error")),
+    )
+
+
+def _check_needs_no_problem(algorithm: Algorithm, job: Job, has_hardware: bool) -> None:
+    if job.model is None:
+        raise Conflict("cluster.model", 'There is no model to price. Set this key, for example to "7b".')
+    if not has_hardware and (algorithm.feedback is not None or any(optimizer_costs(algorithm))):
+        raise Conflict(
+            "cluster.hardware",
+            "The time of a learned optimizer or feedback alignment depends on the devices. Name a device.",
+        )
+
+
+def _stage_shapes(count: int) -> tuple[StageShape, ...]:
+    middle = [StageShape("middle", "hidden", "hidden")] * (count - 2)
+    return (StageShape("first", "", "hidden"), *middle, StageShape("last", "hidden", ""))[:count]
+
+
+@lru_cache(maxsize=8)
+def _stand_in(n: int) -> Problem:
+    """Return a small problem with which an algorithm can be resolved, to find the sizes of its messages."""
+    return quadratic(n, d=64, structure="diagonal", dtype="float32")
+
+
+def _for_stand_in(algorithm: Algorithm) -> Algorithm:
+    """Return an algorithm with the same messages that needs neither a neural network nor tuned learning rates."""
+    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+        return dataclasses.replace(algorithm, inner=_for_stand_in(inner))  # type: ignore[type-var]
+    if algorithm.feedback is not None:
+        algorithm = dataclasses.replace(algorithm, feedback=None)  # type: ignore[type-var]
+    if getattr(algorithm, "learning_rate", 0.0) is None:
+        algorithm = dataclasses.replace(algorithm, learning_rate=0.01)  # type: ignore[type-var]
+    has_outer_rate = getattr(algorithm, "outer_learning_rate", None) is not None
+
+    def with_rate(name: str, optimizer: Optimizer) -> Optimizer:
+        lacks_rate = optimizer.needs_learning_rate and (name == "optimizer" or not has_outer_rate)
+        return optimizer.with_learning_rate(0.01) if lacks_rate else optimizer
+
+    return with_optimizers(without_learned_optimizers(algorithm), with_rate)
 
 
 def with_compute_costs(
@@ -141,7 +222,7 @@ def with_compute_costs(
     costs: StepCosts,
     cluster: Cluster | None,
 ) -> tuple[StepCosts, Cluster | None]:
-    """Adjust the simulated compute times for an algorithm whose steps are cheaper or more expensive than usual.
+    """Adjust explicit compute times for an algorithm whose steps are cheaper or more expensive than usual.
 
     A cluster's compute time assumes backpropagation and an ordinary optimizer. There are two adjustments:
 
@@ -150,7 +231,7 @@ def with_compute_costs(
     * A learned optimizer adds the time of its step. This time is added to each gradient if every worker steps its own model, and
       to each synchronization if the optimizer updates a global model.
 
-    Nothing is adjusted for a recorded trace, or for ideal Poisson clocks without a cluster or OPUs.
+    Nothing is adjusted for a recorded trace, or for ideal Poisson clocks without a cluster.
 
     Returns:
         Updated versions of the arguments ``costs`` and ``cluster``, which together specify the adjusted times.
@@ -160,9 +241,10 @@ def with_compute_costs(
     """
     if isinstance(protocol, Recorded):
         return costs, cluster
-    service = _service(protocol, topology, algorithm, problem)
-    uses_opus = service is not None and service.task is not None and bool(cluster.optical_units)
-    if cluster is None and isinstance(protocol, Poisson) and not uses_opus:
+    feedback = as_feedback(algorithm.feedback)
+    service = None if feedback is None else feedback.service(feedback.projection(problem))
+    uses_opus = bool(service and service.task and cluster and cluster.optical_units)
+    if cluster is None and isinstance(protocol, Poisson):
         return costs, cluster
     machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
     # `own` is added to each gradient, or in a pipeline to each backward pass of a stage. `outer` is added at the end of each
@@ -178,6 +260,7 @@ def with_compute_costs(
     optimizer_s = outer / machines.gradient_rate(topology.n)
     costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
+        _check_optical_units(protocol, topology, machines)
         service = dataclasses.replace(service, after=service.after + own)
         return dataclasses.replace(costs, service=service), machines
     # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
@@ -185,42 +268,23 @@ def with_compute_costs(
     return costs, cluster if staged or share == 1.0 else machines.faster(1 / share)
 
 
-def _service(
-    protocol: Protocol, topology: Topology | DirectedTopology, algorithm: Algorithm, problem: Problem
-) -> Service | None:
-    """Describe the work of one gradient for an algorithm that uses direct feedback alignment instead of backpropagation.
-
-    Feedback alignment needs a random projection, which an optical processing unit (OPU) can compute for the worker.
-
-    Returns:
-        A ``Service`` with this projection and the worker's compute times before and after it, or None if the algorithm uses
-        backpropagation.
-    """
-    feedback = as_feedback(algorithm.feedback)
-    service = None if feedback is None else feedback.service(problem)
-    if service is not None and service.task is not None and cluster.optical_units:
-        if not getattr(protocol, "serves_optical_units", False):
-            able = [name for name, kind in PROTOCOLS.items() if getattr(kind, "serves_optical_units", False)]
-            name = type(protocol).__name__.lower()
-            message = (
-                f"The topology has optical processing units, but the protocol {name!r} has no queue for them. Use "
-                f"{' or '.join(able)}, or remove cluster.optical_units. Without the units, the random projections of "
-                "feedback alignment take no simulated time."
-            )
-            raise Conflict("protocol", message, name)
-        require_served(topology)
-    return service
-
-
-def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, OptimizerCost | None]:
-    """Return the cost per step of an algorithm's optimizer and of its outer optimizer.
-
-    If the algorithm wraps another one, the costs are those of the inner algorithm. A cost is None for an optax optimizer, or if
-    there is no such optimizer.
-    """
-    given = (getattr(innermost(algorithm), name, None) for name in ("optimizer", "outer_optimizer"))
-    own, outer = (None if one is None else as_optimizer(one).cost for one in given)
-    return own, outer
+def _check_optical_units(protocol: Protocol, topology: Topology | DirectedTopology, cluster: Cluster) -> None:
+    """Check that every worker can send requests to an optical processing unit."""
+    if not cluster.optical_units:
+        raise Conflict(
+            "cluster.optical_units",
+            "The algorithm needs an optical processing unit (OPU), but the cluster has none. Set this key, use "
+            "the cluster opu_rack, or project on the GPUs with feedback.matrix = 'gaussian'.",
+        )
+    if not getattr(protocol, "serves_optical_units", False):
+        able = [name for name, kind in PROTOCOLS.items() if getattr(kind, "serves_optical_units", False)]
+        name = type(protocol).__name__.lower()
+        message = (
+            f"The cluster has optical processing units, but the protocol {name!r} has no queue for them. Use "
+            f"{' or '.join(able)}, or remove cluster.optical_units."
+        )
+        raise Conflict("protocol", message, name)
+    require_served(topology, cluster)
 
 
 def share_of_gradient(

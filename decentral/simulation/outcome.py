@@ -17,7 +17,7 @@ from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.cluster import DeviceTime, MeasuredTime
-from decentral.cost.simulated_cluster import CostModelCluster, DescribedCluster
+from decentral.cost.step.worker import performance
 from decentral.engine.batching import assign_slots
 from decentral.engine.metrics import DECIDING, require_direction
 from decentral.engine.ops import EXCHANGE, FETCH
@@ -29,8 +29,8 @@ from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
 from decentral.results.result import Info, Result, Session
+from decentral.simulation.device_costs import optimizer_costs
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
-from decentral.simulation.environment import optimizer_costs
 from decentral.simulation.events import has_graph_constants
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
@@ -283,7 +283,7 @@ class RunOutcome:
         """Return the mapping that becomes ``Result.info``. Its expensive entries are computed when they are first read."""
         trace, values = self.trace, self._constants()
         if money := self._money():
-            values["cost"] = values.get("cost", {}) | money
+            values["cost"] = money | values.get("cost", {})
         accounts = accounts_of(trace, self.environments) if self.run.stream is None else ()
         if units := [[unit._asdict() for unit in of_seed] for of_seed in accounts]:
             values["optical_units"] = units
@@ -331,7 +331,7 @@ class RunOutcome:
         """
         trace, environment = self.trace, self.environments[0]
         cluster = None if environment is None else environment.cluster
-        if environment is None or not isinstance(cluster, DescribedCluster) or cluster.prices is None:
+        if environment is None or cluster is None or not cluster.prices.devices:
             return {}
         sent_bytes, routes = 0.0, None
         if cluster.prices.traffic_gb is not None:
@@ -341,9 +341,12 @@ class RunOutcome:
             elif self._in_pairs:
                 source, target = np.concatenate([edges := environment.topology.edges, edges[:, ::-1]]).T
                 routes = source, target, np.ones(len(source))
-        return cluster.money(
-            float(np.mean([replica.horizon_s for replica in trace.replicas])), sent_bytes, routes
-        )
+        return {
+            "money": cluster.prices.of_devices(
+                float(np.mean([replica.horizon_s for replica in trace.replicas]))
+            ),
+            "traffic_money": cluster.prices.of_traffic(sent_bytes, routes, cluster.server_site),
+        }
 
     def _constants(self) -> dict[str, Any]:
         run, trace, environment = self.run, self.trace, self.environments[0]
@@ -374,10 +377,10 @@ class RunOutcome:
             self.setup.cluster.compute, DeviceTime | MeasuredTime
         ):
             constants["gradient_s"] = self.setup.cluster.compute.mean_s
-        if self.setup.cluster is not None and self.setup.cluster.faults.outage and run.holder != "stage":
+        cluster = environment.cluster if environment and environment.worker_step else self.setup.cluster
+        if cluster is not None and cluster.faults.outage and run.holder != "stage":
             possible = sum(
-                replica.horizon_s
-                * (1 / self.setup.cluster.gradient_s(trace.n_workers, replica.seed or 0)).sum()
+                replica.horizon_s * (1 / cluster.gradient_s(trace.n_workers, replica.seed or 0)).sum()
                 for replica in trace.replicas
             )
             constants["goodput"] = float(trace.gradients_of_workers.sum() / possible)
@@ -390,11 +393,12 @@ class RunOutcome:
             # In a pipeline, the protocol counts the passes between exchanges instead of assuming a rate.
             if run.holder != "stage" and self._in_pairs:
                 constants["assumed_per_worker_and_s"]["exchange"] = environment.exchanges_per_s
-            if isinstance(environment.cluster, CostModelCluster):
-                seconds = float(np.mean([replica.horizon_s for replica in trace.replicas]))
-                constants["cost"] = environment.cluster.cost(
-                    seconds, float(trace.gradients_of_workers.sum()) / len(trace.replicas)
-                )
+            seconds = float(np.mean([replica.horizon_s for replica in trace.replicas]))
+            if (step := environment.worker_step) is not None and seconds > 0:
+                gradients = float(trace.gradients_of_workers.sum()) / len(trace.replicas)
+                achieved = performance(step, environment.cluster_or_default, gradients / seconds)
+                constants["cost"] = dataclasses.asdict(achieved) | achieved.totals(seconds)
+                constants["gradient_s"] = step.step_s
         if any(optimizer_costs(self.algorithms[0])):
             costs = StepCosts() if environment is None else environment.costs
             constants["optimizer"] = {  # The values are zero if the optimizer's time is not simulated.

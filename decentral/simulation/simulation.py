@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from decentral.cost.simulated_cluster import CostModelCluster
 from decentral.engine.batching import persistent_banks
 from decentral.engine.execute import BLOCKS, EVERYWHERE, ExecutionContext, Program
 from decentral.engine.instructions import FromWorker, Pair
@@ -135,7 +134,7 @@ class Simulation:
         self.element_bytes = {bank: size_of(element) for bank, element in self.elements.items()}
         # These buffers hold both the outgoing and the incoming message, so their size is not the size on the wire.
         wire = {"pair": size_of(shapes.message), "reply": size_of(shapes.reply)}
-        if self.environments[0] is not None and isinstance(self.environments[0].cluster, CostModelCluster):
+        if self.environments[0] is not None and self.environments[0].cluster_or_default.workload is not None:
             costs = self.environments[0].costs
             self.message_bytes = costs.message_bytes
             self.state_bytes = costs.state_bytes
@@ -143,7 +142,12 @@ class Simulation:
                 "pair": costs.message_bytes,
                 "message": costs.message_bytes,
                 "reply": costs.reply_bytes,
+                "error": costs.error_bytes,
             }
+            for stage, (forward_bytes, backward_bytes) in zip(
+                costs.stages, costs.activation_bytes, strict=False
+            ):
+                wire |= {f"token:{stage.gives}": forward_bytes, f"cotoken:{stage.gives}": backward_bytes}
         self.op_bytes = [_wire_bytes(op, self.element_bytes | wire) for op in trace.ops]
 
         self.start = Start(trace, self.problems, self.program, self.models, self.served, self.setup.initial)

@@ -27,7 +27,16 @@ def warn_of_unused(runs: Iterable[tuple[Components, Environment]]) -> None:
     """
     seen: dict[str, list[str | None]] = {}
     for components, environment in runs:
-        seen |= {message: [message] for message in getattr(components.get("cluster"), "warnings", ())}
+        messages = [*getattr(components.get("cluster"), "warnings", ())]
+        if environment.worker_step is not None:
+            messages += environment.worker_step.warnings
+        job = environment.cluster_or_default.workload
+        if job is not None and job.failures is not None:
+            messages.append(
+                "cluster.failures is not used: only decentral cost counts restarts from checkpoints. To simulate "
+                "outages, set cluster.faults."
+            )
+        seen |= {message: [message] for message in messages}
         inside = dict(pair for path, component in components.items() for pair in _inside(path, component))
         settings = {
             f"{path}.{field.name}": (getattr(component, field.name), field.default)

@@ -59,8 +59,8 @@ class Topology(Workers):
         labels: The user's name for each worker, or an empty tuple if the workers are simply 0, 1, and so on. Tables, charts and
             messages show the labels, and :meth:`in_order` accepts values by label.
         links: The latencies and bandwidths between workers, as a dict with keys such as ``latency_s``, or None.
-            :func:`decentral.topology.nodes.links_of` describes the format. A run uses these values if its cluster does not specify
-            links.
+            :func:`decentral.topology.nodes.links_of` describes the format. A run uses these values if its cluster
+            does not specify links.
         rates_are_optimal: Whether the edge rates were optimized for fast gossip. :meth:`from_graph` sets this flag if it is
             called with ``rates="optimal"``. The flag matters if the rates need more bandwidth than the cluster has. The protocol
             :class:`~decentral.Poisson` then optimizes them again within the bandwidth limits.

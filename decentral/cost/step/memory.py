@@ -9,18 +9,16 @@ import numpy as np
 
 from decentral.cluster import DEVICES
 from decentral.cluster.devices import CHANGED
-from decentral.cost.algorithms import Strategy
 from decentral.cost.step.kernels import Constants
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import Machine
+from decentral.cost.step.method import BACKPROPAGATION, MethodCosts
 from decentral.cost.step.model import CONSTANTS
 from decentral.cost.step.shards import held
 from decentral.cost.workload.models import Transformer, Workload
 
 RUNTIME_BYTES = 2e9
 """Memory outside PyTorch's allocator: the CUDA context (1.3 to 1.6 GB in BigScience's notes) and NCCL's buffers."""
-OPTIMIZER_BYTES = 12
-"""The optimizer's bytes per parameter: Adam's two moments and a master copy of the parameter, all in float32."""
 LOGIT_BYTES = {True: 6, False: 14}
 """Bytes per logit at the peak, by ``Layout.fused``. A fused loss keeps 16-bit logits and one float32 buffer; an eager loss
 keeps a float32 copy, the log-probabilities and their gradient beside the logits."""
@@ -104,8 +102,7 @@ def memory(
     model: Workload,
     layout: Layout,
     cluster: Machine,
-    algorithm: Strategy,
-    optimizer_bytes: float = OPTIMIZER_BYTES,
+    method: MethodCosts = BACKPROPAGATION,
     constants: Constants = CONSTANTS,
 ) -> Memory:
     """Estimate the peak memory during training, on the device that needs the most.
@@ -118,8 +115,7 @@ def memory(
         model: The model that is trained, such as a :class:`Transformer`.
         layout: The split of the model and the batch over the devices. Numeric attributes may be arrays.
         cluster: The machine, which provides the capacity of a device.
-        algorithm: The training algorithm, which may keep further copies of the model.
-        optimizer_bytes: The optimizer's bytes per parameter, including a float32 copy of the parameter.
+        method: The training method, which may keep further copies of the model.
         constants: The empirical constants, of which only ``fragmentation`` is used.
 
     Returns:
@@ -130,34 +126,38 @@ def memory(
         >>> from decentral import cost
         >>> cluster = cost.of_device(decentral.cluster.device("H100-SXM5"), devices=8, node_size=8, node_bytes_per_s=400e9)
         >>> layout = cost.Layout(dp=8, global_batch=8, sharding="zero_3")
-        >>> used = cost.memory(cost.model_from("llama3_8b"), layout, cluster, cost.Strategy("ddp"))
+        >>> used = cost.memory(cost.model_from("llama3_8b"), layout, cluster)
         >>> print(used.verdict)
         fits: 72.5 of 86 GB
     """
-    extra = algorithm.extra_memory(layout)
     own = held(model, layout)
     level = ("none", "zero_1", "zero_2", "zero_3").index(layout.sharding)
     # With DualPipe a device holds two stages, one for each direction. Both copies of a stage share its sharded state.
     unsharded = own.whole * (2 if layout.schedule == "dualpipe" else 1)
     optimizer = own.shard if level >= 1 else unsharded
-    if extra.is_sharded:  # Table 1 of ACCO.
-        optimizer = own.shard / layout.n_workers
+    if method.state_shards > 1:  # Table 1 of ACCO.
+        optimizer = own.shard / method.state_shards
     kept = own.shard if level >= 3 else unsharded
     if isinstance(model, Transformer):
-        stored = _activations(model, layout, petra=algorithm.kind == "petra")
+        stored = _activations(model, layout, method)
     else:
         stored = np.asarray(layout.micro_batch, float) * model.activation_bytes
+        if method.stashed_batches:
+            stashed = 1 if method.is_reversible else method.stashed_batches * layout.micro_batches
+            stored = stored * stashed * method.stage_flops_share
     parts = {
         "parameters": 2 * kept,
         "gradients": layout.gradient_bytes * (own.shard if level >= 2 else unsharded),
-        "optimizer": optimizer_bytes * optimizer,
-        "algorithm": extra.state_bytes * (optimizer if extra.is_sharded else kept)
-        + extra.buffer_bytes * kept,
+        "optimizer": method.optimizer_bytes * optimizer,
+        "algorithm": method.state_bytes * (optimizer if method.state_shards > 1 else kept)
+        + method.buffer_bytes * kept,
         "activations": stored,
         "unsharded copies": _unsharded_bytes(model, layout) if level >= 2 else np.zeros(()),
     }
     for name in ("gradients", "optimizer", "algorithm"):
         parts[name] = parts[name] * own.trainable_share
+    for name in ("parameters", "gradients", "optimizer", "algorithm"):
+        parts[name] = parts[name] * method.stage_parameters_share
     parts["fragmentation"] = constants.fragmentation * sum(parts.values())
     return Memory(parts | {"runtime": np.asarray(RUNTIME_BYTES)}, _capacity(cluster))
 
@@ -228,18 +228,18 @@ def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Any, Any, Any]:
     return everything, selective, 2 * stream
 
 
-def _activations(model: Transformer, layout: Layout, *, petra: bool) -> Any:
+def _activations(model: Transformer, layout: Layout, method: MethodCosts) -> Any:
     """Return the peak memory, in bytes per device, of the activations that a transformer stores for the backward pass.
 
     In a pipeline, the stages need different amounts, and the result is the largest.
 
-    ``petra=True`` selects the pipeline algorithm PETRA, which reconstructs activations in the backward pass instead of storing
+    A reversible method such as PETRA reconstructs activations in the backward pass instead of storing
     them. A stage then needs memory only for the activations of one layer and for four tensors of the size of a layer's input.
     """
     pp, m = np.asarray(layout.pp, float), layout.micro_batches
     rows = np.asarray(layout.micro_batch, float) * model.sequence / layout.cp
     layer, selective, boundary = (rows * each for each in _saved_bytes(model, layout))
-    if petra:
+    if method.is_reversible:
         return layer + 4 * boundary
     saved, recomputed = layer, 0.0
     if layout.recompute in ("selective", "full"):
@@ -253,7 +253,9 @@ def _activations(model: Transformer, layout: Layout, *, petra: bool) -> Any:
     replaced = (np.mod(layers, pp) != 0) & (np.mod(layers + 2, pp) == 0)
     stage = np.where(replaced, np.maximum((layers + 2) / pp - 1, 1.0), layers / pp) * saved
     virtual = np.asarray(layout.virtual, float)
-    if layout.schedule == "gpipe":
+    if method.stashed_batches:
+        first = last = method.stashed_batches * m * method.stage_flops_share
+    elif layout.schedule == "gpipe":
         first = last = np.where(pp > 1, m, 1.0)
     elif (
         layout.schedule == "dualpipe"

@@ -1,7 +1,7 @@
 """The time of one training step of one worker, excluding communication with other workers.
 
 A worker consists of dp / workers replicas of tp * pp * cp devices each, which synchronize at every step.
-:mod:`decentral.cost.algorithms` adds the communication between workers.
+A run's protocol adds the communication between workers.
 """
 
 from __future__ import annotations

@@ -27,6 +27,7 @@ TYPES: dict[str, Any] = {
     **dict.fromkeys(("experts", "top_k", "node_limit", "imbalance", "kv_rank", "window"), AtLeastOne),
     "windowed": Share,
     "positions": Count,
+    "lora_rank": Count,
     **dict.fromkeys(("parameters", "forward_flops"), AtLeastOne),
     **dict.fromkeys(("side", "classes"), Count),
     **dict.fromkeys(("gated", "tied"), bool),

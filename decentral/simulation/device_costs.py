@@ -1,0 +1,248 @@
+"""The durations, sizes and memory of an algorithm's steps for a model on real devices."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+
+from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm.base import innermost
+from decentral.algorithm.optimizer import as_optimizer
+from decentral.algorithm.petra import PETRA, VARIANTS
+from decentral.cluster import Cluster, Job
+from decentral.cost.step.estimate import PASSES, optimizer_step_s
+from decentral.cost.step.method import MethodCosts
+from decentral.cost.step.optimizers import OptimizerCost
+from decentral.cost.step.worker import worker_step
+from decentral.cost.workload.models import ProjectionSize, Transformer, Workload
+from decentral.errors import Conflict, InvalidInput
+from decentral.optical.feedback import as_feedback
+from decentral.problem import Problem
+from decentral.problem.workload import computed_samples, workload_of
+from decentral.protocol import Environment, Pipeline, Protocol, StepCosts
+from decentral.protocol.service import Service
+from decentral.simulation.shapes import bytes_per_parameter, shapes_of, size_of, state_vectors
+
+STATE_BYTES = 4
+"""The size of one value of an algorithm's state, which is float32."""
+LEARNED_STATE_BYTES = 8
+"""The bytes per parameter that a learned optimizer's four moving averages need beyond Adam's two."""
+
+
+def with_optimizers(algorithm: Algorithm, change: Callable[[str, Optimizer], Optimizer]) -> Algorithm:
+    """Apply ``change(name, optimizer)`` to the optimizers of an algorithm, or of the algorithm that it wraps."""
+    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+        return dataclasses.replace(algorithm, inner=with_optimizers(inner, change))  # type: ignore[type-var]
+    for name in ("optimizer", "outer_optimizer"):
+        if (optimizer := getattr(algorithm, name, None)) is not None:
+            algorithm = dataclasses.replace(algorithm, **{name: change(name, as_optimizer(optimizer))})  # type: ignore[type-var]
+    return algorithm
+
+
+def without_learned_optimizers(algorithm: Algorithm) -> Algorithm:
+    """Replace learned optimizers, which need the layers of a network, by Adam."""
+    adam = Optimizer("adam", learning_rate=0.01)
+    return with_optimizers(algorithm, lambda _, optimizer: adam if optimizer.cost else optimizer)
+
+
+def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, OptimizerCost | None]:
+    """Return the cost per step of an algorithm's optimizer and of its outer optimizer.
+
+    If the algorithm wraps another one, the costs are those of the inner algorithm. A cost is None for an optax optimizer, or if
+    there is no such optimizer.
+    """
+    given = (getattr(innermost(algorithm), name, None) for name in ("optimizer", "outer_optimizer"))
+    own, outer = (None if one is None else as_optimizer(one).cost for one in given)
+    return own, outer
+
+
+def with_model_sizes(costs: StepCosts, resolved: Algorithm, parameters: float, bits: float) -> StepCosts:
+    """Return the costs with the messages of a model of another size, at ``bits`` per uncompressed value."""
+    sizes = bytes_per_parameter(without_learned_optimizers(resolved), bits)
+    return dataclasses.replace(costs, **{name: round(size * parameters) for name, size in sizes.items()})
+
+
+def on_devices(
+    protocol: Protocol, algorithm: Algorithm, resolved: Algorithm, problem: Problem, environment: Environment
+) -> tuple[StepCosts, Cluster]:
+    """Derive every duration of an algorithm's steps from the cluster's hardware and workload.
+
+    Args:
+        protocol: The protocol of the run.
+        algorithm: The algorithm as the user gave it.
+        resolved: The algorithm with its step sizes, whose state is counted.
+        problem: The problem, which is priced unless the cluster names a model.
+        environment: The environment with the sizes of messages, but without durations.
+
+    Returns:
+        The costs and the cluster that together give the durations.
+
+    Raises:
+        TooLarge: No layout of a worker fits into memory.
+    """
+    cluster = environment.cluster_or_default
+    costs = environment.costs
+    workers = environment.topology.n
+    _check_hardware(cluster, workers)
+    job = cluster.workload or Job()
+    model = job.model or workload_of(problem)
+    if job.model is None:
+        batch = computed_samples(problem)
+    else:
+        devices = math.lcm(*(worker.devices for worker in cluster.hardware))
+        batch = job.gradient_batch(devices, workers * algorithm.events_per_update)
+
+    service, projection = _feedback(algorithm, model, batch)
+    own_cost, outer_cost = optimizer_costs(algorithm)
+    has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
+    method = MethodCosts(
+        optimizer_bytes=job.optimizer_bytes + (LEARNED_STATE_BYTES if own_cost else 0),
+        state_shards=workers if getattr(protocol, "shards_state", False) else 1,
+        optimizer=own_cost,
+        optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
+        gradient_share=1.0 if service is None else service.share,
+        projection=projection,
+    )
+    if costs.stages:
+        pipeline = protocol if isinstance(protocol, Pipeline) else Pipeline()
+        method, job = _as_stage(method, job, model, pipeline, algorithm, len(costs.stages))
+        # Concurrent passes share the devices, so a batch occupies its stage for the sum of their times.
+        compute_times = pipeline.occupancy
+        if job.model is not None:
+            costs = _with_stage_sizes(costs, algorithm, model, batch, job.message_bits or 16)
+    else:
+        buffers = _message_buffers(protocol, environment)
+        method = dataclasses.replace(
+            method,
+            state_bytes=STATE_BYTES * _state_copies(resolved, None if job.model else problem),
+            buffer_bytes=round(buffers * costs.message_bytes / float(model.trainable_parameters), 3),
+        )
+        compute_times = 1.0
+
+    step = worker_step(cluster, job, model, batch, method)
+    best = step.estimate
+    learned_s = float(best.parts["optimizer"]) if own_cost else 0.0
+    gradient_s = step.step_s - learned_s
+    if has_global_model:
+        costs = dataclasses.replace(costs, optimizer_s=learned_s)
+    else:
+        outer_s = optimizer_step_s(outer_cost, best.step, best.layout, best.machine) if outer_cost else 0.0
+        # A pipeline adds the optimizer's share itself, relative to three forward passes.
+        reference_s = (
+            3 * getattr(protocol, "forward", 1.0) * gradient_s / compute_times if costs.stages else gradient_s
+        )
+        costs = dataclasses.replace(
+            costs, optimizer_share=learned_s / reference_s, optimizer_s=float(outer_s)
+        )
+    compute_s = gradient_s if has_global_model or costs.stages else step.step_s
+    if service is not None and service.task is not None:
+        forward_s = sum(float(best.parts[name]) for name in PASSES) * service.before / service.share
+        before = forward_s / compute_s
+        costs = dataclasses.replace(costs, service=Service(service.task, before, 1 - before))
+    # Only the backward pass, which is two thirds of backpropagation, is shorter in feedback alignment.
+    backward_s = float(best.step.window_s) * method.stage_flops_share * (3 * method.gradient_share - 1) / 2
+    costs = dataclasses.replace(
+        costs,
+        backward_share=min(backward_s / compute_s, 1.0),
+        worker_step=dataclasses.replace(
+            step, stages=len(costs.stages) or 1, uses_opus=costs.service is not None
+        ),
+    )
+    cluster = dataclasses.replace(cluster, compute=cluster.compute.with_mean(compute_s / compute_times))
+    return costs, cluster.with_relative_speeds(1 / step.steps_s)
+
+
+def _check_hardware(cluster: Cluster, workers: int) -> None:
+    if len(cluster.hardware) != workers:
+        raise Conflict(
+            "topology.n",
+            f"The topology has {workers} workers, but the cluster has {len(cluster.hardware)}. "
+            "Make topology.n and cluster.workers equal.",
+            workers,
+        )
+    if max(cluster.speeds) > 1:
+        advice = "A higher speed could exceed the peak FLOP/s. Divide all speeds by the largest one."
+        raise InvalidInput("cluster.speeds", cluster.speeds, "speeds of at most 1 on real devices", advice)
+
+
+def _feedback(
+    algorithm: Algorithm, model: Workload, batch: float
+) -> tuple[Service | None, ProjectionSize | None]:
+    """Return the work of a gradient by feedback alignment, and the projection that no OPU takes over."""
+    feedback = as_feedback(algorithm.feedback)
+    if feedback is None:
+        return None, None
+    if not feedback.is_random:
+        return feedback.service(None), None
+    size = model.projection
+    if size is None:
+        message = "Feedback alignment needs the widths of the model's layers. Name a transformer or a ResNet."
+        raise Conflict("cluster.model", message)
+    task = feedback.optical_task(size.inputs, size.outputs, round(size.vectors * batch))
+    if feedback.matrix == "shared_slice" and isinstance(model, Transformer):
+        size = size._replace(outputs=model.hidden)
+    return feedback.service(task), None if task else size
+
+
+def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
+    """Return the size of a worker's state besides its parameters and its optimizer, in copies of the model."""
+    sgd = Optimizer("sgd", learning_rate=1.0)
+    plain = with_optimizers(resolved, lambda name, optimizer: sgd if name == "optimizer" else optimizer)
+    if problem is None:
+        return max(state_vectors(without_learned_optimizers(plain)) - 1, 0.0)
+    shapes = shapes_of(problem, plain)
+    return max(size_of(shapes.state) / size_of(shapes.params) - 1, 0.0)
+
+
+def _message_buffers(protocol: Protocol, environment: Environment) -> int:
+    """Return the number of messages that a worker holds while it computes."""
+    if getattr(protocol, "gossips_asynchronously", False):
+        return 2  # One is being sent while another is received.
+    return int(getattr(protocol, "buffers_message", False) or environment.requirements.delay_steps > 0)
+
+
+def _as_stage(
+    method: MethodCosts, job: Job, model: Workload, protocol: Pipeline, algorithm: Algorithm, count: int
+) -> tuple[MethodCosts, Job]:
+    """Restrict a method to the largest of ``count`` stages, and fix the layout that the schedule implies."""
+    stages = model.stages(count)
+    in_flight = protocol.most_in_flight(count)
+    recomputes = protocol.schedule == "petra" if protocol.reconstruct is None else protocol.reconstruct > 0
+    keeps_weights = getattr(algorithm, "keep_weights", False)
+    if isinstance(algorithm, PETRA):
+        keeps_weights = VARIANTS[algorithm.variant].weights != "none" and protocol.schedule == "petra"
+    method = dataclasses.replace(
+        method,
+        stage_flops_share=max(stage.share for stage in stages),
+        stage_parameters_share=max(stage.parameters for stage in stages) / float(model.parameters),
+        stashed_batches=in_flight,
+        is_reversible=recomputes and _rebuilds_inputs(algorithm),
+        state_bytes=2.0 * math.ceil(in_flight / algorithm.events_per_update) if keeps_weights else 0.0,
+    )
+    fixed = dict(job.parallelism) | {"pp": 1} | ({"recompute": "full"} if recomputes else {})
+    return method, dataclasses.replace(job, parallelism=tuple(fixed.items()))
+
+
+def _rebuilds_inputs(algorithm: Algorithm) -> bool:
+    return isinstance(algorithm, PETRA) and VARIANTS[algorithm.variant].inputs == "rebuilt"
+
+
+def _with_stage_sizes(
+    costs: StepCosts, algorithm: Algorithm, model: Workload, batch: float, bits: float
+) -> StepCosts:
+    """Return the costs with the sizes of the activations, errors and stages of a model in a pipeline."""
+    stages = model.stages(len(costs.stages))
+    forward_bytes = [round(batch * stage.output_bytes * bits / 16) for stage in stages[:-1]]
+    # The reconstructed input travels back together with its gradient.
+    backward_copies = 2 if _rebuilds_inputs(algorithm) else 1
+    error_bytes = 0
+    if getattr(algorithm, "broadcasts_error", False) and model.projection is not None:
+        backward_copies = 0
+        error_bytes = round(batch * model.projection.vectors * model.projection.inputs * bits / 8)
+    return dataclasses.replace(
+        costs,
+        activation_bytes=tuple((size, backward_copies * size) for size in forward_bytes),
+        error_bytes=error_bytes,
+        message_bytes=round(model.trainable_parameters * bits / 8 / len(stages)),
+    )
