@@ -12,7 +12,7 @@ from decentral.cluster import Cluster
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
-from decentral.protocol.service import Service, request_cost
+from decentral.protocol.service import Service, optical_loads
 
 __all__ = ["OpticalUnitUsage", "unit_accounts"]
 
@@ -93,7 +93,7 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
             f"{len(units)} of them. Pass the cluster on which the trace was generated.",
         )
     accounts = []
-    for number, unit in enumerate(units):
+    for number, (unit, load) in enumerate(zip(units, optical_loads(service, cluster), strict=True)):
         asked_s, start_s, end_s = (
             times[done.unit == number] for times in (done.asked_s, done.start_s, done.end_s)
         )
@@ -105,11 +105,11 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
             OpticalUnitUsage(
                 name=unit.name,
                 hardware=unit.device,
-                task=service.task.describe(unit.hardware),
+                task=load.task.describe(unit.hardware),
                 workers=len(unit.serves),
                 requests=asked_s.size,
                 served=whole,
-                frames=whole * request_cost(service.task, unit).frames,
+                frames=whole * load.cost.frames,
                 busy_s=busy_s,
                 utilization=busy_s / horizon_s if horizon_s else 0.0,
                 wait_mean_s=float(waits_s.mean()) if waits_s.size else None,

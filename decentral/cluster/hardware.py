@@ -46,6 +46,7 @@ class Hardware:
         node_size: The devices per node.
         node_bytes_per_s: The achieved one-way rate of a node's NICs together. The default is 8 x 400 Gb/s.
         latency_s: The latency between two nodes.
+        bus_bytes_per_s: The measured bus bandwidth of an all-reduce between nodes, which limits collectives.
         efficiency: The fraction of the peak FLOP/s that computation reaches, or None to predict it.
     """
 
@@ -54,6 +55,7 @@ class Hardware:
     node_size: int = 8
     node_bytes_per_s: float = 400e9
     latency_s: float = 0.0
+    bus_bytes_per_s: float = math.inf
     efficiency: float | None = None
 
     @property

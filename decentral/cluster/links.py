@@ -100,6 +100,8 @@ class LinkModel:
         host_s_per_byte: Further processing time in seconds for each byte of a message, for example to serialize and copy it.
         handshake: Whether a sender waits for the receiver's notice that it is ready, as in gloo. Each message then also takes
             the latency of the opposite direction. Leave it False for programs that post their receives in advance.
+        bus_bytes_per_s: The measured bus bandwidth of a large all-reduce between nodes (``busbw`` in nccl-tests).
+            It limits all-reduces and all-gathers that span several nodes, and no other messages.
 
     Raises:
         InvalidInput: A setting is out of range.
@@ -130,6 +132,7 @@ class LinkModel:
     host_s_per_message: float = 0.0
     host_s_per_byte: float = 0.0
     handshake: bool = False
+    bus_bytes_per_s: float = math.inf
 
     def __post_init__(self) -> None:
         for name in ("latency_sigma", "jitter_sigma"):

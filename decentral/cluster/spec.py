@@ -308,6 +308,7 @@ class ClusterSpec:
                 node_size=self._node_size * self._rank_devices,
                 node_bytes_per_s=min(links.nic_bytes_per_s, links.inter_bytes_per_s * self._node_size),
                 latency_s=links.inter_latency_s,
+                bus_bytes_per_s=links.bus_bytes_per_s,
             )
             if "hardware.scaleup_bytes_per_s" not in self.given:
                 port_rate = min(links.port_bytes_per_s, links.intra_bytes_per_s) / self._rank_devices
@@ -318,6 +319,7 @@ class ClusterSpec:
             devices=devices,
             node_bytes_per_s=hardware.node_bytes_per_s * self.bandwidth_factor,
             latency_s=hardware.latency_s * self.latency_factor,
+            bus_bytes_per_s=hardware.bus_bytes_per_s * self.bandwidth_factor,
         )
 
     def _links_between(self, workers: int) -> LinkModel:
@@ -442,6 +444,7 @@ def _grouped(links: NodeLinks, ranks: int, workers: int) -> LinkModel:
     nodes = math.ceil(ranks * workers / links.node_size)
     if workers <= nodes:
         common = {field.name: getattr(links, field.name) for field in dataclasses.fields(LinkModel)}
+        common["bus_bytes_per_s"] *= nodes / workers
         nic_bytes_per_s = links.nic_bytes_per_s * nodes / workers
         return Links(links.inter_latency_s, links.inter_bytes_per_s * ranks, nic_bytes_per_s, **common)
     return dataclasses.replace(

@@ -311,7 +311,7 @@ def _links(
         scaleup_bytes_per_s: The bandwidth of one device to the other devices of its node.
         latency_s: The latency between nodes, which replaces that of ``machine``.
     """
-    inside_s, outside_s = hop_s("ring", dataclasses.replace(machine, latency_s=latency_s))
+    inside_s, outside_s = hop_s("ring", latency_s)
     if per_node == 1:
         return Links(outside_s, nic_bytes_per_s=node_bytes_per_s * island / node_size)
     return NodeLinks(

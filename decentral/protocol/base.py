@@ -23,6 +23,7 @@ from decentral.cluster.compute import LONGEST_NS, MOST_EVENTS
 from decentral.cluster.faults import Faults
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.config.kinds import made
+from decentral.cost.step.network import Communicator
 from decentral.cost.step.worker import WorkerStep
 from decentral.engine.ops import StageShape
 from decentral.engine.trace import Replica, Trace
@@ -272,6 +273,8 @@ class StepCosts:
         state_bytes: The size in bytes of the state that a worker downloads from another one after an outage.
         backward_share: The share of a gradient's time on real devices behind which an all-reduce can hide.
         worker_step: The layout, time and memory of a gradient on real devices, or None on other clusters.
+        replicas: The data-parallel replicas within a worker, whose all-reduce is part of the compute time. Its time
+            per byte refers to the whole model. It is None unless the workers are real devices.
     """
 
     message_bytes: int = 0
@@ -286,6 +289,7 @@ class StepCosts:
     state_bytes: int = 0
     backward_share: float = 0.0
     worker_step: WorkerStep | None = dataclasses.field(default=None, compare=False, repr=False)
+    replicas: Communicator | None = None
 
 
 @dataclass(frozen=True)
@@ -690,8 +694,6 @@ class Protocol(TypingProtocol):
     * Its documentation states when a message is computed from the sender's state, and when it is applied to the receiver's state.
       :class:`~decentral.Rendezvous` describes the three usual choices, ``atomic``, ``paired`` and ``stale``.
     * Its documentation also states whether communication conserves sums over the workers, such as the sum of their parameters.
-    * It sets the class attribute ``serves_optical_units = True`` if it can simulate optical processing units. These are shared
-      accelerators for which the workers queue while they compute a gradient.
     """
 
     def environment(

@@ -49,7 +49,6 @@ class ClusterProtocol:
         pattern: The communication pattern that the protocol offers to algorithms, a key of
             :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
         waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
-        serves_optical_units: Whether gradients can queue for the optical processing units of a topology.
         gossips_asynchronously: Whether workers exchange models with their neighbors while they compute.
         shards_state: Whether each worker holds only its share of the optimizer's state.
         has_server: Whether workers communicate through a parameter server.
@@ -57,7 +56,6 @@ class ClusterProtocol:
 
     pattern: ClassVar[str] = "push"
     waits: ClassVar[bool] = False
-    serves_optical_units: ClassVar[bool] = False
     gossips_asynchronously: ClassVar[bool] = False
     shards_state: ClassVar[bool] = False
     has_server: ClassVar[bool] = False
@@ -69,6 +67,23 @@ class ClusterProtocol:
 
     def exchange_rate(self, requirements: Requirements) -> float:
         """Return the requested number of pairwise exchanges per worker and time unit, or 0 if the protocol requests none."""
+        return 0.0
+
+    def message_rate(self, environment: Environment) -> float:
+        """Return the expected number of different messages that a worker creates per gradient.
+
+        It sets the cost of optical sketches and of overlapped messages. The default is the rate of pairwise
+        exchanges if the protocol has them, and otherwise 1.
+        """
+        if environment.exchanges_overlap is None:
+            return 1.0
+        return environment.exchanges_per_s / environment.gradients_per_s
+
+    def background_s(self, environment: Environment) -> float:
+        """Return the expected seconds of communication per gradient during which a worker keeps computing.
+
+        On real devices, this communication slows the computation down (see :mod:`decentral.protocol.overlap`).
+        """
         return 0.0
 
     @property

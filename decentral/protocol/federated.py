@@ -648,6 +648,10 @@ class Federated(NodeProtocol):
             environment, gradients_per_s=environment.gradients_per_s * self.concurrency / topology.n
         )
 
+    def message_rate(self, environment: Environment) -> float:
+        """Return the number of uploads of a worker per gradient."""
+        return 1 / self._steps(environment.requirements)
+
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, including uploads and replies, for estimates of memory."""
         return (

@@ -171,12 +171,14 @@ class Mailbox(NodeProtocol):
                     )
         return Environment(with_rates, rate, 1 / rate, requirements, cluster, costs)
 
+    def message_rate(self, environment: Environment) -> float:
+        """Return the number of messages and replies that a worker sends per gradient."""
+        return self.messages_per_gradient * (1 + self.replies(environment.requirements))
+
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, which is used to estimate memory.
 
         Each gradient, each message and each request to an optical processing unit adds two events to the trace.
         """
         uses_opu = environment.costs.service is not None
-        return (
-            2 + 2 * uses_opu + 2 * self.messages_per_gradient * (1 + self.replies(environment.requirements))
-        )
+        return 2 + 2 * uses_opu + 2 * self.message_rate(environment)

@@ -28,6 +28,7 @@ from decentral.errors import InvalidInput, ProtocolError, RunFailed
 from decentral.protocol.base import Environment, Requirements, RoundIncomplete, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.context import Context, Message
+from decentral.protocol.overlap import message_s
 from decentral.protocol.simulator import Simulator
 from decentral.topology import DirectedTopology, Topology
 
@@ -183,7 +184,6 @@ class NodeProtocol(ClusterProtocol):
         40
     """
 
-    serves_optical_units: ClassVar[bool] = True
     runs_live: ClassVar[bool] = True
     Worker: ClassVar[type[Node]]
 
@@ -293,6 +293,13 @@ class NodeProtocol(ClusterProtocol):
             One ``(name, length)`` pair per array, where ``length`` is the number of states. The default is an empty tuple.
         """
         return ()
+
+    def background_s(self, environment: Environment) -> float:
+        """Return the seconds per gradient of a worker's messages, or 0 if it waits for a server meanwhile."""
+        if self.has_server and not self.buffers_message:
+            return 0.0
+        table = self.links(environment, environment.seed)
+        return self.message_rate(environment) * message_s(table, environment.topology.n)
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of events per gradient, which is used to estimate memory."""

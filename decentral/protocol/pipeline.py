@@ -22,6 +22,7 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
 from decentral.protocol.node import Node, NodeProtocol
+from decentral.protocol.service import optical_loads
 from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
 from decentral.topology import DirectedTopology, Topology
 
@@ -162,7 +163,6 @@ class Pipeline(NodeProtocol):
         to ``2 * forward``. A batch then costs as much as 5 J forward passes of a stage, whereas the PETRA paper counts 4 J.
     """
 
-    serves_optical_units: ClassVar = False
     runs_live: ClassVar = False
     schedule: str = "petra"
     window: int | str | None = None
@@ -398,11 +398,18 @@ class Pipeline(NodeProtocol):
         batches_per_s = self.throughput(stages, costs.optimizer_share) * cluster.gradient_rate(n)
         if self.feedback_s:
             batches_per_s = min(batches_per_s, 1 / self.feedback_s)
+        if costs.service is not None:
+            for clients, _, cost in optical_loads(costs.service, cluster):
+                batches_per_s = min(batches_per_s, 1 / (len(clients) * cost.bottleneck_s))
         rate = batches_per_s / stages
         # The number of batches per update does not affect the timing. Resetting it lets more algorithms share a trace.
         return Environment(
             topology, rate, 1 / rate, dataclasses.replace(requirements, local_steps=1), cluster, costs
         )
+
+    def background_s(self, environment: Environment) -> float:
+        """Return the seconds of a stage's two messages per batch, divided among its passes."""
+        return 2 * super().background_s(environment) / self.occupancy
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per batch, which is used to estimate memory.

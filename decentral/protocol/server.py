@@ -329,7 +329,6 @@ class Server(NodeProtocol):
 
     has_server: ClassVar = True
     needs: ClassVar[Needs] = GLOBAL_MODEL_NEEDS
-    serves_optical_units: ClassVar = False
     pattern: ClassVar = "gradient"
     batch: int | None = None
     max_delay: int | None = None

@@ -24,8 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.cluster import OpticalUnitNode
-from decentral.cluster.compute import LONGEST_NS, check_surprise, to_ns
+from decentral.cluster.compute import LONGEST_NS, check_surprise
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.saturation import LockstepMonitor, SaturationMonitor
 from decentral.cluster.transport import Link
@@ -51,8 +50,8 @@ from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Timer
 from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
+from decentral.protocol.optical_queue import optical_queues
 from decentral.protocol.recovery import StateDownloads
-from decentral.protocol.service import Service, request_cost
 
 # The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap
 # never compares two callbacks.
@@ -141,11 +140,7 @@ class Simulator(SharedContext):
         self.ended_early = False
 
         self.compute_times = ComputeTimes(self.cluster, self.n_workers, seed)
-        self.units = [
-            _OpticalUnit(self, k, unit, service)
-            for k, unit in enumerate(environment.optical_units)
-            if service
-        ]
+        self.optical_queues = optical_queues(environment)
         self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
 
     @property
@@ -273,9 +268,6 @@ class Simulator(SharedContext):
             if 0 <= rank < self.n_workers and first[rank] < first[rank + 1]:
                 own = slice(first[rank], first[rank + 1])
                 ctx.expect_outages(zip(map(int, down_ns[own]), map(int, up_ns[own]), strict=True))
-        for unit, description in zip(self.units, self.environment.optical_units, strict=False):
-            for worker in description.serves:
-                self.contexts[worker].unit = unit
 
     def _advance(self, calls: int, until_ns: int) -> bool:
         """Run at most ``calls`` scheduled callbacks, and return whether the simulation has reached the time ``until_ns``."""
@@ -425,7 +417,8 @@ class SimulatedContext(Context):
         super().__init__(simulator, rank)
         self._simulator, self._log, self._codes = simulator, simulator.log, simulator.codes
         self._key = rank << _MINOR_BITS
-        self.unit: _OpticalUnit | None = None
+        self._service = simulator.environment.costs.service
+        self._gradient_numbers = itertools.count(1)
         self.gradient: int | None = None
         self.started_ns = 0
         self._slot, self._on_done = -1, None
@@ -547,7 +540,7 @@ class SimulatedContext(Context):
             self._simulator.starting.append(self)
 
     def stop_gradient(self) -> int | None:
-        took_ns = None if self.gradient is None else self._simulator.now_ns - self.started_ns
+        took_ns = None if self.gradient is None else max(self.now_ns - self.started_ns, 0)
         self.is_computing, self.gradient = False, None
         return took_ns
 
@@ -562,10 +555,48 @@ class SimulatedContext(Context):
         if self._on_done is None:
             self._slot = slot = next(simulator.slots["gradient"])
             self.execute(GRADIENT_START, self.rank, slot)
-        if self.unit is None:
-            self.finish_at(now_ns + next(self._durations_ns), gradient)
+        duration_ns = next(self._durations_ns)
+        if self._service is None:
+            self.finish_at(now_ns + duration_ns, gradient)
+            return
+        before_ns, after_ns = self._service.phases_ns(duration_ns)
+        if next(self._gradient_numbers) % self._service.every:
+            self.finish_at(now_ns + before_ns + after_ns, gradient)
         else:
-            self.unit.begin(self, gradient, next(self._durations_ns))
+            key = _UNIT_REQUEST + self._key + gradient
+            heappush(simulator.heap, (now_ns + before_ns, key, self._await_projection, (gradient, after_ns)))
+
+    def _await_projection(self, entry: tuple[int, int]) -> None:
+        gradient, after_ns = entry
+        if gradient != self.gradient:
+            return
+        answered_ns = self.request_projection(gradient)
+        if self._on_done is None:  # The events of the start and the request delimit the first phase.
+            self.started_ns = answered_ns
+        else:
+            self.started_ns += answered_ns - self.now_ns
+        self.finish_at(answered_ns + after_ns, gradient)
+
+    def request_projection(self, serial: int) -> int:
+        """Send a request to each of this worker's OPUs, and return when the last answer arrives.
+
+        The OPU serves it even if the worker crashes meanwhile. The unique ``serial`` orders simultaneous events.
+        """
+        heap = self._simulator.heap
+        answered_ns = self.now_ns
+        for queue in self._simulator.optical_queues[self.rank]:
+            times = queue.submit(self.now_ns)
+            key = (serial << _MINOR_BITS) + queue.number
+            request = (REQUEST, queue.number, times.arrived_ns - self.now_ns)
+            service = (SERVE, queue.number, queue.serve_ns)
+            heappush(heap, (times.arrived_ns, _AT_UNIT + key, self._record_at_unit, request))
+            heappush(heap, (times.served_ns, _SERVED + key, self._record_at_unit, service))
+            answered_ns = max(answered_ns, times.answered_ns)
+        return answered_ns
+
+    def _record_at_unit(self, event: tuple[Op, int, int]) -> None:
+        op, unit, took_ns = event
+        self.execute(op, self.rank, unit, took_ns=took_ns)
 
     def finish_at(self, time_ns: int, gradient: int) -> None:
         """Schedule the end of a gradient computation for the time ``time_ns``. ``gradient`` is its serial number."""
@@ -648,57 +679,3 @@ class SimulatedContext(Context):
         if self._simulator.marks_membership:
             self.execute(JOIN, self.rank)
         self._recover()
-
-
-class _OpticalUnit:
-    """A simulated optical processing unit (OPU) with its link, which serves the workers' requests in order of arrival.
-
-    Each gradient sends one request. The OPU does not know whether a worker has crashed since its request, so it serves the
-    request regardless.
-    """
-
-    def __init__(self, simulator: Simulator, number: int, unit: OpticalUnitNode, service: Service) -> None:
-        assert service.task is not None
-        cost = request_cost(service.task, unit)
-        self.simulator, self.number, self.service = simulator, number, service
-        self.latency_ns, self.request_ns, self.serve_ns, self.reply_ns = (
-            to_ns("cluster.optical_units", seconds)
-            for seconds in (cost.latency_s, cost.request_s, cost.serve_s, cost.reply_s)
-        )
-        self.uplink_free_ns = self.unit_free_ns = self.downlink_free_ns = 0
-
-    def begin(self, ctx: SimulatedContext, gradient: int, duration_ns: int) -> None:
-        """Start a gradient that uses this optical processing unit, by scheduling the worker's request to the unit.
-
-        ``duration_ns`` is the time of a gradient by backpropagation. The worker first computes for the fraction
-        ``service.before`` of that time, and then sends the request.
-        """
-        request = ctx, gradient, round(duration_ns * self.service.after)
-        time_ns = ctx.now_ns + round(duration_ns * self.service.before)
-        key = _UNIT_REQUEST + (ctx.rank << _MINOR_BITS) + gradient
-        heappush(self.simulator.heap, (time_ns, key, self._send, request))
-
-    def _send(self, request: tuple[SimulatedContext, int, int]) -> None:
-        ctx, gradient, _ = request
-        if ctx.gradient == gradient:
-            ctx.started_ns = ctx.now_ns
-            self.uplink_free_ns = max(ctx.now_ns, self.uplink_free_ns) + self.request_ns
-            arrival_ns = self.uplink_free_ns + self.latency_ns
-            heappush(self.simulator.heap, (arrival_ns, _AT_UNIT + gradient, self._enqueue, request))
-
-    def _enqueue(self, request: tuple[SimulatedContext, int, int]) -> None:
-        ctx, gradient, _ = request
-        took_ns = (
-            ctx.now_ns - ctx.started_ns if ctx.gradient == gradient else self.request_ns + self.latency_ns
-        )
-        ctx.execute(REQUEST, ctx.rank, self.number, took_ns=took_ns)
-        self.unit_free_ns = max(ctx.now_ns, self.unit_free_ns) + self.serve_ns
-        heappush(self.simulator.heap, (self.unit_free_ns, _SERVED + gradient, self._reply, request))
-
-    def _reply(self, request: tuple[SimulatedContext, int, int]) -> None:
-        ctx, gradient, remaining_ns = request
-        ctx.execute(SERVE, ctx.rank, self.number, took_ns=self.serve_ns)
-        self.downlink_free_ns = max(ctx.now_ns, self.downlink_free_ns) + self.reply_ns
-        if ctx.gradient == gradient:
-            ctx.started_ns = self.downlink_free_ns + self.latency_ns
-            ctx.finish_at(ctx.started_ns + remaining_ns, gradient)

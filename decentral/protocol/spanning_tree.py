@@ -299,7 +299,6 @@ class SpanningTree(NodeProtocol):
     """
 
     needs: ClassVar[Needs] = GLOBAL_MODEL_NEEDS
-    serves_optical_units: ClassVar = False
     runs_live: ClassVar = False
     pattern: ClassVar = "gradient"
     batch: int | None = None

@@ -14,6 +14,7 @@ from decentral.cluster.durations import ComputeTimes
 from decentral.engine.ops import Op
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node
+from decentral.protocol.simulator import SimulatedContext
 
 
 @dataclass(frozen=True, eq=False)
@@ -228,8 +229,12 @@ class FeedbackStage(StageNode):
             super().send_forward()
             return
         self.backward_inputs += 1
-        if self.plan.feedback_ns:
-            self._unit_free_ns = max(ctx.now_ns, self._unit_free_ns) + self.plan.feedback_ns
+        ready_ns = ctx.now_ns
+        if ctx.environment.costs.service is not None:
+            assert isinstance(ctx, SimulatedContext)
+            ready_ns = ctx.request_projection(self.forwards * ctx.n_workers + ctx.rank)
+        self._unit_free_ns = max(ready_ns, self._unit_free_ns) + self.plan.feedback_ns
+        if self._unit_free_ns > ctx.now_ns:
             ctx.call_at(self._unit_free_ns, self._broadcast, order=2 * ctx.n_workers + ctx.rank)
         else:
             self._broadcast(None)

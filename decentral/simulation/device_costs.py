@@ -11,8 +11,9 @@ from decentral.algorithm.base import innermost
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster, Job
-from decentral.cost.step.estimate import PASSES, optimizer_step_s
+from decentral.cost.step.estimate import PASSES, Estimate, optimizer_step_s
 from decentral.cost.step.method import MethodCosts
+from decentral.cost.step.network import Communicator, communicator
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.step.worker import worker_step
 from decentral.cost.workload.models import ProjectionSize, Transformer, Workload
@@ -139,7 +140,9 @@ def on_devices(
     if service is not None and service.task is not None:
         forward_s = sum(float(best.parts[name]) for name in PASSES) * service.before / service.share
         before = forward_s / compute_s
-        costs = dataclasses.replace(costs, service=Service(service.task, before, 1 - before))
+        costs = dataclasses.replace(
+            costs, service=Service(service.task, before, 1 - before, stages=len(costs.stages) or 1)
+        )
     # Only the backward pass, which is two thirds of backpropagation, is shorter in feedback alignment.
     backward_s = float(best.step.window_s) * method.stage_flops_share * (3 * method.gradient_share - 1) / 2
     costs = dataclasses.replace(
@@ -148,9 +151,20 @@ def on_devices(
         worker_step=dataclasses.replace(
             step, stages=len(costs.stages) or 1, uses_opus=costs.service is not None
         ),
+        replicas=_replicas(best) if has_global_model else Communicator(),
     )
     cluster = dataclasses.replace(cluster, compute=cluster.compute.with_mean(compute_s / compute_times))
     return costs, cluster.with_relative_speeds(1 / step.steps_s)
+
+
+def _replicas(best: Estimate) -> Communicator:
+    """Return the replicas of a worker that all-reduce their gradients together with those of other workers."""
+    layout = best.layout
+    if layout.sharding == "zero_3":  # Each device all-reduces its own shard with the other workers.
+        return Communicator()
+    replicas = communicator(best.step.held.ranks, max(best.machine.node_size / layout.tp, 1), best.machine)
+    replicas = replicas._replace(s_per_byte=replicas.s_per_byte / (layout.tp * layout.pp))
+    return Communicator(*map(float, replicas))
 
 
 def _check_hardware(cluster: Cluster, workers: int) -> None:

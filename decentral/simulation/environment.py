@@ -7,22 +7,27 @@ learned optimizers.
 from __future__ import annotations
 
 import dataclasses
+import math
 from functools import lru_cache
 
 from decentral.algorithm import Algorithm, Optimizer
-from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.base import innermost, name_in_messages
+from decentral.algorithm.compression import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
 from decentral.cost.step.machine import MEMORY_FRACTION
+from decentral.cost.step.optical import RandomProjection
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.engine.ops import StageShape
 from decentral.errors import Conflict
-from decentral.optical.feedback import as_feedback
+from decentral.optical.feedback import PRECISION, as_feedback
 from decentral.problem import Problem, quadratic
 from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops
-from decentral.protocol import PROTOCOLS, Environment, Poisson, Protocol, Recorded, Requirements, StepCosts
-from decentral.protocol.service import require_served
+from decentral.protocol import Environment, Poisson, Protocol, Recorded, Requirements, StepCosts
+from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.protocol.overlap import slowdown
+from decentral.protocol.service import Service, require_served
 from decentral.simulation.device_costs import (
     on_devices,
     optimizer_costs,
@@ -144,10 +149,59 @@ def environment_of(
     # The links limit the rates of the edge clocks.
     if has_hardware or (environment.exchanges_overlap and environment.worst is None):
         environment = protocol.environment(topology, requirements, cluster, costs)
+    if cluster is not None and isinstance(protocol, ClusterProtocol):
+        sketch = getattr(innermost(sized), "compressor", None)
+        if (
+            isinstance(sketch, Sketch)
+            and sketch.projector == "optical"
+            and (has_hardware or cluster.optical_units)
+        ):
+            _check_optical_units(protocol, topology, cluster)
+            if algorithm.feedback is not None:
+                raise Conflict(
+                    "algorithm.compressor",
+                    "Optical sketches cannot be timed together with feedback alignment. Use another projector.",
+                )
+            parameters = (
+                parameters_of(problem) if job.model is None else float(job.model.trainable_parameters)
+            )
+            costs = _with_sketches(costs, sketch, parameters, protocol.message_rate(environment), cluster)
+            environment = protocol.environment(topology, requirements, cluster, costs)
+        if has_hardware and (background_s := protocol.background_s(environment)):
+            factor = slowdown(background_s, 1 / cluster.gradient_rate(topology.n))
+            cluster = dataclasses.replace(
+                cluster, compute=cluster.compute.with_mean(factor * cluster.compute.mean_s)
+            )
+            environment = protocol.environment(topology, requirements, cluster, costs)
     if environment.topology.labels != topology.labels:  # The graph of a schedule has no labels.
         named = dataclasses.replace(environment.topology, labels=topology.labels)
         environment = dataclasses.replace(environment, topology=named)
     return dataclasses.replace(environment, costs=costs)
+
+
+def _with_sketches(
+    costs: StepCosts, sketch: Sketch, parameters: float, message_rate: float, cluster: Cluster
+) -> StepCosts:
+    """Add the OPU requests that sketch ``message_rate`` messages per gradient, in the largest blocks that fit."""
+    if message_rate == 0:
+        return costs
+    devices = [unit.hardware for unit in cluster.optical_units]
+    inputs = int(
+        min(parameters, *(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in devices))
+    )
+    every = max(round(1 / message_rate), 1)
+    blocks = math.ceil(round(math.ceil(parameters / inputs) * message_rate * every, 6))
+    task = RandomProjection(inputs, sketch.kept(inputs), blocks, "anchor", bits=PRECISION, signed=True)
+    step = costs.worker_step
+    if step is not None:
+        warning = (
+            "The time and memory for decoding optical sketches are not counted. Each receiver would have to store "
+            f"and apply a matrix of {task.inputs:,} x {task.outputs:,} values."
+        )
+        step = dataclasses.replace(step, uses_opus=True, warnings=(*step.warnings, warning))
+    return dataclasses.replace(
+        costs, service=Service(task, before=1.0, after=0.0, every=every), worker_step=step
+    )
 
 
 def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Job) -> StepCosts:
@@ -261,7 +315,7 @@ def with_compute_costs(
     costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
         _check_optical_units(protocol, topology, machines)
-        service = dataclasses.replace(service, after=service.after + own)
+        service = dataclasses.replace(service, after=service.after + own, stages=len(costs.stages) or 1)
         return dataclasses.replace(costs, service=service), machines
     # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
     share = own + (1.0 if service is None else service.share)
@@ -274,16 +328,11 @@ def _check_optical_units(protocol: Protocol, topology: Topology | DirectedTopolo
         raise Conflict(
             "cluster.optical_units",
             "The algorithm needs an optical processing unit (OPU), but the cluster has none. Set this key, use "
-            "the cluster opu_rack, or project on the GPUs with feedback.matrix = 'gaussian'.",
+            "the cluster opu_rack, or project on the GPUs with the matrix or projector 'gaussian'.",
         )
-    if not getattr(protocol, "serves_optical_units", False):
-        able = [name for name, kind in PROTOCOLS.items() if getattr(kind, "serves_optical_units", False)]
-        name = type(protocol).__name__.lower()
-        message = (
-            f"The cluster has optical processing units, but the protocol {name!r} has no queue for them. Use "
-            f"{' or '.join(able)}, or remove cluster.optical_units."
-        )
-        raise Conflict("protocol", message, name)
+    if not isinstance(protocol, ClusterProtocol):
+        message = f"{type(protocol).__name__} has no queue for OPUs. Derive it from NodeProtocol."
+        raise Conflict("protocol", message)
     require_served(topology, cluster)
 
 

@@ -470,7 +470,7 @@ class RoundsLeader(Leader):
         job, requirements = self.job, self.requirements
         self.common_state = job.environment.shares_state
         kind = "gather" if requirements.gathered else self.protocol.collective
-        self.collective = Collective(job.cluster, job.n, kind, job.environment.costs.message_bytes, job.seed)
+        self.collective = Collective(job.environment, kind, job.environment.costs.message_bytes, job.seed)
         self.queue = CollectiveQueue(
             requirements.delay_steps, self.protocol.local_steps or requirements.local_steps
         )
@@ -521,8 +521,7 @@ class AllReduceLeader(Leader):
         job, protocol = self.job, self.protocol
         self.steps, self.used = protocol.steps(job.environment, job.seed).tolist(), Counter[int]()
         self.collective = Collective(
-            job.cluster,
-            job.n,
+            job.environment,
             protocol.collective,
             self.job.environment.costs.model_bytes,
             job.seed,

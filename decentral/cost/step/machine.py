@@ -51,6 +51,7 @@ class Machine:
         compute_units: The number of streaming multiprocessors of one device.
         name: The name of the cluster.
         efficiency: The fraction of the peak FLOP/s that computation reaches, or None to let the cost model predict it.
+        bus_bytes_per_s: A further limit on the bandwidth between nodes that applies only to collectives.
     """
 
     device: Device
@@ -68,6 +69,7 @@ class Machine:
     compute_units: Any = COMPUTE_UNITS
     name: str = ""
     efficiency: float | None = None
+    bus_bytes_per_s: float = np.inf
 
     @property
     def nodes(self) -> Any:
@@ -179,4 +181,4 @@ def machine_of(hardware: Hardware, precision: str | None = None) -> Machine:
         measured=True,
         latency_s=hardware.latency_s,
     )
-    return replace(machine, efficiency=hardware.efficiency)
+    return replace(machine, efficiency=hardware.efficiency, bus_bytes_per_s=hardware.bus_bytes_per_s)

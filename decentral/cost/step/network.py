@@ -10,7 +10,7 @@ measured all-reduces below 64 MiB are no faster than the Simple ring.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -25,55 +25,64 @@ BASE_S = _TUNING["base_latency_us"]["Simple"] * 1e-6
 """The fixed latency of starting a collective, in seconds."""
 
 
-def hop_s(algorithm: str, cluster: Machine) -> tuple[float, Any]:
-    """Return the latencies in seconds of one hop of a collective, as the pair (within a node, between nodes).
-
-    ``algorithm`` is the collective's algorithm, ``"ring"`` or ``"tree"``.
-    """
+def hop_s(algorithm: str, latency_s: Any) -> tuple[float, Any]:
+    """Return the seconds of one hop of a "ring" or "tree" within a node, and between nodes ``latency_s`` apart."""
     inside, outside = (_HOPS[f"{link}_{algorithm}"]["Simple"] * 1e-6 for link in ("nvlink", "net"))
-    return inside, outside + cluster.latency_s
+    return inside, outside + latency_s
 
 
-def _payload_s(payload: Any, per_node: Any, nodes: Any, cluster: Machine) -> Any:
-    """Return the seconds that a collective (such as an all-reduce) needs to transmit ``payload`` bytes, without latency.
+class Communicator(NamedTuple):
+    """The ranks of a collective and the network between them. The closed forms and the simulator both use it.
 
-    The operation runs on ``nodes`` nodes and uses ``per_node`` devices of each. The bytes must pass over the links within a node
-    and over those between nodes. The slower of the two determines the result.
+    The default is a single device. Attributes may be arrays.
+
+    Attributes:
+        ranks: The number of ranks.
+        nodes: The number of nodes that they span.
+        s_per_byte: The time in which all ranks can pass one byte to their successors in a ring.
+        mean_latency_s: The mean latency of the ring's hops between nodes, in addition to NCCL's own.
+        max_latency_s: The largest such latency, which every level of a tree is charged.
     """
-    per_node = np.asarray(per_node, float)
-    inside = np.where(per_node > 1, payload / cluster.scaleup_bytes_per_s, 0.0)
-    sharing = cluster.node_size / per_node
-    outside = np.where(nodes > 1, payload * sharing / cluster.node_bytes_per_s, 0.0)
-    return np.maximum(inside, outside)
+
+    ranks: Any = 1
+    nodes: Any = 1
+    s_per_byte: Any = 0.0
+    mean_latency_s: Any = 0.0
+    max_latency_s: Any = 0.0
+
+    def ring_s(self, size_bytes: Any, passes: int) -> Any:
+        """Return the seconds of an all-gather (one pass around the ring) or an all-reduce (two passes)."""
+        inside_s, outside_s = hop_s("ring", self.mean_latency_s)
+        crossings = np.where(self.nodes > 1, self.nodes, 0.0)
+        lap_s = crossings * outside_s + (self.ranks - crossings) * inside_s + size_bytes * self.s_per_byte
+        return np.where(self.ranks > 1, BASE_S + passes * (self.ranks - 1) / self.ranks * lap_s, 0.0)
+
+    def all_reduce_s(self, size_bytes: Any) -> Any:
+        """Return the seconds of an all-reduce, by the faster of a ring and a double binary tree."""
+        inside_s, outside_s = hop_s("tree", self.max_latency_s)
+        depth_s = (self.ranks / self.nodes - 1) * inside_s + np.ceil(np.log2(self.nodes)) * outside_s
+        tree_s = BASE_S + 2 * (depth_s + size_bytes * self.s_per_byte / TREE_FRACTION)
+        return np.minimum(self.ring_s(size_bytes, 2), tree_s)
 
 
-def _ring_s(size: Any, n: Any, per_node: Any, cluster: Machine, passes: int) -> Any:
-    n, per_node = np.asarray(n, float), np.minimum(np.asarray(per_node, float), n)
-    nodes = n / per_node
-    payload_s = _payload_s(passes * (n - 1) / n * size, per_node, nodes, cluster)
-    inside_s, outside_s = hop_s("ring", cluster)
-    crossing = np.where(nodes > 1, nodes / n, 0.0)  # share of the hops that leave a node
-    hops_s = passes * (n - 1) * (crossing * outside_s + (1 - crossing) * inside_s)
-    return np.where(n > 1, BASE_S + hops_s + payload_s, 0.0)
-
-
-def _tree_s(size: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
-    n, per_node = np.asarray(n, float), np.minimum(np.asarray(per_node, float), n)
-    nodes = n / per_node
-    payload_s = _payload_s(2.0 * size / TREE_FRACTION, per_node, nodes, cluster)
-    inside_s, outside_s = hop_s("tree", cluster)
-    hops_s = 2 * ((per_node - 1) * inside_s + np.ceil(np.log2(np.maximum(nodes, 1))) * outside_s)
-    return np.where(n > 1, BASE_S + hops_s + payload_s, 0.0)
+def communicator(n: Any, per_node: Any, cluster: Machine) -> Communicator:
+    """Return the communicator of ``n`` devices of a cluster, with ``per_node`` of them on each node."""
+    n = np.asarray(n, float)
+    per_node = np.minimum(per_node, n)
+    node_bytes_per_s = np.minimum(cluster.node_bytes_per_s, cluster.bus_bytes_per_s)
+    inside = np.where(per_node > 1, 1 / cluster.scaleup_bytes_per_s, 0.0)
+    outside = np.where(n > per_node, cluster.node_size / per_node / node_bytes_per_s, 0.0)
+    return Communicator(n, n / per_node, np.maximum(inside, outside), cluster.latency_s, cluster.latency_s)
 
 
 def all_reduce_s(size: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
-    """Return the seconds of an all-reduce of ``size`` bytes over ``n`` ranks, by the faster of a ring and a binary tree."""
-    return np.minimum(_ring_s(size, n, per_node, cluster, 2), _tree_s(size, n, per_node, cluster))
+    """Return the seconds of an all-reduce of ``size`` bytes among ``n`` devices."""
+    return communicator(n, per_node, cluster).all_reduce_s(size)
 
 
 def gather_s(size: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
     """Return the seconds of a ring all-gather or reduce-scatter of ``size`` bytes in total among ``n`` devices."""
-    return _ring_s(size, n, per_node, cluster, 1)
+    return communicator(n, per_node, cluster).ring_s(size, 1)
 
 
 def all_to_all_s(inside: Any, outside: Any, n: Any, per_node: Any, cluster: Machine) -> Any:
@@ -87,7 +96,7 @@ def all_to_all_s(inside: Any, outside: Any, n: Any, per_node: Any, cluster: Mach
         cluster: The hardware. The devices of a node share its network bandwidth equally.
     """
     n, per_node = np.asarray(n, float), np.minimum(np.asarray(per_node, float), n)
-    inside_s, outside_s = hop_s("ring", cluster)
+    inside_s, outside_s = hop_s("ring", cluster.latency_s)
     sent_s = np.maximum(
         inside / cluster.scaleup_bytes_per_s, outside * cluster.node_size / cluster.node_bytes_per_s
     )
@@ -100,6 +109,6 @@ def send_s(size: Any, sharing: Any, cluster: Machine, *, crosses: Any = True) ->
     If ``crosses`` is true, the two devices are on different nodes. ``sharing`` is then the number of devices that use a node's
     network interfaces (NICs) at the same time.
     """
-    inside_s, outside_s = hop_s("ring", cluster)
+    inside_s, outside_s = hop_s("ring", cluster.latency_s)
     outside = outside_s + size * np.asarray(sharing, float) / cluster.node_bytes_per_s
     return np.where(crosses, outside, inside_s + size / cluster.scaleup_bytes_per_s)

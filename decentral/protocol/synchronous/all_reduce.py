@@ -11,6 +11,7 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 
 from decentral.cluster import Cluster
+from decentral.cost.step.model import CONSTANTS, reduced_behind
 from decentral.engine.ops import FETCH, STEP, WORK
 from decentral.engine.trace import Trace
 from decentral.errors import (
@@ -33,7 +34,6 @@ from decentral.protocol.synchronous.collectives import (
     JITTER_NEEDS,
     Collective,
     check_times,
-    exposed_ns,
 )
 from decentral.topology import DirectedTopology, Topology
 
@@ -96,13 +96,15 @@ class AllReduce(ClusterProtocol):
         overlap: The fraction of the compute time during which the all-reduce can already run. Use about 2/3 if the backward pass
             takes twice as long as the forward pass. A round takes ``C + max(0, A - overlap * C)``, where A is the duration of the
             all-reduce and C is the compute time of the slowest worker that the round waits for. If this worker computes several
-            micro-batches, only its last one overlaps with the all-reduce.
+            micro-batches, only its last one overlaps with the all-reduce. On real devices, the all-reduce
+            also slows the backward pass down, and its last bucket cannot overlap.
         batches: With ``"equal"``, all workers compute the same number of gradients. With ``"speed"``, the gradients are
             divided according to the workers' speeds (see :func:`shares`), so that no worker waits long.
         per_round: The total number of gradients per round with ``batches="speed"``. The default is the number of workers. A
             larger number can be divided more evenly.
         collective: The all-reduce algorithm, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``. The first ring is ordered by site,
-            and the second by rank, as in gloo.
+            and the second by rank, as in gloo. The default, ``"auto"``, is NCCL's choice between a ring and a tree
+            on real devices, and ``"ring"`` on other clusters.
         accumulate: The number of micro-batches that each worker computes per round. With ``batches="speed"``, use ``per_round``
             instead.
         no_sync: Whether the micro-batches of a round share a single all-reduce, as with DDP's ``no_sync()``. If false, all
@@ -149,7 +151,7 @@ class AllReduce(ClusterProtocol):
     overlap: float = 0.0
     batches: str = "equal"
     per_round: int | None = None
-    collective: str = "ring"
+    collective: str = "auto"
     accumulate: int = 1
     no_sync: bool = True
     collective_s: float | None = None
@@ -265,8 +267,10 @@ class _AllReduceRun(SynchronousRun):
         self, protocol: AllReduce, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> None:
         n = environment.topology.n
-        costs = environment.costs
+        self.costs = costs = environment.costs
         self.quorum, self.overlap = protocol.first or n, protocol.overlap
+        if costs.service is not None:  # No gradient exists before the OPU has answered.
+            self.overlap = min(self.overlap, costs.service.after / costs.service.share)
         self.all_reduces_per_step = parts = 1 if protocol.no_sync else protocol.accumulate
         self.step_op = dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
         ops = (WORK, self.step_op) if self.quorum < n else (self.step_op,)
@@ -277,7 +281,7 @@ class _AllReduceRun(SynchronousRun):
         self.most_steps, self.equal_steps = int(self.steps.max()), protocol.batches == "equal"
         self.optimizer_ns = round((protocol.optimizer_s + costs.optimizer_s) * 1e9)
         self.collective = Collective(
-            self.cluster, n, protocol.collective, costs.model_bytes, seed, protocol.collective_s
+            environment, protocol.collective, costs.model_bytes, seed, protocol.collective_s
         )
 
     def rounds(self) -> Iterator[int]:
@@ -294,7 +298,7 @@ class _AllReduceRun(SynchronousRun):
                 batch = self._compute(workers, now_ns)
                 collective_ns = self.collective.ns_among(batch.members)
                 start_ns = self.connected_ns(batch.members, batch.barrier_ns)
-                now_ns = start_ns + exposed_ns(collective_ns, self.overlap * batch.overlappable_ns)
+                now_ns = start_ns + self._exposed_ns(collective_ns, self.overlap * batch.overlappable_ns)
                 communication_ns += collective_ns
                 if len(batch.members):
                     batches.append(batch)
@@ -305,6 +309,12 @@ class _AllReduceRun(SynchronousRun):
                 now_ns += self.optimizer_ns
                 self._log_step(batches, now_ns, communication_ns + self.optimizer_ns)
                 self.outdated = ~is_current
+
+    def _exposed_ns(self, collective_ns: int, window_ns: float) -> int:
+        """Return the time that an all-reduce adds to a step, if it can overlap with ``window_ns`` of computation."""
+        if self.costs.replicas is None:
+            return collective_ns - round(min(collective_ns, window_ns))
+        return round(reduced_behind(window_ns, collective_ns, self.costs.model_bytes, CONSTANTS.interference))
 
     def _wait_for_workers(self, now_ns: int) -> Generator[int, None, int]:
         """Wait until returning workers have downloaded the state and some worker can compute, and return that time."""
@@ -332,7 +342,8 @@ class _AllReduceRun(SynchronousRun):
             A ``_Batch`` with the end time of the phase and the gradients that the all-reduce averages. It omits the gradients of
             workers that crash, and of stragglers for which the protocol does not wait.
         """
-        durations, ends = self.compute_times.peek(workers, start_ns, self.most_steps)
+        steps = self.steps[workers]
+        durations, ends = self.compute_times.peek(workers, start_ns, self.most_steps, steps)
         if self.equal_steps and len(workers) <= self.quorum:
             slowest = ends[-1].argmax()
             barrier_ns = int(ends[-1, slowest])
@@ -341,7 +352,7 @@ class _AllReduceRun(SynchronousRun):
                 senders = workers.repeat(self.most_steps)
                 return _Batch(barrier_ns, workers, senders, durations.T.ravel(), int(durations[-1, slowest]))
 
-        steps, crash_ns = self.steps[workers], self.outages.crash_ns[workers]
+        crash_ns = self.outages.crash_ns[workers]
         last = steps - 1, np.arange(len(workers))
         finish_ns = ends[last]
         reached = _wait_for_quorum(finish_ns, crash_ns, self.quorum) if len(workers) > self.quorum else None
@@ -349,12 +360,15 @@ class _AllReduceRun(SynchronousRun):
             barrier_ns, passed = barrier(finish_ns, crash_ns)
         else:
             barrier_ns, passed = reached
-            stopped = workers[~passed & (crash_ns >= barrier_ns)]
-            self.log.add_many(WORK, barrier_ns, stopped, duration_ns=barrier_ns - start_ns)
+            stopped = ~passed & (crash_ns >= barrier_ns)
+            worked_ns = barrier_ns - start_ns
+            if self.costs.service is not None:  # Waiting for an OPU is not work.
+                worked_ns = np.minimum(worked_ns, durations.sum(axis=0)[stopped])
+            self.log.add_many(WORK, barrier_ns, workers[stopped], duration_ns=worked_ns)
         started = count_started(ends, np.minimum(crash_ns, barrier_ns))
-        self.compute_times.consume(workers, np.minimum(started, steps))
+        self.compute_times.consume(workers, np.minimum(started, steps), barrier_ns)
 
-        if self.most_steps == 1:
+        if self.most_steps == 1 and self.costs.service is None:
             overlappable_ns = barrier_ns - start_ns
         else:
             overlappable_ns = int(durations[last][np.where(passed, finish_ns, -1).argmax()])

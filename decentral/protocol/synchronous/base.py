@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -17,14 +18,15 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import LONGEST_NS, check_surprise, duration_ns
 from decentral.cluster.faults import Faults, Partitions
-from decentral.engine.ops import COPY, FETCH, Op
+from decentral.engine.ops import COPY, FETCH, GRADIENT_START, REQUEST, SERVE, Op
 from decentral.engine.trace import Trace
 from decentral.errors import RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.observer import EndOfEvents
+from decentral.protocol.optical_queue import optical_queues
 from decentral.protocol.recovery import StateDownloads
-from decentral.protocol.synchronous.round_log import CRASH, RECOVERY, ObservedLog, RoundLog
+from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, ObservedLog, RoundLog
 
 NEVER = LONGEST_NS + 1
 """A time that is later than every horizon. It also serves as an unlimited number of gradients."""
@@ -129,9 +131,11 @@ class ComputeTimeBuffer:
         self._available = 0  # a lower bound on the unused draws in any row of the buffer
 
     def peek(
-        self, workers: np.ndarray, start_ns: int | np.ndarray, count: int
+        self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
     ) -> tuple[np.ndarray, np.ndarray]:
         """Look up the durations and end times of the next ``count`` gradients of some workers, without marking them as started.
+
+        If a worker computes fewer gradients, ``limits`` gives their number, and its further times are meaningless.
 
         Returns:
             ``(duration_ns, end_ns)``, both of shape ``(count, workers)``, if each worker computes the gradients one after
@@ -146,10 +150,10 @@ class ComputeTimeBuffer:
         # A sum can overflow only after it has passed every horizon, and the running maximum keeps it there.
         return durations, np.maximum.accumulate(np.add.accumulate(durations) + start_ns)
 
-    def consume(self, workers: np.ndarray, counts: int | np.ndarray) -> None:
+    def consume(self, workers: np.ndarray, counts: int | np.ndarray, stop_ns: int = NEVER) -> None:
         """Mark buffered compute times as used, after each of the ``workers`` has started ``counts`` gradients.
 
-        The times must have been looked up with :meth:`peek` just before.
+        The times must have been looked up with :meth:`peek` just before. Gradients are interrupted at ``stop_ns``.
         """
         self._next[workers] += counts
         self._available -= counts if isinstance(counts, int) else int(counts.max())
@@ -215,6 +219,106 @@ class ComputeTimeBuffer:
         self._available = int(unused.min())
 
 
+class OpticalComputeTimes(ComputeTimeBuffer):
+    """Compute times of gradients that wait for an optical processing unit (OPU) between their two phases.
+
+    The durations count only the worker's computation, whereas the end times include the wait. The requests of
+    started gradients are added to the run's log.
+    """
+
+    def __init__(self, run: SynchronousRun, environment: Environment, horizon_s: float) -> None:
+        super().__init__(run.cluster, run.n, run.seed, horizon_s)
+        assert environment.costs.service is not None
+        self._run = run
+        self._service = environment.costs.service
+        self._queues = optical_queues(environment)
+        self._started = np.zeros(run.n, np.int64)
+        self._peeked: list[tuple[int, int, int]] = []  # requests as (time, position of the worker, step)
+
+    def peek(
+        self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Simulate the next gradients on copies of the queues, see :meth:`ComputeTimeBuffer.peek`."""
+        draws_ns, _ = super().peek(workers, start_ns, count)
+        durations_ns = np.zeros_like(draws_ns)
+        ends_ns = np.full_like(draws_ns, NEVER)
+        copies = {queue: queue.copy() for queue in set().union(*self._queues.values())}
+        pending: list[tuple[int, int, int, int]] = []
+        self._peeked = []
+
+        def begin(owner: int, step: int, time_ns: int) -> None:
+            if step < (count if limits is None else limits[owner]):
+                before_ns, after_ns = self._service.phases_ns(draws_ns.item(step, owner))
+                durations_ns[step, owner] = self._recorded_ns(before_ns, after_ns)
+                heapq.heappush(pending, (time_ns + before_ns, owner, step, after_ns))
+
+        for owner, time_ns in enumerate(np.broadcast_to(start_ns, workers.shape).tolist()):
+            begin(owner, 0, time_ns)
+        while pending:
+            time_ns, owner, step, after_ns = heapq.heappop(pending)
+            worker = workers.item(owner)
+            if self._sends_request(worker, step, time_ns):
+                self._peeked.append((time_ns, owner, step))
+                time_ns = max(copies[queue].submit(time_ns).answered_ns for queue in self._queues[worker])
+            ends_ns[step, owner] = min(time_ns + after_ns, NEVER)
+            begin(owner, step + 1, ends_ns.item(step, owner))
+        return durations_ns, ends_ns
+
+    def consume(self, workers: np.ndarray, counts: int | np.ndarray, stop_ns: int = NEVER) -> None:
+        """Submit the requests of the gradients that have started, see :meth:`ComputeTimeBuffer.consume`."""
+        super().consume(workers, counts)
+        self._started[workers] += counts
+        counts = np.broadcast_to(counts, workers.shape)
+        for sent_ns, owner, step in self._peeked:
+            if step < counts[owner] and sent_ns <= stop_ns:
+                self._submit(workers.item(owner), sent_ns)
+
+    def compute(
+        self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray
+    ) -> StartedGradients:
+        """Simulate gradients in the order of their requests, see :meth:`ComputeTimeBuffer.compute`."""
+        pending: list[tuple[int, int, int, int]] = []
+        rows = []
+
+        def begin(owner: int) -> None:
+            if remaining[owner] > 0 and clock_ns[owner] < until_ns[owner]:
+                remaining[owner] -= 1
+                before_ns, after_ns = self._service.phases_ns(self.take(workers.item(owner)))
+                heapq.heappush(pending, (clock_ns.item(owner) + before_ns, owner, before_ns, after_ns))
+
+        for owner in range(len(workers)):
+            begin(owner)
+        while pending:
+            time_ns, owner, before_ns, after_ns = heapq.heappop(pending)
+            worker = workers.item(owner)
+            if self._sends_request(worker, 0, time_ns):
+                time_ns = self._submit(worker, time_ns)
+            self._started[worker] += 1
+            clock_ns[owner] = min(time_ns + after_ns, NEVER)
+            rows.append((owner, self._recorded_ns(before_ns, after_ns), clock_ns[owner]))
+            begin(owner)
+        return StartedGradients(*np.array(rows, np.int64).reshape(-1, 3).T)
+
+    def _recorded_ns(self, before_ns: int, after_ns: int) -> int:
+        """Return a gradient's duration in the trace, without its first phase if a start event delimits that."""
+        return after_ns if GRADIENT_START in self._run.log.ops else before_ns + after_ns
+
+    def _sends_request(self, worker: int, step: int, time_ns: int) -> bool:
+        is_due = (self._started.item(worker) + step + 1) % self._service.every == 0
+        return is_due and time_ns <= self._run.outages.crash_ns.item(worker)
+
+    def _submit(self, worker: int, sent_ns: int) -> int:
+        """Queue and log a worker's requests, and return when the last answer arrives."""
+        log = partial(self._run.log.add, phase=COMPUTE, earliest_ns=self._run.complete_ns + 1)
+        answered_ns = sent_ns
+        for queue in self._queues[worker]:
+            times = queue.submit(sent_ns)
+            log(REQUEST, times.arrived_ns, worker, queue.number, duration_ns=times.arrived_ns - sent_ns)
+            log(SERVE, times.served_ns, worker, queue.number, duration_ns=queue.serve_ns)
+            answered_ns = max(answered_ns, times.answered_ns)
+        return answered_ns
+
+
 def count_started(end_ns: np.ndarray, until_ns: np.ndarray) -> np.ndarray:
     """Return how many gradients each worker starts before a deadline, if it computes them back to back.
 
@@ -267,7 +371,12 @@ class SynchronousRun:
         self.horizon_ns = horizon_of(horizon_s)
         self.outages = Outages(self.cluster.faults, self.n, seed, horizon_s)
         self.partitions = Partitions(self.cluster.faults, self.n)
-        self.compute_times = ComputeTimeBuffer(self.cluster, self.n, seed, horizon_s)
+        self.complete_ns = 0  # No event may be logged before this time.
+        if environment.costs.service is None:
+            self.compute_times = ComputeTimeBuffer(self.cluster, self.n, seed, horizon_s)
+        else:
+            self.compute_times = OpticalComputeTimes(self, environment, horizon_s)
+            ops = (REQUEST, SERVE, *ops)
         self.downloads = StateDownloads(environment, seed)
         self.outdated = np.zeros(self.n, bool)  # workers that have missed an update of the shared state
         self.observer = environment.observer
@@ -338,6 +447,7 @@ class SynchronousRun:
         """Yield the trace up to the time horizon in consecutive parts. At least one part is yielded."""
         with contextlib.suppress(EndOfEvents):
             for now_ns in self.rounds():
+                self.complete_ns = now_ns
                 self.outages.advance(min(now_ns, self.horizon_ns), self.on_crash, self.on_recovery)
                 if now_ns > self.horizon_ns:
                     break

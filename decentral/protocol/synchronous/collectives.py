@@ -6,13 +6,17 @@ from collections import deque
 
 import numpy as np
 
-from decentral.cluster import Cluster, LinkModel, Links
+from decentral.cluster import LinkModel, Links
 from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable, finish_times_ns
+from decentral.cost.step.network import Communicator
 from decentral.errors import Needs, check_number
+from decentral.protocol.base import Environment
 
-COLLECTIVES = ("ring", "ring_by_rank", "tree")
+COLLECTIVES = ("auto", "ring", "ring_by_rank", "tree")
+_FASTEST_TCP_BYTES_PER_S = 12.5e9
+"""Networks that are faster than 100 Gb/s per node are assumed to use RDMA."""
 _CACHED_RANKS = 2**18
 """The size limit of a :class:`Collective`'s cache of durations, as the number of entries times the number of workers."""
 JITTER_NEEDS: Needs = {
@@ -149,9 +153,34 @@ def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, s
     return sum(step_ns(table, rows, latency_ns[rows]) for rows in steps)
 
 
-def exposed_ns(collective_ns: int, hidden_ns: float) -> int:
-    """Return the time in nanoseconds that workers wait for an all-reduce, if computation hides up to ``hidden_ns`` of it."""
-    return collective_ns - round(min(collective_ns, hidden_ns))
+def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communicator:
+    """Return the communicator of some workers. Within a node, NCCL's own latency replaces that of the links."""
+    members = collective_order(links, members, "ring")
+    table = LinkTable.between(links, members, np.roll(members, -1), 1.0, seed)
+    s_per_byte = _busy_ns(table, np.arange(len(members))).max() / 1e9 + links.host_s_per_byte
+    nics = links.nic_of(members, members)
+    latencies_s = table.empty_latency_ns[nics != np.roll(nics, -1)] / 1e9
+    if len(latencies_s) == 0:
+        return Communicator(len(members), 1, s_per_byte)
+    s_per_byte = max(s_per_byte, 1 / links.bus_bytes_per_s)
+    return Communicator(len(members), len(latencies_s), s_per_byte, latencies_s.mean(), latencies_s.max())
+
+
+def all_reduce_caveat(links: LinkModel, n_workers: int) -> str | None:
+    """Return a note for reports if an all-reduce may run over TCP and its bandwidth has not been measured.
+
+    Args:
+        links: The links between workers, each of which is at most one node.
+        n_workers: The number of workers.
+    """
+    workers = communicator_of(links.for_workers(n_workers), np.arange(n_workers), 0)
+    may_use_tcp = round(workers.s_per_byte * _FASTEST_TCP_BYTES_PER_S, 6) >= 1
+    if workers.nodes == 1 or not may_use_tcp or np.isfinite(links.bus_bytes_per_s):
+        return None
+    return (
+        "If this network uses TCP, the time of an all-reduce is uncertain (41% error on published Horovod runs). "
+        "Measure its bus bandwidth with nccl-tests, and set cluster.links.bus_bytes_per_s."
+    )
 
 
 class CollectiveQueue:
@@ -201,10 +230,12 @@ class Collective:
     message, 1 / (1 - p), where p is the mean loss probability. Random variations of the link delays (jitter) are ignored, and
     their means are used.
 
+    On real devices, the kinds ``"auto"`` and ``"gather"`` follow NCCL (see :mod:`decentral.cost.step.network`).
+    On other clusters, ``"auto"`` is ``"ring"``.
+
     Args:
-        cluster: Link and loss models.
-        n: The number of workers.
-        kind: The algorithm of the collective (see :func:`all_reduce_ns`).
+        environment: The run's cluster and workers.
+        kind: ``"auto"``, or an algorithm of :func:`all_reduce_ns`.
         message_bytes: The size of each member's vector.
         seed: The seed of the links' latencies.
         collective_s: Fixed duration of every all-reduce in seconds, or None to compute it from the links.
@@ -212,15 +243,19 @@ class Collective:
 
     def __init__(
         self,
-        cluster: Cluster,
-        n: int,
+        environment: Environment,
         kind: str,
         message_bytes: float,
         seed: int,
         collective_s: float | None = None,
     ) -> None:
-        links = cluster.links
-        self._links, self._n, self._kind, self._bytes, self._seed = links, n, kind, message_bytes, seed
+        cluster = environment.cluster_or_default
+        self._links = links = cluster.links
+        self._n = environment.topology.n
+        self._kind = kind
+        self._bytes = message_bytes
+        self._seed = seed
+        self._replicas = environment.costs.replicas
         self._attempts = 1 / (1 - cluster.faults.mean_loss)
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
         self._identical_links = has_identical_links(links)
@@ -240,6 +275,30 @@ class Collective:
         if key not in self._cache:
             if len(self._cache) * self._n > _CACHED_RANKS:
                 self._cache.clear()
-            lossless_ns = all_reduce_ns(self._links, workers, self._bytes, self._seed, self._kind)
-            self._cache[key] = round(min(self._attempts * lossless_ns, LONGEST_NS))
+            self._cache[key] = round(min(self._attempts * self._lossless_ns(workers), LONGEST_NS))
         return self._cache[key]
+
+    def _lossless_ns(self, members: np.ndarray) -> float:
+        k = len(members)
+        if k == 1:
+            return 0.0
+        if self._replicas is None or self._kind not in ("auto", "gather"):
+            kind = "ring" if self._kind == "auto" else self._kind
+            duration_ns = all_reduce_ns(self._links, members, self._bytes, self._seed, kind)
+            if np.ptp(self._links.nic_of(members, members)) == 0:
+                return duration_ns
+            bus_bytes = self._bytes * (k - 1 if kind == "gather" else 2 * (k - 1) / k)
+            return max(duration_ns, 1e9 * bus_bytes / self._links.bus_bytes_per_s)
+
+        workers = communicator_of(self._links, members, self._seed)
+        if self._kind == "gather":
+            return 1e9 * float(workers.ring_s(k * self._bytes, 1))
+        # One all-reduce spans the replicas of all workers, however they are grouped. Its ring enters each node
+        # once, so the NICs of a worker's nodes do not add up. The compute time includes the part within a worker.
+        replicas = self._replicas
+        everyone = workers._replace(
+            ranks=k * replicas.ranks,
+            nodes=workers.nodes * replicas.nodes,
+            s_per_byte=max(workers.s_per_byte * replicas.nodes, replicas.s_per_byte),
+        )
+        return 1e9 * float(everyone.all_reduce_s(self._bytes) - replicas.all_reduce_s(self._bytes))

@@ -72,9 +72,7 @@ class Overlapped(ClusterProtocol):
         warm_up: The number of initial rounds that are synchronous. In such a round each worker computes one group and then waits
             for the result of the collective. The warm-up is meant for DPU (delayed parameter update). The ZeRO-Offload paper runs
             DPU with 40 such rounds.
-        collective: The all-reduce algorithm, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``.
-            An all-reduce consists of a reduce-scatter and an
-            all-gather.
+        collective: The all-reduce algorithm, as in :class:`~decentral.AllReduce`.
         collective_s: Fixed duration of an all-reduce in seconds, or None to compute it from the links.
         optimizer_s: The duration in seconds of the (sharded) optimizer, which runs between the reduce-scatter and the all-gather
             and is part of :math:`T`. The time of a learned optimizer is added.
@@ -94,7 +92,7 @@ class Overlapped(ClusterProtocol):
     waits: ClassVar = True
     group: int = 1
     warm_up: int = 0
-    collective: str = "ring"
+    collective: str = "auto"
     collective_s: float | None = None
     optimizer_s: float = 0.0
 
@@ -108,6 +106,12 @@ class Overlapped(ClusterProtocol):
     def buffers_message(self) -> bool:
         """Whether a worker keeps a copy of its message while it computes, which is always the case."""
         return True
+
+    def background_s(self, environment: Environment) -> float:
+        """Return the duration of an all-reduce, divided by the least number of gradients that accompany it."""
+        size_bytes = environment.costs.model_bytes
+        collective = Collective(environment, self.collective, size_bytes, environment.seed, self.collective_s)
+        return collective.ns_among(np.arange(environment.topology.n)) / 1e9 / self.group
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return an upper bound on the number of trace events per gradient, which is used to estimate memory.
@@ -159,8 +163,7 @@ class _OverlappedRun(SynchronousRun):
         self.group, self.warm_up = protocol.group, protocol.warm_up
         self.optimizer_ns = round((protocol.optimizer_s + environment.costs.optimizer_s) * 1e9)
         self.collective = Collective(
-            self.cluster,
-            self.n,
+            environment,
             protocol.collective,
             environment.costs.model_bytes,
             seed,

@@ -16,6 +16,7 @@ import scipy.sparse as sp
 
 from decentral.cluster import Cluster
 from decentral.cluster.compute import LONGEST_NS, ComputeModel
+from decentral.cluster.transport import LinkTable
 from decentral.engine.trace import Trace
 from decentral.errors import (
     Conflict,
@@ -29,7 +30,9 @@ from decentral.errors import (
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
-from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS
+from decentral.protocol.overlap import message_s
+from decentral.protocol.service import gradient_rate
+from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS, Collective
 from decentral.protocol.synchronous.drifting_rounds import DriftingRoundsRun
 from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
@@ -121,7 +124,7 @@ class Rounds(ClusterProtocol):
             the participants, which stands for one upload and one download. Sampling cannot be combined with crashes.
         overlap: Whether the messages of a ``mix`` are sent while the gradient is computed at the same parameters (Lian et
             al., 2017). A round then takes the longer of the two times, and each gradient is applied after the mix.
-        collective: The all-reduce algorithm of an ``average``, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``.
+        collective: The all-reduce algorithm of an ``average``, as in :class:`~decentral.AllReduce`.
         barrier: Whether all workers begin and end each ``mix`` or ``exchange`` together, as with ``dist.barrier()``.
         directed: Whether the schedule ``"one_peer_exponential"`` sends in one direction only. This argument and all following
             ones are options of particular schedules. For each of them, None selects the schedule's default (see ``SCHEDULES``).
@@ -180,7 +183,7 @@ class Rounds(ClusterProtocol):
     round_s: float | None = None
     participants: int | None = None
     overlap: bool = False
-    collective: str = "ring"
+    collective: str = "auto"
     barrier: bool = False
     directed: bool | None = None
     k: int | None = None
@@ -423,7 +426,7 @@ class Rounds(ClusterProtocol):
         requirements.check_clocks("rounds")
         requirements = dataclasses.replace(requirements, patterns=(pattern,))
         n = topology.n
-        time_unit_s = 1 / cluster.gradient_rate(n)
+        time_unit_s = 1 / gradient_rate(topology, costs.service, cluster)
         mixed = schedule if pattern == "mix" else None
         environment = Environment(
             topology, 1 / time_unit_s, time_unit_s, requirements, cluster, costs, schedule=mixed
@@ -441,6 +444,26 @@ class Rounds(ClusterProtocol):
         # _gradients_per_round has a lower bound, so that this rate stays finite for very short rounds.
         own = own.with_total_rate(links * requirements.mixings / self._gradients_per_round(environment))
         return dataclasses.replace(environment, topology=own)
+
+    def message_rate(self, environment: Environment) -> float:
+        """Return the expected number of different messages that a worker creates per gradient."""
+        return environment.requirements.mixings / self._gradients_per_round(environment)
+
+    def background_s(self, environment: Environment) -> float:
+        """Return the seconds per gradient of delayed all-reduces, or of mixing steps with ``overlap``."""
+        requirements = environment.requirements
+        n = environment.topology.n
+        size_bytes = environment.costs.message_bytes
+        if requirements.delay_steps:
+            kind = "gather" if requirements.gathered else self.collective
+            collective = Collective(environment, kind, size_bytes, environment.seed)
+            window_s = requirements.delay_steps / environment.gradients_per_s
+            return min(collective.ns_among(np.arange(n)) / 1e9, window_s) / requirements.local_steps
+        if not self.overlap:
+            return 0.0
+        links = environment.cluster_or_default.links
+        table = LinkTable.of_graph(links, environment.topology, size_bytes, environment.seed)
+        return message_s(table, n) * max(environment.exchanges_per_s / environment.gradients_per_s, 1.0)
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, which is used to estimate memory.
@@ -490,9 +513,18 @@ class Rounds(ClusterProtocol):
         mixing = MixingSteps(environment, None if pattern == "pairs" else schedule, paired, seed)
         is_interrupted = bool(cluster.faults.outage or cluster.faults.partitions)
         # Workers that stay in lockstep behave as with a barrier, which is the fastest case to simulate.
-        computes_evenly = self.round_s is not None or _has_one_compute_time(cluster)
+        has_one_time = _has_one_compute_time(cluster) and environment.costs.service is None
+        computes_evenly = self.round_s is not None or has_one_time
         has_barrier = self.barrier or (computes_evenly and not is_interrupted and mixing.keep_lockstep)
         needs_events = not has_barrier and (is_interrupted or mixing.can_contend)
+        if needs_events and environment.costs.service is not None:
+            warnings.warn(
+                "With OPUs, rounds on shared NICs or with outages are simulated with a barrier, which can only "
+                "approximate workers that wait for their neighbors. Set protocol.barrier = true to accept this.",
+                stacklevel=2,
+            )
+            has_barrier = True
+            needs_events = False
         if cluster.links.jitter != "none":
             mixing.warn_if_expensive("with cluster.links.jitter", "remove the jitter")
         elif needs_events:

@@ -26,6 +26,7 @@ from decentral.engine.ops import (
     Op,
 )
 from decentral.protocol.base import Environment, RoundIncomplete
+from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
 from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
@@ -102,6 +103,10 @@ class RoundsRun(SynchronousRun):
         self.head_start_ns = np.zeros(n, np.int64)  # how long before the next round each worker has begun it
         self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)
         self.participants = options.participants or n
+        if environment.costs.service is not None:
+            events = (
+                PIECE_EVENTS  # The slices order the requests to OPUs, so they must not vary between runs.
+            )
         # Long rounds are simulated in slices of time that are expected to fill one piece each.
         self.slice_ns = 1 + int(min(1e9 * max(events, n) / self.compute_times.gradients_per_s, NEVER / 2))
         self.number = 0  # rounds that have been completed
@@ -113,7 +118,7 @@ class RoundsRun(SynchronousRun):
 
         if pattern == "average":
             kind = "gather" if requirements.gathered else options.collective
-            self.collective = Collective(self.cluster, n, kind, environment.costs.message_bytes, seed)
+            self.collective = Collective(environment, kind, environment.costs.message_bytes, seed)
             self.optimizer_ns = round(environment.costs.optimizer_s * 1e9)
             self.mean_of_all = self.log.add_table(
                 np.arange(n), np.arange(n), np.full(n, 1 / n), reusable=True

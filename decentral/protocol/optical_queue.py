@@ -1,0 +1,88 @@
+"""The queue of an optical processing unit (OPU), which every protocol uses."""
+
+from __future__ import annotations
+
+import copy
+from bisect import bisect_right
+from typing import NamedTuple
+
+from decentral.cluster.compute import LONGEST_NS, to_ns
+from decentral.protocol.base import Environment
+from decentral.protocol.service import RequestCost, optical_loads
+
+_REMEMBERED_PERIODS = 1024
+"""The number of busy periods that a queue remembers. The idle time between older ones can no longer be used."""
+
+
+class RequestTimes(NamedTuple):
+    """The times at which a request reaches the OPU, is served, and is back at the worker."""
+
+    arrived_ns: int
+    served_ns: int
+    answered_ns: int
+
+
+class OpticalQueue:
+    """An OPU and the two directions of its link, each of which handles one request at a time.
+
+    A request takes the first idle period that is long enough. Requests that are submitted in order of time are thus
+    served in that order. Synchronous protocols submit them round by round, so earlier rounds have priority.
+
+    Args:
+        number: The index of the OPU in the cluster.
+        cost: The cost of one request.
+    """
+
+    def __init__(self, number: int, cost: RequestCost) -> None:
+        self.number = number
+        self.latency_ns = to_ns("cluster.optical_units", cost.latency_s)
+        self.request_ns = to_ns("cluster.optical_units", cost.request_s)
+        self.serve_ns = to_ns("cluster.optical_units", cost.serve_s)
+        self.reply_ns = to_ns("cluster.optical_units", cost.reply_s)
+        self._busy_ns: list[list[int]] = [[], [], []]
+
+    def submit(self, sent_ns: int) -> RequestTimes:
+        """Reserve the link and the OPU for a request that is sent at ``sent_ns``, and return its times."""
+        uplink, camera, downlink = self._busy_ns
+        arrived_ns = _reserve(uplink, sent_ns, self.request_ns) + self.latency_ns
+        served_ns = _reserve(camera, arrived_ns, self.serve_ns)
+        answered_ns = _reserve(downlink, served_ns, self.reply_ns) + self.latency_ns
+        return RequestTimes(arrived_ns, served_ns, answered_ns)
+
+    def copy(self) -> OpticalQueue:
+        """Return an independent queue with the same reservations."""
+        queue = copy.copy(self)
+        queue._busy_ns = [bounds_ns.copy() for bounds_ns in self._busy_ns]
+        return queue
+
+
+def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
+    """Add the earliest possible period to the alternating starts and ends in ``bounds_ns``, and return its end."""
+    if duration_ns == 0:
+        return ready_ns
+    position = bisect_right(bounds_ns, ready_ns)
+    start_ns = ready_ns
+    while position < len(bounds_ns) and (position % 2 or start_ns + duration_ns > bounds_ns[position]):
+        start_ns = bounds_ns[position]
+        position += 1
+    end_ns = start_ns + duration_ns
+    if position and bounds_ns[position - 1] == start_ns:
+        bounds_ns[position - 1] = end_ns
+    else:
+        bounds_ns[position:position] = [start_ns, end_ns]
+    if len(bounds_ns) > 2 * _REMEMBERED_PERIODS:
+        del bounds_ns[1:3]
+    return min(end_ns, LONGEST_NS + 1)
+
+
+def optical_queues(environment: Environment) -> dict[int, list[OpticalQueue]]:
+    """Return the queues that each worker uses, or an empty dictionary if the run needs no OPU."""
+    service = environment.costs.service
+    if service is None or service.task is None:
+        return {}
+    queues = {}
+    for number, load in enumerate(optical_loads(service, environment.cluster_or_default)):
+        queue = OpticalQueue(number, load.cost)
+        for client in load.clients:
+            queues.setdefault(client, []).append(queue)
+    return queues
