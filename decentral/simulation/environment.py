@@ -160,7 +160,7 @@ def environment_of(
             if algorithm.feedback is not None:
                 raise Conflict(
                     "algorithm.compressor",
-                    "Optical sketches cannot be timed together with feedback alignment. Use another projector.",
+                    "Optical sketches cannot be timed with feedback alignment. Use another projector.",
                 )
             parameters = (
                 parameters_of(problem) if job.model is None else float(job.model.trainable_parameters)
