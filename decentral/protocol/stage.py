@@ -228,9 +228,10 @@ class FeedbackStage(StageNode):
         if not self.is_last:
             super().send_forward()
             return
-        self.backward_inputs += 1
-        ready_ns = ctx.now_ns
-        if ctx.environment.costs.service is not None:
+        if ctx.environment.costs.service is None:
+            self.backward_inputs += 1
+            ready_ns = ctx.now_ns
+        else:
             assert isinstance(ctx, SimulatedContext)
             ready_ns = ctx.request_projection(self.forwards * ctx.n_workers + ctx.rank)
         self._unit_free_ns = max(ready_ns, self._unit_free_ns) + self.plan.feedback_ns
@@ -240,6 +241,10 @@ class FeedbackStage(StageNode):
             self._broadcast(None)
 
     def _broadcast(self, _: None) -> None:
+        if self.ctx.environment.costs.service is not None:
+            # This stage's update counts as the batch's gradient, so it must not run ahead of the OPU.
+            self.backward_inputs += 1
+            self.wake()
         for worker in range(self.ctx.rank - self.index, self.ctx.rank):
             self.ctx.transmit(self.ctx.link(worker), None, None)
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import innermost
+from decentral.algorithm.compression import Sketch
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster, Job
@@ -41,8 +42,19 @@ def with_optimizers(algorithm: Algorithm, change: Callable[[str, Optimizer], Opt
     return algorithm
 
 
-def without_learned_optimizers(algorithm: Algorithm) -> Algorithm:
-    """Replace learned optimizers, which need the layers of a network, by Adam."""
+def optical_sketch(algorithm: Algorithm) -> Sketch | None:
+    """Return an algorithm's compressor if it needs an optical processing unit."""
+    compressor = getattr(innermost(algorithm), "compressor", None)
+    return compressor if isinstance(compressor, Sketch) and compressor.projector == "optical" else None
+
+
+def for_any_model(algorithm: Algorithm) -> Algorithm:
+    """Replace learned optimizers and optical sketches, which restrict the model, without changing message sizes."""
+    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+        return dataclasses.replace(algorithm, inner=for_any_model(inner))  # type: ignore[type-var]
+    if sketch := optical_sketch(algorithm):
+        digital = dataclasses.replace(sketch, projector="gaussian")
+        algorithm = dataclasses.replace(algorithm, compressor=digital)  # type: ignore[type-var]
     adam = Optimizer("adam", learning_rate=0.01)
     return with_optimizers(algorithm, lambda _, optimizer: adam if optimizer.cost else optimizer)
 
@@ -60,7 +72,7 @@ def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, Optimiz
 
 def with_model_sizes(costs: StepCosts, resolved: Algorithm, parameters: float, bits: float) -> StepCosts:
     """Return the costs with the messages of a model of another size, at ``bits`` per uncompressed value."""
-    sizes = bytes_per_parameter(without_learned_optimizers(resolved), bits)
+    sizes = bytes_per_parameter(for_any_model(resolved), bits)
     return dataclasses.replace(costs, **{name: round(size * parameters) for name, size in sizes.items()})
 
 
@@ -204,7 +216,7 @@ def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
     sgd = Optimizer("sgd", learning_rate=1.0)
     plain = with_optimizers(resolved, lambda name, optimizer: sgd if name == "optimizer" else optimizer)
     if problem is None:
-        return max(state_vectors(without_learned_optimizers(plain)) - 1, 0.0)
+        return max(state_vectors(for_any_model(plain)) - 1, 0.0)
     shapes = shapes_of(problem, plain)
     return max(size_of(shapes.state) / size_of(shapes.params) - 1, 0.0)
 

@@ -11,7 +11,7 @@ import math
 from functools import lru_cache
 
 from decentral.algorithm import Algorithm, Optimizer
-from decentral.algorithm.base import innermost, name_in_messages
+from decentral.algorithm.base import name_in_messages
 from decentral.algorithm.compression import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
@@ -29,11 +29,12 @@ from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import slowdown
 from decentral.protocol.service import Service, require_served
 from decentral.simulation.device_costs import (
+    for_any_model,
     on_devices,
+    optical_sketch,
     optimizer_costs,
     with_model_sizes,
     with_optimizers,
-    without_learned_optimizers,
 )
 from decentral.simulation.shapes import (
     activation_bytes,
@@ -150,12 +151,8 @@ def environment_of(
     if has_hardware or (environment.exchanges_overlap and environment.worst is None):
         environment = protocol.environment(topology, requirements, cluster, costs)
     if cluster is not None and isinstance(protocol, ClusterProtocol):
-        sketch = getattr(innermost(sized), "compressor", None)
-        if (
-            isinstance(sketch, Sketch)
-            and sketch.projector == "optical"
-            and (has_hardware or cluster.optical_units)
-        ):
+        sketch = optical_sketch(algorithm)
+        if sketch and (has_hardware or cluster.optical_units):
             _check_optical_units(protocol, topology, cluster)
             if algorithm.feedback is not None:
                 raise Conflict(
@@ -264,7 +261,7 @@ def _for_stand_in(algorithm: Algorithm) -> Algorithm:
         lacks_rate = optimizer.needs_learning_rate and (name == "optimizer" or not has_outer_rate)
         return optimizer.with_learning_rate(0.01) if lacks_rate else optimizer
 
-    return with_optimizers(without_learned_optimizers(algorithm), with_rate)
+    return with_optimizers(for_any_model(algorithm), with_rate)
 
 
 def with_compute_costs(

@@ -524,8 +524,9 @@ def _data_parallel(
         return np.zeros(()), np.zeros(()), np.zeros(())
     dense, experts = own.dense + own.ends, own.experts
     experts_node = np.clip(per_node * own.expert_ranks / own.ranks, 1, own.expert_ranks)
-    busy_s = network.all_reduce_s(2 * dense, own.ranks, per_node, cluster) + network.all_reduce_s(
-        2 * experts, own.expert_ranks, experts_node, cluster
+    experts_s = network.all_reduce_s(2 * experts, own.expert_ranks, experts_node, cluster)
+    busy_s = network.all_reduce_s(2 * dense, own.ranks, per_node, cluster) + np.where(
+        experts > 0, experts_s, 0.0
     )
     sent = 4 * (dense * (own.ranks - 1) / own.ranks + experts * (own.expert_ranks - 1) / own.expert_ranks)
     # ZeRO-2 keeps only a shard of the gradients, so each earlier micro-batch needs a reduce-scatter: half an all-reduce.

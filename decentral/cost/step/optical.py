@@ -22,7 +22,8 @@ from decentral.cost.step.checks import check_numbers
 from decentral.cost.step.energy import power_w
 from decentral.cost.step.kernels import Constants, product
 from decentral.cost.step.machine import MEMORY_FRACTION, Machine
-from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice
+from decentral.units import format_number
 
 __all__ = [
     "MEASURED_HOST",
@@ -203,10 +204,7 @@ class ProjectionHardware:
     rounds: Any = 1
 
     def __post_init__(self) -> None:
-        if self.matrix not in MATRICES:
-            raise InvalidInput(
-                "matrix", self.matrix, " or ".join(MATRICES), suggest(str(self.matrix), MATRICES)
-            )
+        check_choice("matrix", self.matrix, MATRICES)
         for name in ("units", "devices", "rounds"):
             check_numbers(name, getattr(self, name), 1)
         for name in ("exposure_s", "link_bytes_per_s", "generated_per_s"):
@@ -268,7 +266,7 @@ class ProjectorCost:
                 f"{self.projector}: seconds and joules of {np.shape(self.seconds)} projections, {rows} rows, {self.task.mode} "
                 f"mode of {unit}; GPU baselines on {self.hardware.cluster.device.name}. Use verdict() on a single projection"
             )
-        own = f"{self.projector}: {_si(float(self.seconds), 's')}, {_si(float(self.joules), 'J')}."
+        own = f"{self.projector}: {_amount(float(self.seconds), 'seconds')}, {_amount(float(self.joules), 'joules')}."
         return f"{own}\n{verdict(self.task, self.hardware)}"
 
 
@@ -624,12 +622,8 @@ def crossover(
     Raises:
         InvalidInput: ``against`` or ``measure`` has an unknown value.
     """
-    for name, value, allowed in (
-        ("against", against, PROJECTORS[1:]),
-        ("measure", measure, ("seconds", "joules")),
-    ):
-        if value not in allowed:
-            raise InvalidInput(name, value, " or ".join(allowed), suggest(str(value), allowed))
+    check_choice("against", against, PROJECTORS[1:])
+    check_choice("measure", measure, ("seconds", "joules"))
     unit, each = hardware.unit, hardware.unit.mode(task.mode).pixels_per_output
     largest = min(unit.max_inputs, unit.max_outputs // each)
 
@@ -678,10 +672,10 @@ def verdict(task: RandomProjection, hardware: ProjectionHardware) -> str:
         "hadamard": f"{gpu} Walsh-Hadamard (padded to {2 ** int(np.ceil(np.log2(task.inputs))):,})",
     }
     lines = [f"Projection {task.describe(unit)}."]
-    for label, measure, si in (("Time", "seconds", "s"), ("Energy", "joules", "J")):
+    for label, measure in (("Time", "seconds"), ("Energy", "joules")):
         values = {name: float(getattr(cost, measure)) for name, cost in found.items()}
         order = sorted(values, key=values.__getitem__)
-        ranking = " < ".join(f"{names[name]} {_si(values[name], si)}" for name in order)
+        ranking = " < ".join(f"{names[name]} {_amount(values[name], measure)}" for name in order)
         lines.append(f"{label}: {ranking}. {_standing(values)}")
     lines.append(f"Optical mode: {unit.mode(task.mode).notes}.")
     return "\n".join(lines)
@@ -705,21 +699,18 @@ def _standing(values: dict[str, float]) -> str:
 def _held(cost: ProjectorCost, task: RandomProjection, hardware: ProjectionHardware) -> str:
     size = NUMBER_BYTES * float(task.inputs) * float(task.real_rows)
     if hardware.matrix == "generated":
-        return f"matrix of {_si(size, 'B')} regenerated for each batch"
+        return f"matrix of {_amount(size, 'bytes')} regenerated for each batch"
     if hardware.matrix == "sharded":
         count = int(cost.devices)
-        return f"matrix of {_si(size, 'B')} on {count:,} GPU{'s' * (count > 1)}"
-    memory = _si(float(hardware.cluster.memory_bytes), "B")
+        return f"matrix of {_amount(size, 'bytes')} on {count:,} GPU{'s' * (count > 1)}"
+    memory = _amount(float(hardware.cluster.memory_bytes), "bytes")
     if bool(cost.possible):
-        return f"matrix of {_si(size, 'B')} stored"
-    return f"matrix of {_si(size, 'B')} does not fit into {memory}: it would have to be generated or sharded"
+        return f"matrix of {_amount(size, 'bytes')} stored"
+    return f"matrix of {_amount(size, 'bytes')} does not fit into {memory}: it would have to be generated or sharded"
 
 
-def _si(value: float, unit: str) -> str:
-    if not np.isfinite(value):
-        return "not possible"
-    scale = min(max(int(np.floor(np.log10(value) / 3)), -3), 5) if value > 0 else 0
-    return f"{value / 1000.0**scale:.3g} {dict(zip(range(-3, 6), 'num kMGTP', strict=True))[scale].strip()}{unit}"
+def _amount(value: float, quantity: str) -> str:
+    return format_number(value, quantity) if np.isfinite(value) else "not possible"
 
 
 # -- direct feedback alignment -------------------------------------------------------------------------------------------
