@@ -16,8 +16,8 @@ from decentral.cluster import (
     optical_unit,
     storage,
 )
-from decentral.cost import optical as cost
 from decentral.cost.scenario import _storage
+from decentral.cost.step import optical as cost
 from decentral.cost.step.kernels import Constants, product
 from decentral.cost.step.machine import of_device
 from decentral.cost.step.optical import OpticalHost, ProjectionHardware, RandomProjection
