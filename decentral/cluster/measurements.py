@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import itertools
 import math
 import os
 import re
@@ -332,7 +333,18 @@ def _read_matrix(
     values = np.full((len(names), len(names)), math.nan)
     for pair, repeated in samples.items():
         values[pair] = repeated[0] if len(repeated) == 1 else np.median(repeated)
-    return names, np.where(np.isnan(values), values.T, values), header
+    values = np.where(np.isnan(values), values.T, values)
+    is_unmeasured = (np.isnan(values) | np.eye(len(names), dtype=bool)).all(axis=0) & (zeros | zeros.T).any(
+        axis=0
+    )
+    if sites is None and is_unmeasured.any():
+        left_out = ", ".join(itertools.compress(names, is_unmeasured))
+        warnings.warn(
+            f"{key}: These sites have only zeros in {file} and are left out: {left_out}.", stacklevel=3
+        )
+        names = tuple(itertools.compress(names, ~is_unmeasured))
+        values = values[np.ix_(~is_unmeasured, ~is_unmeasured)]
+    return names, values, header
 
 
 def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[tuple[str, str, str]] | None:

@@ -6,6 +6,7 @@ from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
 from decentral.problem.drift import Drifting, drifting
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
+from decentral.problem.flops import Operations
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.problem.models.adapters import from_equinox, from_flax, from_torch
@@ -53,6 +54,7 @@ __all__ = [
     "FiniteSum",
     "Model",
     "ModelProblem",
+    "Operations",
     "Problem",
     "Quadratic",
     "Role",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from jax.extend.core import Var, jaxprs_in_params
@@ -31,6 +31,7 @@ class Operations:
         attention_flops: The forward FLOPs of fused attention, excluding masked scores.
         redundant_flops: The part of ``flops`` that is due to masked or recomputed scores of fused attention.
         unknown: The names of the operations whose cost is only a lower estimate.
+        has_routing: Whether there is a top-k selection, as in a mixture of experts.
     """
 
     flops: float = 0.0
@@ -39,14 +40,22 @@ class Operations:
     attention_flops: float = 0.0
     redundant_flops: float = 0.0
     unknown: set[str] = field(default_factory=set)
+    has_routing: bool = False
 
     def add(self, other: Operations, *, calls: float = 1.0, rows: float = 1.0) -> None:
-        """Add ``calls`` repetitions of other operations, on a batch that is ``rows`` times as large."""
+        """Add other operations to these, in place.
+
+        Args:
+            other: The operations to add.
+            calls: The number of times that they run.
+            rows: The factor by which their batch is enlarged.
+        """
         self.flops += calls * rows * other.flops
         self.activations += calls * rows * other.activations
         self.attention_flops += calls * rows * other.attention_flops
         self.redundant_flops += calls * rows * other.redundant_flops
         self.unknown |= other.unknown
+        self.has_routing |= other.has_routing
         for product in other.products:
             self.products.append(product._replace(rows=rows * product.rows, calls=calls * product.calls))
 
@@ -60,7 +69,7 @@ def gradient_operations(jaxpr: Any, is_data: Sequence[bool]) -> Operations:
     forward_jaxpr, _ = dce_jaxpr(jaxpr, is_loss, instantiate=True)
     forward = count_operations(forward_jaxpr, is_data)
     both = count_operations(jaxpr, is_data)
-    return Operations(both.flops, forward.products, forward.activations, unknown=both.unknown)
+    return replace(forward, flops=both.flops, unknown=both.unknown)
 
 
 def count_operations(jaxpr: Any, is_data: Sequence[bool] = ()) -> Operations:
@@ -70,6 +79,7 @@ def count_operations(jaxpr: Any, is_data: Sequence[bool] = ()) -> Operations:
     counted = set()
     for equation in jaxpr.eqns:
         name = equation.primitive.name
+        total.has_routing |= name == "top_k"
         reads_data = [isinstance(var, Var) and var in data for var in equation.invars]
         if any(reads_data):
             data.update(equation.outvars)

@@ -70,7 +70,15 @@ def workload_of(problem: Problem) -> Workload:
     """
     if "_workload" not in vars(problem):
         measured = _measured(problem)
-        vars(problem)["_workload"] = _as_transformer(problem, measured) or measured
+        transformer = _as_transformer(problem, measured)
+        if transformer is None and isinstance(problem, ModelProblem) and problem.operations.has_routing:
+            warnings.warn(
+                "The model seems to be a mixture of experts. Its experts are priced, but sending tokens to them is not, so the "
+                "throughput may be too high. Describe its shape in cluster.model, with a moe table.",
+                RunWarning,
+                stacklevel=2,
+            )
+        vars(problem)["_workload"] = transformer or measured
     return vars(problem)["_workload"]
 
 

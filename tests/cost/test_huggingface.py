@@ -41,6 +41,14 @@ PUBLISHED = {
     "DeepSeek-V3": ({"model_type": "deepseek_v3"}, 671e9),
     "gpt-oss-20b": ({"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32}, 20.91e9),
     "gpt-oss-120b": ({"model_type": "gpt_oss"}, 116.83e9),
+    "Pythia 70M": (config("gpt_neox", 6, 512, 8, 8, 2048, vocab_size=50304), 70_426_624),
+    "GPT-Neo 1.3B": ({"model_type": "gpt_neo"}, 1_315_575_808),
+    "GPT-J": ({"model_type": "gptj"}, 6_050_882_784),
+    "OLMo 7B": ({"model_type": "olmo"}, 6.888e9),
+    "OLMo 2 7B": ({"model_type": "olmo2", "vocab_size": 100352}, 7_298_617_344),
+    "Phi-1.5": ({"model_type": "phi"}, 1_418_270_720),
+    "Phi-4": (config("phi3", 40, 5120, 40, 10, 17920, vocab_size=100352), 14_659_507_200),
+    "SmolLM3": ({"model_type": "smollm3"}, 3_075_098_624),
     "GPT-2": ({"model_type": "gpt2"}, 124_439_808),
     "GPT-2 XL": ({"model_type": "gpt2", "n_layer": 48, "n_embd": 1600, "n_head": 25, "n_inner": None}, 1_557_611_200),
 }  # fmt: skip
@@ -73,10 +81,23 @@ def test_parameters_and_windows_are_those_of_transformers():
             count = transformers.AutoModelForCausalLM.from_config(theirs).num_parameters()
         for written in (given, json.loads(theirs.to_json_string())):
             model = cost.model_from(written)
-            assert model.parameters == pytest.approx(count, rel=1e-9), written
+            final_norm = model.hidden if given["model_type"] == "olmo" else 0  # OLMo's has no weights.
+            assert model.parameters - final_norm == pytest.approx(count, rel=1e-9), written
             if types := getattr(theirs, "layer_types", None):
                 windowed = model.windowed * model.layers if model.window else 0
                 assert windowed == pytest.approx(types.count("sliding_attention")), written
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["granite", "stablelm", "starcoder2", "olmo3"])
+def test_an_unlisted_decoder_is_read_from_the_common_keys_with_a_warning(kind):
+    torch = pytest.importorskip("torch")
+    transformers = pytest.importorskip("transformers")
+    with torch.device("meta"):
+        module = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(kind))
+    with warns_with(RunWarning, "plain decoder"):
+        model = cost.model_from(module.config.to_dict() | {"architectures": [type(module).__name__]})
+    assert model.parameters == pytest.approx(module.num_parameters(), rel=1e-3)
 
 
 def test_a_file_its_folder_and_its_contents_are_the_same_model(tmp_path):

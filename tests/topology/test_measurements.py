@@ -133,3 +133,9 @@ def test_a_latency_of_zero_is_missing_and_makes_no_shortcut(tmp_path):
     file.write_text("Source,A,B,Z\nA,0,120,0\nB,120,0,0\nZ,80,60,0")
     with pytest.warns(UserWarning, match="0 for A to Z, B to Z"):
         assert read_latencies(file, "ms", False).values[0, 2] == pytest.approx(0.08)
+    file.write_text("Source,A,B,Z\nA,0,120,0\nB,120,0,0")
+    with (
+        pytest.warns(UserWarning, match="read as not measured"),
+        pytest.warns(UserWarning, match="left out: Z"),
+    ):
+        assert read_latencies(file, "ms", False).sites == ("A", "B")

@@ -33,8 +33,10 @@ def _defaults(*shape: int | None, **others: Any) -> dict[str, Any]:
     return dict(zip(SHAPE_KEYS, shape, strict=True)) | others
 
 
-_QWEN = {"sliding_window": 4096, "max_window_layers": 28}
-_GEMMA = {"tie_word_embeddings": True, "sliding_window": 4096}
+_QWEN = {"sliding_window": 4096, "use_sliding_window": False, "max_window_layers": 28}
+_GEMMA = {"tie_word_embeddings": True, "sliding_window": 4096, "norms": 4}
+_GPT = {"gated": False, "norm_bias": True, "attention_bias": True, "mlp_bias": True}
+_GPT2 = _GPT | {"tie_word_embeddings": True, "learned_positions": True}
 _LATENT = {
     "q_lora_rank": 1536,
     "kv_lora_rank": 512,
@@ -45,20 +47,20 @@ _LATENT = {
 ARCHITECTURES: dict[str, dict[str, Any]] = {
     "llama": _defaults(32, 4096, 32, None, None, 11008, 32000, 2048),
     "mistral": _defaults(32, 4096, 32, 8, None, 14336, 32000, 131072, sliding_window=4096),
-    "mixtral": _defaults(32, 4096, 32, 8, None, 14336, 32000, 131072, num_experts=8, num_experts_per_tok=2),
-    "qwen2": _defaults(32, 4096, 32, 32, None, 22016, 151936, 32768, **_QWEN),
+    "mixtral": _defaults(32, 4096, 32, 8, None, 14336, 32000, 131072, sliding_window=None, num_experts=8, num_experts_per_tok=2),
+    "qwen2": _defaults(32, 4096, 32, 32, None, 22016, 151936, 32768, **_QWEN, qkv_bias=True),
     "qwen2_moe": _defaults(
         24, 2048, 16, 16, None, 5632, 151936, 32768, **_QWEN, qkv_bias=True, num_experts=60, num_experts_per_tok=4,
         moe_intermediate_size=1408, shared_expert_intermediate_size=5632,
     ),
-    "qwen3": _defaults(32, 4096, 32, 32, 128, 22016, 151936, 32768, **_QWEN),
+    "qwen3": _defaults(32, 4096, 32, 32, 128, 22016, 151936, 32768, **_QWEN, query_norm="head"),
     "qwen3_moe": _defaults(
         24, 2048, 32, 4, None, 6144, 151936, 32768, sliding_window=4096, num_experts=128, num_experts_per_tok=8,
-        moe_intermediate_size=768,
+        moe_intermediate_size=768, use_sliding_window=False, query_norm="head",
     ),
     "gemma": _defaults(28, 3072, 16, 16, 256, 24576, 256000, 8192, tie_word_embeddings=True),
     "gemma2": _defaults(26, 2304, 8, 4, 256, 9216, 256000, 8192, **_GEMMA, sliding_window_pattern=2),
-    "gemma3_text": _defaults(26, 2304, 8, 4, 256, 9216, 262208, 131072, **_GEMMA, sliding_window_pattern=6),
+    "gemma3_text": _defaults(26, 2304, 8, 4, 256, 9216, 262208, 131072, **_GEMMA, sliding_window_pattern=6, query_norm="head"),
     "deepseek_v2": _defaults(
         32, 4096, 32, None, None, 11008, 102400, 2048, **_LATENT, num_experts=64, n_shared_experts=2,
         moe_intermediate_size=1407,
@@ -71,11 +73,28 @@ ARCHITECTURES: dict[str, dict[str, Any]] = {
         36, 2880, 64, 8, 64, 2880, 201088, 131072, num_experts=128, num_experts_per_tok=4, attention_bias=True,
         sliding_window=128, sliding_window_pattern=2,
     ),
-    "gpt2": _defaults(12, 768, 12, None, None, None, 50257, 1024, tie_word_embeddings=True),
+    "gpt2": _defaults(12, 768, 12, None, None, None, 50257, 1024, **_GPT2),
+    "gpt_neo": _defaults(
+        24, 2048, 16, None, None, None, 50257, 2048, **_GPT2, qkv_bias=False, sliding_window=256, sliding_window_pattern=2
+    ),
+    "gpt_neox": _defaults(44, 6144, 64, None, None, 24576, 50432, 2048, **_GPT),
+    "gptj": _defaults(28, 4096, 16, None, None, None, 50400, 2048, **_GPT, norms=1, logit_bias=True) | {"attention_bias": False},
+    "olmo": _defaults(32, 4096, 32, None, None, 11008, 50304, 2048, norms=0),
+    "olmo2": _defaults(32, 4096, 32, None, None, 11008, 50304, 2048, query_norm="all"),
+    "phi": _defaults(24, 2048, 32, None, None, 8192, 51200, 2048, **_GPT, norms=1, logit_bias=True),
+    "phi3": _defaults(32, 3072, 32, None, None, 8192, 32064, 4096, sliding_window=None),
+    "smollm3": _defaults(36, 2048, 16, 4, None, 11008, 128256, 32768, tie_word_embeddings=True),
 }  # fmt: skip
-"""The supported values of ``model_type``, each with the defaults of its keys."""
+"""The known values of ``model_type``, each with the defaults of its keys.
+
+Some keys state what a family's code fixes: ``gated``, ``learned_positions``, ``norms`` (per layer, with weights), ``norm_bias``,
+``logit_bias`` and ``query_norm`` (of queries and keys, over one "head" or over "all").
+"""
 SYNONYMS = {
     "n_layer": "num_hidden_layers",
+    "num_layers": "num_hidden_layers",
+    "num_heads": "num_attention_heads",
+    "window_size": "sliding_window",
     "n_embd": "hidden_size",
     "n_head": "num_attention_heads",
     "n_inner": "intermediate_size",
@@ -141,9 +160,10 @@ class _Config:
     def __init__(self, given: Mapping[str, Any]) -> None:
         self.kind: str = given["model_type"]
         self._spelling = {SYNONYMS[key]: key for key in given if key in SYNONYMS}
-        self.values = ARCHITECTURES[self.kind] | {
-            SYNONYMS.get(key, key): value for key, value in given.items()
-        }
+        # In other families, SiLU almost always belongs to a gated network.
+        guessed = {"gated": given.get("hidden_act") in ("silu", "swiglu"), "sliding_window": None}
+        self.defaults = {"gated": True, "norms": 2} | ARCHITECTURES.get(self.kind, guessed)
+        self.values = self.defaults | {SYNONYMS.get(key, key): value for key, value in given.items()}
 
     def count(self, key: str, default: int | None = None, maximum: int = 2**31 - 1) -> int:
         """Return the positive integer under ``key`` in the configuration, or ``default`` if the key is absent or null.
@@ -174,7 +194,8 @@ def translate_config(given: Mapping[str, Any]) -> Translation:
     """Translate a Hugging Face configuration into the model dimensions that a cost estimate needs (a ``[model]`` table).
 
     Args:
-        given: The contents of a ``config.json`` whose ``model_type`` is a key of ``ARCHITECTURES``, or ``"gemma3"``.
+        given: The contents of a ``config.json`` whose ``model_type`` is a key of ``ARCHITECTURES`` or ``"gemma3"``,
+            or of another dense decoder with the same keys as Llama.
 
     Raises:
         InvalidInput: The architecture is unknown, has layers that the cost model does not support, or has an invalid value.
@@ -194,14 +215,19 @@ def translate_config(given: Mapping[str, Any]) -> Translation:
         "layers": layers,
         "hidden": hidden,
         "heads": heads,
-        "ffn": config.count("intermediate_size", 4 * hidden if config.kind == "gpt2" else None),
+        "ffn": config.count("intermediate_size", None if config.flag("gated") else 4 * hidden),
         "vocab": config.count("vocab_size"),
         "sequence": sequence,
-        "gated": config.kind != "gpt2",
+        "gated": config.flag("gated"),
         "tied": config.flag("tie_word_embeddings"),
         "causal": not config.flag("use_bidirectional_attention"),
     }
-    if config.kind == "gpt2":
+    if config.kind not in ARCHITECTURES:
+        omitted.append(
+            f"The architecture {config.kind} is read as a plain decoder with model.gated = {json.dumps(table['gated'])} and "
+            f"model.tied = {json.dumps(table['tied'])}. Check the number of parameters."
+        )
+    if config.flag("learned_positions"):
         table |= {"learned_positions": True, "positions": context}
     elif config.kind.startswith("deepseek"):
         table["latent"] = {
@@ -217,7 +243,7 @@ def translate_config(given: Mapping[str, Any]) -> Translation:
             table["head_dim"] = head_dim
     if windowed := _windowed_layers(config, layers):
         table |= {"window": config.count("sliding_window"), "windowed": windowed / layers}
-    if "num_experts" in ARCHITECTURES[config.kind] and config.count("num_experts", 0):
+    if "num_experts" in config.defaults and config.count("num_experts", 0):
         table["moe"] = _experts(config, layers)
     table["vector_parameters"] = _vector_parameters(config, table)
     if extra := config.count("num_nextn_predict_layers", 0):
@@ -250,7 +276,12 @@ def _check_supported(given: Mapping[str, Any]) -> None:
                 if value not in (None, False) and re.match(pattern, str(key)):
                     advice = f"The architecture {kind} has {layer}, which the cost model does not support."
                     raise InvalidInput(f"model.{key}", value, allowed, advice)
-    if not isinstance(kind, str) or kind not in ARCHITECTURES:
+    has_common_keys = given.keys() >= {"hidden_act", "intermediate_size", "num_attention_heads"}
+    has_other_layers = any(re.search("expert|moe|lora_rank|block_types", str(key)) for key in given)
+    is_plain_decoder = (
+        "ForCausalLM" in str(given.get("architectures")) and has_common_keys and not has_other_layers
+    )
+    if not isinstance(kind, str) or not (kind in ARCHITECTURES or is_plain_decoder):
         advice = "Describe other transformers with the keys of a [model] table. " + suggest(
             str(kind), ARCHITECTURES
         )
@@ -273,10 +304,8 @@ def _training_sequence(config: _Config) -> int:
 
 def _windowed_layers(config: _Config, layers: int) -> int:
     """Return the number of layers with sliding-window attention."""
-    kind, defaults = config.kind, ARCHITECTURES[config.kind]
-    if not config.count("sliding_window", 0) or (
-        kind.startswith("qwen") and not config.flag("use_sliding_window")
-    ):
+    defaults = config.defaults
+    if not config.count("sliding_window", 0) or not config.values.get("use_sliding_window", True):
         return 0
     if types := config.items("layer_types"):
         if len(types) != layers:
@@ -284,12 +313,14 @@ def _windowed_layers(config: _Config, layers: int) -> int:
                 "model.layer_types", types, f"a list with one entry for each of the {layers} layers"
             )
         return types.count("sliding_attention")
+    if types := config.items("attention_layers"):
+        return types.count("local")
     if "sliding_window_pattern" in defaults:
         return layers - layers // config.count("sliding_window_pattern")
     if "max_window_layers" in defaults:
         first = min(config.count("max_window_layers", 0), layers)
-        return (first + 1) // 2 if kind == "qwen2_moe" else layers - first
-    return layers if kind in ("mistral", "mixtral", "qwen3_moe") else 0
+        return (first + 1) // 2 if config.kind == "qwen2_moe" else layers - first
+    return layers if "sliding_window" in defaults else 0
 
 
 def _experts(config: _Config, layers: int) -> dict[str, int]:
@@ -318,21 +349,21 @@ def _vector_parameters(config: _Config, table: Mapping[str, Any]) -> float:
     the gate of a shared expert.
     """
     kind, hidden, heads, ffn = config.kind, table["hidden"], table["heads"], table["ffn"]
-    if kind == "gpt2":  # Two layer norms and four products, all with biases, and the bias of the final norm.
-        return 9 * hidden + ffn + hidden / table["layers"]
-    total = (4 if kind in ("gemma2", "gemma3_text") else 2) * hidden
+    norms = config.count("norms", 0)
+    norm_size = hidden * (1 + config.flag("norm_bias")) if norms else 0
+    # A Transformer already counts the scale of a final norm.
+    output = norm_size - hidden + table["vocab"] * config.flag("logit_bias")
+    total = max(norms * norm_size + output / table["layers"], 0)
     if latent := table.get("latent"):
         return total + latent["query_rank"] + latent["kv_rank"]
     head_dim = table.get("head_dim", hidden // heads)
-    projections = (heads + 2 * table["kv_heads"]) * head_dim
-    if kind in ("qwen3", "qwen3_moe", "gemma3_text"):  # Queries and keys are normalized.
-        total += 2 * head_dim
-    if kind == "qwen2" or config.flag("qkv_bias"):
-        total += projections
-    elif config.flag("attention_bias"):
-        total += projections + hidden
-    if config.flag("mlp_bias"):
-        total += 2 * ffn + hidden
+    kv_heads = table.get("kv_heads", heads)
+    if query_norm := config.defaults.get("query_norm"):
+        total += head_dim * (2 if query_norm == "head" else heads + kv_heads)
+    if config.flag("qkv_bias" if "qkv_bias" in config.values else "attention_bias"):
+        total += (heads + 2 * kv_heads) * head_dim
+    total += hidden * config.flag("attention_bias")
+    total += ((1 + table["gated"]) * ffn + hidden) * config.flag("mlp_bias")
     if (moe := table.get("moe")) and kind == "qwen2_moe":  # The shared expert has a gate.
         total += hidden * (1 - moe["dense_layers"] / table["layers"])
     if moe and kind == "gpt_oss":  # Attention sinks, and biases of the experts and the router.

@@ -129,6 +129,7 @@ class Profile(TorchDispatchMode):
         """Add one operator to ``operations``."""
         name = func.overloadpacket.__name__.removesuffix("_")
         operations = self.operations
+        operations.has_routing |= name == "topk"
         if func.namespace == "aten" and name in _PRODUCTS:
             left, right = args[_PRODUCTS[name] :][:2]
             outputs = right.shape[-1] if right.ndim > 1 else 1
