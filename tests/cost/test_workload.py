@@ -25,14 +25,10 @@ def torch():
     return pytest.importorskip("torch")
 
 
-def memory_of(model, layout):
-    return cost.memory(model, layout, MACHINE, cost.Strategy("ddp"))
-
-
 def mfu_and_bytes(model):
     step = step_of(model, LAYOUT, MACHINE)
     return float(step.model_flops / step.total_s / MACHINE.peak_flops), float(
-        memory_of(model, LAYOUT).allocated_bytes
+        cost.memory(model, LAYOUT, MACHINE).allocated_bytes
     )
 
 
@@ -61,7 +57,7 @@ def test_lora_needs_gradients_state_and_messages_only_for_its_adapters():
     assert lora.trainable_parameters == lora.parameters - full.parameters == adapters
     assert lora.gradient_flops / full.gradient_flops == pytest.approx(2 / 3, abs=0.01)
     layout = cost.Layout(dp=2, workers=1, global_batch=2)
-    parts = memory_of(lora, layout).parts
+    parts = cost.memory(lora, layout, MACHINE).parts
     assert (parts["parameters"], parts["optimizer"]) == pytest.approx((2 * lora.parameters, 12 * adapters))
     step = step_of(lora, layout, MACHINE)
     assert step.sent_bytes["data parallel"] == pytest.approx(2 * adapters)
