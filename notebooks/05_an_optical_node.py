@@ -190,10 +190,11 @@ trained.plot("test_accuracy", against="gradients", title=f"Digits on a ring of {
 # does not show that it is faster, and for models of this size it is not. `docs/optical.md` has the details and lists common
 # misconceptions.
 #
-# A topology can contain OPUs as nodes for which the workers queue. The network `"opu_rack"` has eight workers and one OPU.
+# A cluster can contain OPUs for which the workers queue. The cluster `"opu_rack"` has eight workers and one OPU.
 
 # %%
-plotting.topology_figure(topology.load_network("opu_rack").topology())
+rack = decentral.cluster.read_cluster("opu_rack")
+plotting.topology_figure(rack.topology(), optical_units=rack.cluster().optical_units)
 
 # %% [markdown]
 # The square is the OPU. It computes projections for the workers that are connected to it, one request at a time.

@@ -153,10 +153,10 @@ plotting.topology_figure(bells)
 # such as `topohub:topozoo/Geant2012`.
 
 # %%
-real = {name: topology.load_network(name) for name in topology.network_names()}
-for name, environment in real.items():
-    print(f"{name:16s}{environment.n:4d} workers at {environment.n_sites} sites: {environment.description}")
-plotting.topology_figure({name: environment.topology() for name, environment in real.items()}, columns=6)
+real = {name: decentral.cluster.read_cluster(name) for name in decentral.cluster.cluster_names()}
+for name, spec in real.items():
+    print(f"{name:16s}{spec.total_devices:4d} devices: {spec.description}")
+plotting.topology_figure({name: spec.topology() for name, spec in real.items()}, columns=6)
 
 # %% [markdown]
 # To use your own graph, pass any connected networkx graph to `decentral.simulate` or `decentral.compare`.

@@ -123,7 +123,7 @@ class ComputeModel:
         return np.full(_runs(workers, first, draws)[2].sum(), float(self.mean_s))
 
 
-class _Inverse(ComputeModel):
+class IndependentTimes(ComputeModel):
     """The base class of models with independent compute times, which are drawn by inverse transform sampling."""
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
@@ -158,7 +158,7 @@ class Constant(ComputeModel):
 
 
 @dataclass(frozen=True)
-class Exponential(_Inverse):
+class Exponential(IndependentTimes):
     """A model with exponentially distributed compute times.
 
     The gradients of a worker that is never idle then form a Poisson process, as many theory papers assume.
@@ -182,7 +182,7 @@ class Exponential(_Inverse):
 
 
 @dataclass(frozen=True)
-class ShiftedExponential(_Inverse):
+class ShiftedExponential(IndependentTimes):
     """A model in which a gradient takes a fixed minimum time plus an exponentially distributed delay.
 
     Args:
@@ -221,7 +221,7 @@ class ShiftedExponential(_Inverse):
 
 
 @dataclass(frozen=True)
-class LogNormal(_Inverse):
+class LogNormal(IndependentTimes):
     """A model with log-normally distributed compute times.
 
     Args:
@@ -247,7 +247,7 @@ class LogNormal(_Inverse):
 
 
 @dataclass(frozen=True)
-class Gamma(_Inverse):
+class Gamma(IndependentTimes):
     """A model with gamma-distributed compute times. With an integer ``shape``, a time is a sum of that many exponential stages.
 
     Args:
@@ -271,7 +271,7 @@ class Gamma(_Inverse):
 
 
 @dataclass(frozen=True)
-class Normal(_Inverse):
+class Normal(IndependentTimes):
     """A model with normally distributed compute times.
 
     Times are clipped from below at 1% of the mean (``NORMAL_FLOOR``), which changes the mean by a relative 1e-5 at most.
@@ -308,7 +308,7 @@ class Normal(_Inverse):
 
 
 @dataclass(frozen=True)
-class Pareto(_Inverse):
+class Pareto(IndependentTimes):
     """A model with heavy-tailed compute times that follow a Pareto distribution.
 
     The tail is ``P(T > t) = (t_min / t)**alpha`` for ``t >= t_min``, where ``t_min = mean_s * (alpha - 1) / alpha``.

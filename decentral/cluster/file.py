@@ -326,7 +326,12 @@ def _job(tables: Table, problems: list[str]) -> Job:
     for key, kind in (("failures", Failures), ("data", Data)):
         if tables[key]:
             settings[key] = made(f"cluster.{key}", _with_storage(key, tables[key]), {key: kind}, kind, key)
-    return Job(parallelism=tuple(tables["parallelism"].items()), notes=tuple(notes), **settings)
+    return Job(
+        parallelism=tuple(tables["parallelism"].items()),
+        has_stragglers="compute" in tables,
+        notes=tuple(notes),
+        **settings,
+    )
 
 
 def _with_storage(key: str, table: Table) -> Table:

@@ -64,6 +64,7 @@ class Job:
         tokens: The tokens or samples of the whole training, for which ``decentral cost`` gives totals.
         failures: The failures that restart the job, or None.
         data: The speed of reading data, or None if it is unlimited.
+        has_stragglers: Whether each replica within a worker draws its own compute time.
         notes: Remarks on the source of the model's dimensions.
 
     Raises:
@@ -79,6 +80,7 @@ class Job:
     tokens: float | None = None
     failures: Failures | None = None
     data: Data | None = None
+    has_stragglers: bool = False
     notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 
     def __post_init__(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     import networkx as nx
     from matplotlib.axes import Axes
 
+    from decentral.cluster import OpticalUnitNode
     from decentral.plotting.figure import ShownFigure
     from decentral.topology import Topology
 
@@ -26,7 +27,12 @@ MOST_NAMES = 40
 _WORKER, _EDGE, _UNIT = "#3f90da", "#94a4a2", "#e76300"
 
 
-def topology_figure(topologies: Topology | Mapping[str, Topology], *, columns: int = 4) -> ShownFigure:
+def topology_figure(
+    topologies: Topology | Mapping[str, Topology],
+    *,
+    columns: int = 4,
+    optical_units: Sequence[OpticalUnitNode] = (),
+) -> ShownFigure:
     """Draw a communication graph, or several side by side.
 
     The Kamada-Kawai layout places workers close together if few hops separate them. If the workers form a cycle in the order of
@@ -36,6 +42,7 @@ def topology_figure(topologies: Topology | Mapping[str, Topology], *, columns: i
     Args:
         topologies: A topology, or a mapping from panel titles to topologies.
         columns: The maximum number of panels in a row.
+        optical_units: A cluster's optical processing units, which are drawn as squares.
 
     Returns:
         A matplotlib figure that is not registered with pyplot. :func:`~decentral.plotting.save_figure` writes it to a file.
@@ -66,15 +73,16 @@ def topology_figure(topologies: Topology | Mapping[str, Topology], *, columns: i
         for axes in panels:
             axes.set_axis_off()
         for axes, (title, topology) in zip(panels, drawn.items(), strict=False):
-            _draw(axes, topology)
+            _draw(axes, topology, optical_units)
             axes.set_title(title, loc="center")
     return figure
 
 
-def _draw(axes: Axes, topology: Topology) -> None:
+def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNode]) -> None:
     import networkx as nx
 
     graph = dataclasses.replace(topology, labels=()).to_networkx()
+    graph.add_edges_from((unit.name, worker) for unit in optical_units for worker in unit.serves)
     unused = [(i, j) for i, j, rate in graph.edges(data="rate") if rate == 0]
     graph.remove_edges_from(unused)
     places = layout(graph, topology.n)

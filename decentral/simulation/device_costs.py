@@ -12,10 +12,12 @@ from decentral.algorithm.compression import Sketch
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster, Job
+from decentral.cluster.compute import IndependentTimes
 from decentral.cost.step.estimate import PASSES, Estimate, optimizer_step_s
 from decentral.cost.step.method import MethodCosts
 from decentral.cost.step.network import Communicator, communicator
 from decentral.cost.step.optimizers import OptimizerCost
+from decentral.cost.step.stragglers import SlowestReplica
 from decentral.cost.step.worker import worker_step
 from decentral.cost.workload.models import ProjectionSize, Transformer, Workload
 from decentral.errors import Conflict, InvalidInput
@@ -165,7 +167,10 @@ def on_devices(
         ),
         replicas=_replicas(best) if has_global_model else Communicator(),
     )
-    cluster = dataclasses.replace(cluster, compute=cluster.compute.with_mean(compute_s / compute_times))
+    compute = cluster.compute.with_mean(compute_s / compute_times)
+    if job.has_stragglers and best.layout.dp > 1 and isinstance(compute, IndependentTimes):
+        compute = SlowestReplica(compute, best.layout.dp)
+    cluster = dataclasses.replace(cluster, compute=compute)
     return costs, cluster.with_relative_speeds(1 / step.steps_s)
 
 

@@ -38,8 +38,11 @@ def source_hash(spec: Spec) -> str:
     - A class is hashed by the name that selects it in a spec (the key ``kind``).
     """
     tables, algorithms, protocols = (spec.topology, spec.problem), spec.algorithms(), spec.protocols()
+    cluster = _canonical(spec.cluster_object())
+    if getattr(spec.cluster, "file", None):
+        cluster[0] = None  # Existing run folders have the hash of a cluster file without a kind.
     given = [
-        spec.cluster_object(),
+        cluster,
         spec.stop_object(),
         spec.record_object(),
         spec.tune_object(),

@@ -123,7 +123,6 @@ COMMON: dict[str, dict[str, tuple[str, str]]] = {
     },
     "protocol": {"algorithm": ("the spec's", "A table that gives this algorithm its own protocol.")},
     "n": {"topology": ("*required*", "The number of workers.")},
-    "optical_units": {"topology": ("none", "A table with the keys of ``cluster.optical_units``.")},
     "rates": {
         "topology": (
             '``"uniform"``',

@@ -11,10 +11,10 @@ from numpy.typing import ArrayLike
 
 from decentral import load_cluster
 from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, paired, time_to_target
+from decentral.cluster import read_cluster
 from decentral.cluster.transport import LinkTable
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import INK, colors
-from decentral.topology import load_network
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import edge_of_tuning, final, legend_above
 from paper_figures._lib.runs import Experiment
@@ -105,7 +105,7 @@ def message_over_gradient(name: str) -> float:
     """
     hardware = {"efficiency": EFFICIENCIES.get(name, 0.4), "devices_per_worker": 1}
     cluster = load_cluster(name, flops_per_gradient=FLOPS_PER_TOKEN * TOKENS * PARAMETERS, hardware=hardware)
-    edges = load_network(name).topology().edges
+    edges = read_cluster(name).topology().edges
     source, target = np.concatenate([edges, edges[:, ::-1]]).T
     bytes_per_s = 1e9 / LinkTable.between(cluster.links, source, target, 1, 0).transmission_ns
     sharing = getattr(cluster.links, "node_size", 1)

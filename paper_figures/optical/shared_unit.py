@@ -7,13 +7,13 @@ was measured.
 import numpy as np
 
 from decentral.analysis.activity import throughput
-from decentral.cluster import Cluster
+from decentral.cluster import Cluster, optical_units_from
 from decentral.cluster.compute import LogNormal
 from decentral.cost.step.optical import RandomProjection
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, ORANGE, PURPLE
 from decentral.protocol import Mailbox, Requirements, StepCosts, StopAtTime
-from decentral.protocol.service import Service, gradient_rate, request_cost
+from decentral.protocol.service import Service, request_cost
 from decentral.topology import named
 from paper_figures._lib.helpers import ticks
 
@@ -30,26 +30,29 @@ SIZES = (2, 4, 8, 16, 32, 64)
 SERVICE = Service(RandomProjection(1000, 1000, batch=SAMPLES, mode="anchor", signed=True))
 
 
-def topology(n: int, name: str):
-    units = {"device": f"LightOn OPU {name}", "latency_s": 5e-6}
-    return named("complete" if n < 4 else "ring", n=n, optical_units=units)
+def units(n: int, name: str):
+    return optical_units_from({"device": f"LightOn OPU {name}", "latency_s": 5e-6}, n)
+
+
+def environment_of(n: int, name: str, cluster: Cluster):
+    topology = named("complete" if n < 4 else "ring", n=n)
+    with_unit = Cluster(cluster.compute, optical_units=units(n, name))
+    return Mailbox().environment(topology, Requirements(), with_unit, StepCosts(service=SERVICE))
 
 
 def simulated(n: int, name: str, cluster: Cluster, gradients: int = 4000) -> float:
     """Return the simulated total number of gradients per second of ``n`` workers that share one OPU."""
-    environment = Mailbox().environment(
-        topology(n, name), Requirements(), cluster, StepCosts(service=SERVICE)
-    )
+    environment = environment_of(n, name, cluster)
     horizon_s = gradients / (n * environment.gradients_per_s)
     return throughput(Mailbox().timeline(environment, StopAtTime(horizon_s), 0)).gradients_per_s
 
 
 def draw(runs):
-    frames = {name: request_cost(SERVICE.task, topology(2, name).optical_units[0]) for name in OPUS}
+    frames = {name: request_cost(SERVICE.task, units(2, name)[0]) for name in OPUS}
     note = (
         f"A dense model with {PARAMETERS:.2g} parameters, {SAMPLES} samples per gradient and 6 FLOPs per parameter and sample. "
         "Direct feedback alignment (DFA) needs two thirds of these FLOPs and one projection of each sample's error: "
-        f"{SERVICE.task.describe(topology(2, 'Gen-2').optical_units[0].hardware)}, so {frames['Gen-2'].frames} frames "
+        f"{SERVICE.task.describe(units(2, 'Gen-2')[0].hardware)}, so {frames['Gen-2'].frames} frames "
         "per gradient. One OPU serves all workers in order of arrival over PCIe (2 GB/s, assumed latency 5 µs). Dots are event "
         "simulations of the mailbox protocol with log-normal compute times (sigma 0.2). Lines are the upper bounds for workers "
         "that never wait and an OPU that is never idle. ρ is the OPU time of a gradient divided by its time with "
@@ -65,7 +68,7 @@ def draw(runs):
             axes.plot(n, 1.5 * n / seconds, color=BLUE, label="DFA, local projection")
             label = "workers"
             for name, color in OPUS.items():
-                bound = [k * gradient_rate(topology(k, name), SERVICE, cluster) for k in n[1:]]
+                bound = [k * environment_of(k, name, cluster).gradients_per_s for k in n[1:].tolist()]
                 axes.plot(n[1:], bound, color=color, linewidth=1.4)
                 dots = [simulated(k, name, cluster) for k in SIZES]
                 axes.plot(SIZES, dots, "o", color=color, markersize=5, label=f"DFA, one {name} OPU")

@@ -14,7 +14,7 @@ import pytest
 
 import decentral
 from decentral import Cluster, Faults, Links, Node, NodeProtocol, load_cluster
-from decentral.cluster import NodeLinks, TableLinks
+from decentral.cluster import NodeLinks, TableLinks, cluster_names
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import Constant, Exponential, LogNormal
 from decentral.cluster.transport import LinkTable, finish_times_ns
@@ -25,7 +25,7 @@ from decentral.protocol.poisson import Poisson
 from decentral.protocol.rendezvous import Rendezvous
 from decentral.protocol.server import Server
 from decentral.protocol.spanning_tree import SpanningTree
-from decentral.topology import named, network_names
+from decentral.topology import named
 from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.fair_sharing import reference_finish_s
 from tests.helpers.paths import DATA
@@ -336,7 +336,7 @@ def test_host_costs_delay_messages_without_occupying_the_link():
 
 
 def test_a_network_file_sets_nics_and_wide_area_costs():
-    tables = tomllib.loads(network_names()["wan_five"].read_text())
+    tables = tomllib.loads(cluster_names()["wan_five"].read_text())
     tables["links"] = tables["links"] | {
         "nic_bytes_per_s": [1, 2, 3, 4, 5],
         "tcp_window_bytes": 1e6,

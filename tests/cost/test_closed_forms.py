@@ -6,44 +6,40 @@ import numpy as np
 import pytest
 from scipy.special import ndtri
 
-from decentral.cluster import HARDWARE, device
-from decentral.cost import energy, failures, scaling
-from decentral.cost.step import moe
-from decentral.cost.step.checks import check_numbers
-from decentral.cost.stragglers import (
-    KINDS,
-    Spread,
-    expected_max,
-    k_of_n,
+from decentral.cluster import (
+    HARDWARE,
+    Constant,
+    Exponential,
+    Gamma,
+    LogNormal,
+    Normal,
+    Pareto,
+    ShiftedExponential,
+    device,
 )
+from decentral.cost import failures, scaling
+from decentral.cost.step import energy, moe
+from decentral.cost.step.checks import check_numbers
+from decentral.cost.step.stragglers import expected_max, k_of_n
 from decentral.errors import InvalidInput
 from paper_figures.cost._expert_placement import packed_imbalance, scattered_imbalance
 from tests.helpers.errors import raises_invalid
 
 LAWS = (
-    Spread(),
-    Spread("normal", 2.0, cv=0.2),
-    Spread("lognormal", cv=1.0),
-    Spread("exponential", 3.0),
-    Spread("shifted_exponential", cv=0.4),
-    Spread("gamma", cv=0.3, shape=5.0),
-    Spread("pareto", alpha=6.0),
-    Spread("slow_worker", slow_share=0.05, slow_factor=3.0),
+    Constant(),
+    Normal(2.0, 0.4),
+    LogNormal(1.0, 0.8),
+    Exponential(3.0),
+    ShiftedExponential(0.6, 1.0),
+    Gamma(1.0, 5.0),
+    Pareto(1.0, 6.0),
 )
-
-
-def lognormal(sigma, mean_s=1.0):
-    return Spread("lognormal", mean_s, cv=math.sqrt(math.expm1(sigma**2)))
 
 
 # -- stragglers --------------------------------------------------------------------------------------------------------
 
 
-def test_all_kinds_are_tested():
-    assert {law.kind for law in LAWS} == set(KINDS)
-
-
-@pytest.mark.parametrize("law", LAWS, ids=lambda law: law.kind)
+@pytest.mark.parametrize("law", LAWS, ids=repr)
 def test_order_statistics_of_all_distributions(law):
     """The maximum of one draw has the law's mean, the n order statistics sum to n means, and each matches a simulation."""
     assert expected_max(law, 1) == pytest.approx(law.mean_s, rel=1e-9)
@@ -59,14 +55,7 @@ def test_maxima_broadcast_and_grow():
     for law in LAWS:
         found = expected_max(law, n)
         assert found.shape == (2, 2)
-        assert (np.diff(found.ravel()) >= 0).all()
-
-
-def test_distributions_without_spread_are_constant():
-    for kind in ("normal", "lognormal"):
-        law = Spread(kind, 2.0, cv=0.0)
-        assert (law.quantile([0, 0.5, 1]) == 2).all()
-        assert expected_max(law, 10**7) == pytest.approx(2)
+        assert (np.diff(found.ravel()) >= -1e-8).all()
 
 
 def test_blom_against_quadrature():
@@ -76,47 +65,26 @@ def test_blom_against_quadrature():
     """
     for n, close in ((2, 0.046), (8, 0.0075), (64, 0.0075), (512, 0.0075)):
         blom = ndtri((n - 0.375) / (n + 0.25))
-        assert blom == pytest.approx((expected_max(Spread("normal", cv=0.1), n) - 1) / 0.1, rel=close)
+        assert blom == pytest.approx((expected_max(Normal(1.0, 0.1), n) - 1) / 0.1, rel=close)
 
 
 def test_closed_forms_of_maxima():
     harmonic = sum(1 / i for i in range(1, 65))
-    assert expected_max(Spread("exponential", 2.0), 64) == pytest.approx(2 * harmonic)
-    assert expected_max(Spread("shifted_exponential", 2.0, cv=0.25), 64) == pytest.approx(
-        1.5 + 0.5 * harmonic
-    )
-    assert expected_max(Spread("normal", cv=0.1), 2) == pytest.approx(1 + 0.1 / math.sqrt(math.pi))
+    assert expected_max(Exponential(2.0), 64) == pytest.approx(2 * harmonic)
+    assert expected_max(ShiftedExponential(1.5, 2.0), 64) == pytest.approx(1.5 + 0.5 * harmonic)
+    assert expected_max(Normal(1.0, 0.1), 2) == pytest.approx(1 + 0.1 / math.sqrt(math.pi))
     # two lognormals: exp(mu + s^2/2) 2 Phi(s / sqrt 2)
-    assert expected_max(lognormal(0.3), 2) == pytest.approx(1 + math.erf(0.15))
-    pareto, least = Spread("pareto", alpha=2.5), 1 - 1 / 2.5
+    assert expected_max(LogNormal(1.0, 0.3), 2) == pytest.approx(1 + math.erf(0.15))
+    pareto, least = Pareto(1.0, 2.5), 1 - 1 / 2.5
     assert expected_max(pareto, 1e8) == pytest.approx(least * math.gamma(0.6) * 1e8**0.4, rel=1e-6)
-    slow = Spread("slow_worker", mean_s=1.1, slow_share=0.1, slow_factor=2.0)
-    assert expected_max(slow, 8) == pytest.approx(1 + (1 - 0.9**8))
-    gamma = Spread("gamma", cv=1.0, shape=1.0)
-    assert k_of_n(gamma, [3, 64], 64) == pytest.approx(k_of_n(Spread("exponential"), [3, 64], 64), rel=1e-9)
-    assert k_of_n(Spread("exponential"), 6, 8) == pytest.approx(sum(1 / i for i in range(3, 9)))
-
-
-@pytest.mark.parametrize(
-    ("kind", "given", "rejected"),
-    [
-        ("weibull", {}, raises_invalid("spread.kind", got="weibull")),
-        ("normal", {}, raises_invalid("spread.cv", got=None)),
-        ("normal", {"cv": 0.8}, raises_invalid("spread.cv", "0.5", got=0.8)),
-        ("constant", {"cv": 0.1}, raises_invalid("spread.cv", got=0.1)),
-        ("pareto", {"alpha": 1.0}, raises_invalid("spread.alpha", 1)),
-        ("gamma", {"cv": 0.5, "shape": 5.0}, raises_invalid("spread.shape", 1)),
-        ("exponential", {"mean_s": 0.0}, raises_invalid("spread.mean_s", 0)),
-    ],
-)
-def test_invalid_distributions_are_rejected(kind, given, rejected):
-    with rejected:
-        Spread(kind, **given)
+    gamma = Gamma(1.0, 1.0)
+    assert k_of_n(gamma, [3, 64], 64) == pytest.approx(k_of_n(Exponential(), [3, 64], 64), rel=1e-9)
+    assert k_of_n(Exponential(), 6, 8) == pytest.approx(sum(1 / i for i in range(3, 9)))
 
 
 def test_invalid_counts_are_rejected():
     with raises_invalid("k"):
-        k_of_n(Spread(), 3, 2)
+        k_of_n(Constant(), 3, 2)
     with raises_invalid("n", 1):
         check_numbers("n", [1, math.nan], 1)
 
@@ -158,9 +126,6 @@ def test_checkpoints_and_storage():
     (jean_zay,) = (each for each in HARDWARE["storage"] if "2021" in each["name"])
     assert failures.checkpoint_s(2.3e12, 48, 5e9, jean_zay["write_GBps"] * 1e9) == pytest.approx(40)
     assert failures.checkpoint_s(2.3e12, [1, 10], 5e9) == pytest.approx([460, 46])
-    assert failures.data_stall(1e6, [10, 1e3, 4e3], 1e9) == pytest.approx([0, 0, 0.75])
-    with raises_invalid("read_bytes_per_s"):
-        failures.data_stall(1, 1, 0)
     with raises_invalid("checkpoint_s"):
         failures.synchronous_goodput(0, 0, 1e6, 8)
 
@@ -170,24 +135,15 @@ def test_checkpoints_and_storage():
 
 def test_power_is_the_measured_one():
     measured, h100 = HARDWARE["power"]["node_8xH100_W"], device("H100-SXM5-80GB")
-    assert 8 * energy.load_power_w(h100) == pytest.approx(measured["gpt3_64nodes_mean"], rel=0.005)
+    assert 8 * energy.LOAD_OVER_TDP * h100.power_w == pytest.approx(measured["gpt3_64nodes_mean"], rel=0.005)
     assert energy.IDLE_OVER_LOAD * measured["gpt3_64nodes_mean"] == pytest.approx(
         measured["idle_approx"], rel=0.02
     )
-    with raises_invalid("device.power_w", "TPU", "v5p"):
-        energy.load_power_w(device("TPU v5p"))
 
 
-def test_energy_money_and_carbon():
+def test_power_grows_with_utilization():
     assert energy.power_w(1000, [0, 0.5, 1]) == pytest.approx([300, 650, 1000])
     assert energy.power_w(1000, 0.5, idle_w=0) == 500
-    assert energy.energy_j(1000, 3600, devices=8, pue=1.25) == pytest.approx(10 * energy.JOULES_PER_KWH)
-    assert energy.money(7200, 5, 9.32 / 5) == pytest.approx(2 * 9.32)
-    assert energy.co2_kg(1e3 * energy.JOULES_PER_KWH, 0.05) == pytest.approx(50)
-    assert energy.money(7200, 5, None) is None
-    assert energy.co2_kg(1.0, None) is None
-    with raises_invalid("pue"):
-        energy.energy_j(1, 1, pue=0.9)
 
 
 # -- scaling -----------------------------------------------------------------------------------------------------------

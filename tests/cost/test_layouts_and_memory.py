@@ -9,9 +9,8 @@ import validate_cost
 
 import decentral
 from decentral import cost
-from decentral.cost.cluster_config import cluster_of_run
-from decentral.cost.scenario import load_scenario
 from decentral.cost.step.model import step
+from tests.helpers.devices import step_on
 from tests.helpers.errors import mentions, raises_invalid
 
 TEN_KV_HEADS = {
@@ -26,41 +25,35 @@ TEN_KV_HEADS = {
 SMALL = cost.Transformer(layers=6, hidden=256, heads=16, ffn=768, vocab=50257, sequence=512, gated=True)
 
 
-def scenario(model, device="H100-SXM5-80GB", **layout):
-    cluster = {"hardware": {"device": device}, "devices": 8}
-    tables = {"model": model, "cluster": cluster, "parallelism": {"dp": 8, "global_batch": 16} | layout}
-    return load_scenario(tables | {"algorithm": [{"kind": "ddp"}]})
+def searched(model, **parallelism):
+    return step_on("nvlink_node", model=model, workers=1, batch=16, parallelism=parallelism)
 
 
-def llama(**layout):
-    return scenario({"name": "llama3_8b"}, sharding="zero_3", **layout)
-
-
-def memory_of(one):
-    return one.estimates()[0].memory
+def memory_of(model="llama3_8b", device="H100-SXM5-80GB", **layout):
+    layout = {"dp": 8, "global_batch": 16, "sharding": "zero_3"} | layout
+    machine = cost.of_device(decentral.cluster.device(device), 8, 8, 400e9)
+    return cost.memory(cost.model_from(model), cost.Layout(**layout), machine)
 
 
 def test_tensor_parallelism_must_not_split_a_key_value_head():
-    with raises_invalid("parallelism", 4, 10, "model.kv_heads"):
-        scenario(TEN_KV_HEADS, tp=4, dp=2)
-    one = scenario(TEN_KV_HEADS)
-    found = cost.search(one.model, one.layouts[0], one.cluster, one.algorithms[0])
-    assert {candidate.layout.tp for candidate in found} == {1, 2}
+    with raises_invalid("cluster.parallelism", 4, 10, "model.kv_heads"):
+        searched(TEN_KV_HEADS, tp=4, dp=2)
+    assert searched(TEN_KV_HEADS).estimate.layout.tp in (1, 2)
 
 
 def test_context_parallelism_needs_two_equal_chunks_per_rank():
-    with raises_invalid("parallelism", 4098):
-        scenario(TEN_KV_HEADS | {"sequence": 4098}, cp=2, dp=4)
+    with raises_invalid("cluster.parallelism", 4098):
+        searched(TEN_KV_HEADS | {"sequence": 4098}, cp=2, dp=4)
 
 
 def test_a_sequence_must_not_exceed_the_learned_positions():
-    with raises_invalid("model.sequence", 2048, 1024):
-        scenario({"model_type": "gpt2", "sequence": 2048})
+    with raises_invalid("cluster.model.sequence", 2048, 1024):
+        searched({"model_type": "gpt2", "sequence": 2048})
 
 
 def test_torchtitans_selective_recomputation_saves_memory_with_flash_attention():
     none, attention, selective, full = (
-        memory_of(llama(micro_batch=2, recompute=how)) for how in ("none", "attention", "selective", "full")
+        memory_of(micro_batch=2, recompute=how) for how in ("none", "attention", "selective", "full")
     )
     assert none.total_bytes == attention.total_bytes > selective.total_bytes > full.total_bytes
     assert none.too_large
@@ -77,32 +70,25 @@ def test_torchtitans_selective_recomputation_saves_memory_with_flash_attention()
     ],
 )
 def test_a_setting_without_effect_is_reported(setting):
-    plain, changed = llama(), llama(**setting)
-    (note,) = set(changed.notes) - set(plain.notes)
-    assert mentions(note, f"parallelism.{next(iter(setting))}")
-    assert changed.estimates()[0].step_s == plain.estimates()[0].step_s
-
-
-def test_a_cluster_warns_of_a_setting_without_effect():
-    table = {"file": "a40_25gbe", "model": "100m", "batch": 8, "parallelism": {"recompute": "attention"}}
-    assert mentions(cluster_of_run(table, None).warnings, "cluster.parallelism.recompute")
+    (note,) = searched("1b", dp=8, **setting).warnings
+    assert mentions(note, f"cluster.parallelism.{next(iter(setting))}")
 
 
 def test_a_published_mixture_of_experts_fits():
     layout = {"ep": 8, "global_batch": 512, "micro_batch": 4, "sharding": "zero_1", "dispatcher": "hybridep"}
-    assert memory_of(scenario({"name": "qwen3_30b_a3b"}, "B200-SXM", **layout)).fits
+    assert memory_of("qwen3_30b_a3b", "B200-SXM", **layout).fits
 
 
 @pytest.mark.parametrize(
     ("share", "verdict"), [(0.8, "fits"), (0.95, "marginal"), (1.1, "marginal"), (1.5, "does not fit")]
 )
 def test_an_estimate_near_the_capacity_is_marginal(share, verdict):
-    used = memory_of(llama())
+    used = memory_of()
     assert replace(used, available_bytes=used.total_bytes / share).verdict.startswith(verdict)
 
 
 def test_a_model_state_beyond_the_capacity_is_never_marginal():
-    used = memory_of(scenario({"name": "llama3_8b", "sequence": 128}))
+    used = memory_of({"name": "llama3_8b", "sequence": 128}, sharding="none")
     assert replace(used, available_bytes=used.total_bytes / 1.2).too_large
 
 
@@ -157,7 +143,6 @@ def test_dualpipe_keeps_two_stages_on_a_device():
             cost.model_from("llama3_8b"),
             cost.Layout(pp=4, dp=2, global_batch=32, sharding="zero_1", schedule=schedule),
             machine,
-            cost.Strategy("ddp"),
         ).parts
         for schedule in ("1f1b", "dualpipe")
     )

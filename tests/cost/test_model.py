@@ -9,15 +9,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import validate_cost
-from decentral.cost.algorithms import between
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from published import convention_of, measurements, read
 
 import decentral
 from decentral import cost, problem
-from decentral.cost import SimulatedStrategy, trust
-from decentral.cost.scenario import load_scenario
+from decentral.cost import trust
 from decentral.cost.step import kernels, network
 from decentral.cost.step.layout import problems
 from decentral.cost.step.model import step
@@ -32,16 +30,6 @@ LLAMA = cost.Transformer(
     layers=32, hidden=4096, heads=32, kv_heads=8, ffn=14336, vocab=128256, sequence=8192, gated=True
 )
 MOE = replace(LLAMA, moe=cost.MoE(experts=64, top_k=4, ffn=2048, shared_ffn=2048, dense_layers=2))
-
-
-def known(name):
-    return load_scenario(
-        {
-            "model": {"name": name},
-            "cluster": {"hardware": {"device": "H100-SXM5"}, "devices": 1},
-            "parallelism": {"global_batch": 1},
-        }
-    ).model
 
 
 # -- what is counted -------------------------------------------------------------------------------------------------
@@ -60,7 +48,7 @@ def known(name):
     ],
 )
 def test_models_have_the_published_number_of_parameters(name, total, active, tolerance):
-    model = known(name)
+    model = cost.model_from(name)
     assert float(model.parameters) == pytest.approx(total, rel=tolerance)
     assert float(model.active_parameters) == pytest.approx(active, rel=tolerance)
 
@@ -257,12 +245,10 @@ def test_arrays_of_configurations_give_what_each_alone_gives(name):
     micro = np.array([1.0, 2.0])
     batch = np.asarray(layout.global_batch) * np.array([2.0, 4.0])
     cluster = machine(layout)
-    both = cost.estimate(
-        model, replace(layout, micro_batch=micro, global_batch=batch), cluster, cost.Strategy("ddp")
-    )
+    both = cost.estimate(model, replace(layout, micro_batch=micro, global_batch=batch), cluster)
     for index in range(2):
         one = replace(layout, micro_batch=micro[index], global_batch=batch[index])
-        alone = cost.estimate(model, one, cluster, cost.Strategy("ddp"))
+        alone = cost.estimate(model, one, cluster)
         assert np.broadcast_to(both.step_s, (2,))[index] == pytest.approx(float(alone.step_s), rel=1e-12)
         total = np.broadcast_to(both.memory.total_bytes, (2,))[index]
         assert total == pytest.approx(float(alone.memory.total_bytes), rel=1e-12)
@@ -288,9 +274,7 @@ def test_recomputation_costs_a_forward_pass_and_saves_memory():
     done, again = step(LLAMA, layout, CLUSTER), step(LLAMA, whole, CLUSTER)
     assert float(again.hardware_flops / done.hardware_flops) == pytest.approx(4 / 3, rel=0.02)
     assert float(again.total_s) > 1.25 * float(done.total_s)
-    first, second = (
-        cost.memory(LLAMA, one, CLUSTER, cost.Strategy("ddp")).parts["activations"] for one in (layout, whole)
-    )
+    first, second = (cost.memory(LLAMA, one, CLUSTER).parts["activations"] for one in (layout, whole))
     assert second < 0.3 * first
 
 
@@ -307,7 +291,7 @@ def test_activations_are_korthikantis():
 
     def stored(**words):
         layout = cost.Layout(dp=8, workers=1, global_batch=64, micro_batch=b, **words)
-        return float(cost.memory(GPT, layout, CLUSTER, cost.Strategy("ddp")).parts["activations"])
+        return float(cost.memory(GPT, layout, CLUSTER).parts["activations"])
 
     tp = words = {}
     assert stored() == pytest.approx(layers * s * b * h * (34 + 5 * a * s / h) + scores)
@@ -321,7 +305,7 @@ def test_activations_are_korthikantis():
 def test_each_sharding_level_divides_its_state():
     def parts(sharding):
         layout = cost.Layout(dp=64, workers=1, global_batch=64, sharding=sharding)
-        return cost.memory(LLAMA, layout, CLUSTER, cost.Strategy("ddp")).parts
+        return cost.memory(LLAMA, layout, CLUSTER).parts
 
     p = float(LLAMA.parameters)
     held = [
@@ -356,12 +340,10 @@ def test_utilization_of_intellect_1():
     assert shown == 3
 
 
-def test_islands_send_their_own_part_of_the_model_and_share_the_nics():
+def test_islands_send_their_own_part_of_the_model():
     layout = cost.Layout(tp=4, dp=16, global_batch=64)  # 16 workers of 4 devices, two to a node
     done = step(LLAMA, layout, CLUSTER)
-    islands = between(layout, CLUSTER, done)
-    assert (float(islands.n), float(islands.per_node)) == (16, 2)
-    assert float(islands.parameters) == pytest.approx(float(LLAMA.parameters) / 4)
+    assert float(done.held.shard) == pytest.approx(float(LLAMA.parameters) / 4)
 
 
 @pytest.mark.parametrize("sharding", ["zero_1", "zero_3"])
@@ -369,51 +351,30 @@ def test_experts_are_shared_once(sharding):
     """However the experts are distributed, the devices together hold 12 bytes of optimizer state per parameter of a worker."""
     for ep in (1, 8, 64):
         layout = cost.Layout(dp=64, workers=1, ep=ep, global_batch=64, sharding=sharding)
-        parts = cost.memory(MOE, layout, CLUSTER, cost.Strategy("ddp")).parts
+        parts = cost.memory(MOE, layout, CLUSTER).parts
         assert float(parts["optimizer"]) * 64 == pytest.approx(12 * float(MOE.parameters))
         islands = replace(layout, workers=8, ep=min(ep, 8))
-        sent = between(islands, CLUSTER, step(MOE, islands, CLUSTER)).parameters
+        sent = step(MOE, islands, CLUSTER).held.shard
         assert float(sent) * 8 == pytest.approx(float(MOE.parameters))
 
 
 @pytest.mark.parametrize("cp", [1, 2, 4])
 def test_what_an_island_sends_does_not_depend_on_how_it_is_cut(cp):
     layout = cost.Layout(cp=cp, dp=64 // cp, workers=8, global_batch=64, sharding="zero_1")
-    sent = between(layout, CLUSTER, step(LLAMA, layout, CLUSTER)).parameters
+    sent = step(LLAMA, layout, CLUSTER).held.shard
     assert float(sent) * 8 == pytest.approx(float(LLAMA.parameters))
 
 
 def test_synchronizing_in_islands_costs_about_what_synchronizing_all_at_once_does():
     slow = replace(CLUSTER, node_bytes_per_s=1.25e9)
     found = [
-        float(cost.estimate(LLAMA, layout, slow, cost.Strategy("ddp")).step_s)
+        float(cost.estimate(LLAMA, layout, slow).step_s)
         for layout in (
             cost.Layout(dp=64, workers=workers, global_batch=64, sharding=sharding)
             for workers, sharding in ((1, "zero_1"), (8, "zero_1"), (64, "none"))
         )
     ]
     assert max(found) / min(found) < 1.3
-
-
-def test_petras_stages_never_flush_and_remember_no_micro_batches():
-    layout = cost.Layout(pp=8, dp=8, global_batch=256, micro_batch=1)
-    late, flush = (cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy(kind)) for kind in ("petra", "ddp"))
-    assert float(late.parts["recompute"]) > 0 == float(flush.parts["recompute"])
-    # The last stage's output layer causes an imbalance, but no flush.
-    steady = 32 * float(late.step.forward_s)
-    assert float(late.parts["bubble"]) < float(flush.parts["bubble"]) - 0.9 * 7 / 32 * 3 * steady / 1.5
-    assert float(late.memory.parts["activations"]) < 0.2 * float(flush.memory.parts["activations"])
-    assert (
-        float(late.exchange.sent_bytes) == float(flush.exchange.sent_bytes) > 0
-    )  # Replicas still synchronize.
-
-
-def test_the_stages_of_direct_feedback_alignment_wait_for_the_forward_pass_alone():
-    layout = cost.Layout(pp=8, dp=8, global_batch=256, micro_batch=1)
-    feedback, chain = (cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy(kind)) for kind in ("dfa", "ddp"))
-    saved = float(chain.parts["bubble"] - feedback.parts["bubble"])
-    backward = float(step(LLAMA, layout, CLUSTER).total_s) / 32 - float(feedback.step.forward_s)
-    assert 0.5 * 7 * backward < saved < 7 * backward
 
 
 def test_sends_between_stages_cost_what_the_network_makes_them_cost():
@@ -425,16 +386,6 @@ def test_sends_between_stages_cost_what_the_network_makes_them_cost():
     together = cost.Layout(pp=8, dp=1, global_batch=8)
     node = replace(slow, devices=8)
     assert float(step(LLAMA, together, node).parts["sends"]) < 0.1
-
-
-def test_a_barrier_is_one_barrier_however_replicas_are_grouped():
-    spread = cost.Conditions(spread=cost.Spread("pareto", alpha=3.0))
-    slower = []
-    for workers in (8, 64):
-        layout = cost.Layout(dp=64, workers=workers, global_batch=64, sharding="zero_3")
-        done = cost.estimate(LLAMA, layout, CLUSTER, cost.Strategy("ddp"), spread)
-        slower.append(float(done.parts["stragglers"] / done.step.total_s))
-    assert slower[0] == pytest.approx(slower[1])
 
 
 def test_masked_and_recomputed_work_counts_for_hfu_alone():
@@ -450,10 +401,7 @@ def test_masked_and_recomputed_work_counts_for_hfu_alone():
     assert float(padded.sent_bytes["expert parallel"]) == pytest.approx(
         2 * float(dropless.sent_bytes["expert parallel"])
     )
-    kept = [
-        float(cost.memory(model, spread, CLUSTER, cost.Strategy("ddp")).parts["activations"])
-        for model in (MOE, capacity)
-    ]
+    kept = [float(cost.memory(model, spread, CLUSTER).parts["activations"]) for model in (MOE, capacity)]
     # Activations are stored for an expert's whole capacity, even if it is unused.
     assert 1.1 * kept[0] < kept[1] < 2 * kept[0]
 
@@ -664,76 +612,18 @@ def test_devices_have_many_spellings(spelling):
     assert read(row)[0].cluster.device.name == SPELLINGS[spelling]
 
 
-# -- sensitivity to the hardware, and all layouts --------------------------------------------------------------------
+# -- the search for a layout --------------------------------------------------------------------
 
 
-def test_sensitivities_sum_to_minus_one_where_only_rates_matter():
-    """Doubling all rates nearly halves the time. The remainder comes from kernel launches and latencies."""
-    model, layout = LAYOUTS["fsdp"]
-    done = cost.estimate(model, layout, CLUSTER, cost.Strategy("ddp"))
-    values = cost.sensitivity(done)
-    total = sum(value for name, value in values.items() if name.endswith("_per_s") or name == "ceiling_flops")
-    assert -1.0 <= total < -0.9
-
-
-def test_a_search_finds_legal_layouts_that_fit_and_nothing_beats_its_front():
-    layout = cost.Layout(global_batch=256)
-    everything = cost.search(LLAMA, layout, CLUSTER, cost.Strategy("ddp"))
-    assert len(everything) > 100
-    for one in everything[::37]:
-        assert problems(LLAMA, one.layout, 64) == []
-        alone = cost.estimate(LLAMA, one.layout, CLUSTER, cost.Strategy("ddp"))
-        assert float(alone.tokens_per_s) == pytest.approx(one.tokens_per_s, rel=1e-9)
-        assert bool(alone.memory.fits)
-    front = cost.pareto(everything)
-    for one in front:
-        assert not any(
-            other.tokens_per_s > one.tokens_per_s
-            and other.memory_bytes < one.memory_bytes
-            and other.device_s < one.device_s
-            for other in everything
-        )
-
-
-def strategy(kind):
-    return cost.Strategy(kind) if kind == "ddp" else SimulatedStrategy(kind)
-
-
-def test_a_strategy_in_closed_form_is_no_algorithm_of_the_simulator():
-    with raises_invalid("algorithm.kind", got="diloco"):
-        cost.Strategy("diloco")
-
-
-@pytest.mark.slow
-def test_stragglers_slow_a_barrier_more_than_gossip_and_averaging_rarely_less_still():
-    spread = cost.Conditions(spread=cost.Spread("lognormal", cv=math.sqrt(math.expm1(0.09))))
-    layout = cost.Layout(dp=64, global_batch=128, micro_batch=1)
-    steps = {
-        kind: float(
-            cost.estimate(cost.ResNet(50), layout, CLUSTER, strategy(kind), spread).parts["stragglers"]
-        )
-        / float(step(cost.ResNet(50), layout, CLUSTER).total_s)
-        for kind in ("ddp", "local_sgd", "dpsgd", "a2cid2")
-    }
-    assert steps["ddp"] == pytest.approx(0.953, abs=0.01)  # E[max of 64], sigma 0.3, mean 1: 1.953
-    assert steps["a2cid2"] == pytest.approx(0, abs=0.01)
-    assert steps["dpsgd"] == pytest.approx(
-        steps["ddp"], rel=0.05
-    )  # The protocol Rounds has a global barrier.
-    assert 0 < steps["local_sgd"] < 0.5 * steps["ddp"]
-
-
-@pytest.mark.slow
-def test_failures_stop_the_job_or_one_worker():
-    conditions = cost.Conditions(device_mtbf_s=1e7, storage_bytes_per_s=10e9)
-    layout = cost.Layout(dp=64, global_batch=64)
-    lost = {
-        kind: float(done.parts["failures"] / done.step_s)
-        for kind in ("ddp", "adpsgd")
-        for done in [cost.estimate(LLAMA, layout, CLUSTER, strategy(kind), conditions)]
-    }
-    assert lost["adpsgd"] == pytest.approx(600 / 1e7, abs=1e-4)
-    assert lost["ddp"] > 50 * lost["adpsgd"]
+@pytest.mark.parametrize(
+    "fixed", [{"tp": 8}, {"pp": 4, "schedule": "1f1b"}, {"sharding": "zero_3"}, {"recompute": "full"}]
+)
+def test_a_search_keeps_the_given_settings_and_is_fastest_without_any(fixed):
+    best = cost.search(LLAMA, CLUSTER, 256, fixed=fixed)
+    assert problems(LLAMA, best.layout, 64) == []
+    assert best.memory.fits
+    assert fixed.items() <= vars(best.layout).items()
+    assert cost.search(LLAMA, CLUSTER, 256).step_s <= best.step_s
 
 
 # -- no JAX ----------------------------------------------------------------------------------------------------------

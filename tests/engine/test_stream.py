@@ -17,7 +17,7 @@ import pytest
 
 import decentral
 from decentral import problem, topology
-from decentral.cluster import Cluster, Faults, Links, NodeLinks, durations
+from decentral.cluster import Cluster, Faults, Links, NodeLinks, durations, optical_units_from
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
 from decentral.cost.step.optical import RandomProjection
 from decentral.engine import stream as streams
@@ -155,11 +155,10 @@ def test_durations_follow_the_random_streams_for_any_piece_size(protocol, comput
 
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, windows):
-    graph = topology.named(
-        "ring", n=8, optical_units={"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.01}
-    )
+    units = optical_units_from({"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.01}, 8)
+    cluster = dataclasses.replace(CLUSTERS["keep"], optical_units=units)
     service = Service(RandomProjection(10, 64, 4), 0.5, 0.3)
-    environment = clocks(protocol, CLUSTERS["keep"], graph, service=service)
+    environment = clocks(protocol, cluster, topology.named("ring", n=8), service=service)
     whole = protocol.timeline(environment, StopAtGradients(400), 1)
     source = protocol.stream(environment, StopAtGradients(400), 1)
     parts = list(source.pieces(30))

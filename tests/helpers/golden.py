@@ -71,7 +71,7 @@ from decentral.algorithm import (
     SparseLoCo,
     StreamingDiLoCo,
 )
-from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks
+from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks, optical_units_from
 from decentral.cluster.compute import Constant, LogNormal, Markov
 from decentral.cost.step.optical import RandomProjection
 from decentral.engine.ops import StageShape
@@ -262,7 +262,8 @@ def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
     costs = dataclasses.replace(costs, **ALL_COSTS.get(protocol, {}))
     if costs.service is not None:
         units = {"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.02, "bandwidth_bytes_per_s": 4e5}
-        graph = named("grid", n=N, optical_units=units)
+        graph = named("grid", n=N)
+        cluster = dataclasses.replace(cluster or Cluster(), optical_units=optical_units_from(units, N))
     return kind, kind.environment(graph, requirements, cluster, costs)
 
 

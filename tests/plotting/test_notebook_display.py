@@ -12,6 +12,7 @@ import pytest
 import decentral
 from decentral import analysis, plotting, problem, topology
 from decentral.apps.report.timeline import timeline_view
+from decentral.cluster import read_cluster
 from decentral.engine.metrics import better_direction
 from decentral.errors import MissingExtra
 from tests.helpers.errors import raises_invalid, raises_with
@@ -231,7 +232,8 @@ def test_topologies_are_drawn():
         assert len(np.unique(np.round(workers, 6), axis=0)) == graph.n
     ring = figure.axes[1].collections[-1].get_offsets()
     np.testing.assert_allclose(np.linalg.norm(ring, axis=1), 1.0, atol=1e-6)
-    with_unit = plotting.topology_figure(topology.load_network("opu_rack").topology())
+    rack = read_cluster("opu_rack")
+    with_unit = plotting.topology_figure(rack.topology(), optical_units=rack.cluster().optical_units)
     assert len(with_unit.axes[0].collections[-1].get_offsets()) == 1  # The OPU is drawn as a square.
     with raises_invalid("ring", 400):
         plotting.topology_figure(topology.named("ring", n=401))

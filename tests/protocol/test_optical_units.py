@@ -1,4 +1,4 @@
-"""Optical processing units (OPUs) in a topology: their assignment to workers, their queues and their service times."""
+"""Optical processing units (OPUs) in a cluster: their assignment to workers, their queues and their service times."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import dataclasses
 import math
 
 import jax
-import networkx as nx
 import numpy as np
 import pytest
 
 from decentral import ADPSGD, Record, replay, simulate
 from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.optical_units import unit_accounts
-from decentral.cluster import Cluster, Faults, optical_unit
+from decentral.cluster import Cluster, Faults, optical_unit, optical_units_from
 from decentral.cluster.compute import Constant, Exponential
 from decentral.cost.step.optical import RandomProjection
 from decentral.engine.trace import Trace
@@ -33,52 +32,45 @@ from decentral.protocol.service import Service, gradient_rate, request_cost
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
-from decentral.topology import OpticalUnitNode, Topology, load_network, named, network_names
+from decentral.topology import named
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 
 GEN_2, GEN_3 = "LightOn OPU Gen-2", "LightOn OPU Gen-3"
 
 
-# -- in a topology -----------------------------------------------------------------------------------------------------
+# -- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_workers_are_dealt_out_in_blocks_and_counted_without_units():
-    topology = named("ring", n=5, optical_units={"device": GEN_3, "count": 2, "latency_s": 1e-5})
-    assert topology.n == 5
-    assert [unit.serves for unit in cluster.optical_units] == [(0, 1, 2), (3, 4)]
-    assert topology.unit_of.tolist() == [0, 0, 0, 1, 1]
-    assert cluster.optical_units[0].bandwidth_bytes_per_s == optical_unit(GEN_3).link_bytes_per_s
-    assert topology.with_total_rate(3.0).optical_units == cluster.optical_units
-    plain = named("ring", n=5)
-    assert topology.chi_1 == plain.chi_1
-    assert plain.optical_units == ()
-    three = named("ring", n=5, optical_units=[{"device": "LightOn OPU Gen-2", "devices_per_unit": 2}])
-    assert [unit.serves for unit in three.optical_units] == [(0, 1), (2, 3), (4,)]
+def rack_of(n, units):
+    return Cluster(optical_units=optical_units_from(units, n))
 
 
-def test_units_of_a_graph_are_nodes_with_a_device():
-    graph = nx.cycle_graph(["a", "b", "c", "d"])
-    graph.add_node("opu", optical=GEN_2)
-    graph.add_edge("opu", "b", latency_s=2e-6, bandwidth_bytes_per_s=1e9)
-    graph.add_edge("d", "opu", latency_s=2e-6, bandwidth_bytes_per_s=1e9)
-    topology = Topology.from_graph(graph)
-    assert (topology.n, len(topology.edges)) == (4, 4)
-    assert cluster.optical_units == (OpticalUnitNode("opu", GEN_2, (1, 3), 2e-6, 1e9),)
-    again = Topology.from_graph(topology.to_networkx())
-    assert again.optical_units == cluster.optical_units
-    assert np.array_equal(again.edges, topology.edges)
+def graph_of(rack):
+    n = rack.optical_units[-1].serves[-1] + 1
+    return named("complete" if n < 3 else "ring", n=n)
+
+
+def with_units(cluster, rack):
+    return dataclasses.replace(cluster or Cluster(), optical_units=rack.optical_units)
+
+
+def test_workers_are_dealt_out_in_blocks():
+    two = optical_units_from({"device": GEN_3, "count": 2, "latency_s": 1e-5}, 5)
+    assert [unit.serves for unit in two] == [(0, 1, 2), (3, 4)]
+    assert two[0].bandwidth_bytes_per_s == optical_unit(GEN_3).link_bytes_per_s
+    three = optical_units_from([{"device": GEN_2, "devices_per_unit": 2}], 5)
+    assert [unit.serves for unit in three] == [(0, 1), (2, 3), (4,)]
 
 
 @pytest.mark.parametrize(
     ("units", "rejected"),
     [
         ({"device": "LightOn OPU Gen-9"}, raises_invalid("optical_unit.name", got="LightOn OPU Gen-9")),
-        ({"device": GEN_2, "count": 5}, raises_invalid("cluster.optical_units.count", 5, 4)),
+        ({"device": GEN_2, "count": 0}, raises_invalid("cluster.optical_units.count", 0)),
         ({"device": GEN_2, "serves": []}, raises_invalid("cluster.optical_units", 0)),
         ({"device": GEN_2, "serves": [4]}, raises_invalid("cluster.optical_units", 0, 3)),
         ({"device": GEN_2, "serves": [1, 1]}, raises_invalid("cluster.optical_units", 0)),
-        ([{"device": GEN_2, "serves": [0, 1]}, {"device": GEN_3, "serves": [1]}], raises_invalid("cluster.optical_units", 0, 1)),
         ({"device": GEN_2, "serves": [0], "count": 1}, raises_invalid("cluster.optical_units", "serves", "count")),
         ({"device": GEN_2, "latency": 1}, raises_invalid("cluster.optical_units.latency", "latency_s")),
         ({"device": GEN_2, "latency_s": -1.0}, raises_invalid("cluster.optical_units.latency_s")),
@@ -91,50 +83,23 @@ def test_units_of_a_graph_are_nodes_with_a_device():
 )  # fmt: skip
 def test_invalid_opus_are_rejected(units, rejected):
     with rejected:
-        named("ring", n=4, optical_units=units)
-
-
-def test_units_joined_or_idle_or_with_two_links_are_rejected():
-    graph = nx.cycle_graph(4)
-    graph.add_nodes_from(["p", "q"], optical=GEN_2)
-    graph.add_edge("p", 0)
-    with raises_invalid("cluster.optical_units", "q"):
-        Topology.from_graph(graph)
-    graph.add_edge("p", "q")
-    with raises_invalid("graph", "'p'", "'q'"):
-        Topology.from_graph(graph)
-    graph.remove_edge("p", "q")
-    graph.add_edge("q", 1, latency_s=1e-6)
-    graph.add_edge("q", 2, latency_s=2e-6)
-    with raises_invalid("graph", "'q'", "latency_s"):
-        Topology.from_graph(graph)
-
-
-def test_the_rack_has_a_unit_and_a_source_for_each_of_its_numbers():
-    rack = load_network("opu_rack")
-    assert "opu_rack" in network_names()
-    assert [unit.serves for unit in rack.optical_units] == [tuple(range(8))]
-    assert {
-        f"optical_units.{key}" for key in ("device", "devices_per_unit", "latency_s", "bandwidth_bytes_per_s")
-    } <= set(rack.sources)
-    assert named("network", n=16, name="opu_rack").optical_units == load_network("opu_rack", 16).optical_units
-    assert len(load_network("opu_rack", 16).optical_units) == 2
+        rack_of(4, units)
 
 
 # -- a timeline by hand ------------------------------------------------------------------------------------------------
 
 
 def served(n=2, *, device=GEN_2, latency_s=1e-3, bandwidth=1e6, batch=100, before=0.25, after=0.5, **task):
-    """Return a topology of n workers with one OPU, and a service of ``batch`` frames with 1,000 bits in and 500 bytes out."""
+    """Return a cluster of n workers with one OPU, and a service of ``batch`` frames with 1,000 bits in and 500 bytes out."""
     units = {"device": device, "latency_s": latency_s, "bandwidth_bytes_per_s": bandwidth}
-    topology = named("complete" if n < 3 else "ring", n=n, optical_units=units)
+    rack = rack_of(n, units)
     sizes = {"inputs": 1000, "outputs": 500} | task
-    return topology, Service(RandomProjection(batch=batch, **sizes), before, after)
+    return rack, Service(RandomProjection(batch=batch, **sizes), before, after)
 
 
-def traced(protocol, topology, service, horizon_s, cluster=None, seed=0):
+def traced(protocol, rack, service, horizon_s, cluster=None, seed=0):
     environment = protocol.environment(
-        topology, Requirements(), cluster or Cluster(), StepCosts(service=service)
+        graph_of(rack), Requirements(), with_units(cluster, rack), StepCosts(service=service)
     )
     return protocol.timeline(environment, StopAtTime(horizon_s), seed)
 
@@ -152,8 +117,8 @@ def events_of(trace, *names):
 def test_two_workers_queue_for_one_unit_to_the_nanosecond(protocol):
     # A draw of 1 s gives 0.25 s before the request and 0.5 s after it. The 100 frames of 1,000 bits are 12,500 bytes, or 12.5 ms
     # at 1 MB/s. The OPU takes 50 ms at 2 kHz, and the reply of 50,000 bytes takes 50 ms. The latency is 1 ms each way.
-    topology, service = served()
-    trace = traced(protocol, topology, service, 2.0)
+    rack, service = served()
+    trace = traced(protocol, rack, service, 2.0)
     ms = 10**6
     first = [
         ("gradient_start", 0, 0, 0),
@@ -185,14 +150,14 @@ def test_two_workers_queue_for_one_unit_to_the_nanosecond(protocol):
 
 
 def test_an_exposure_or_frame_rate_is_the_hardwares():
-    topology, service = served(device=GEN_3, batch=8, inputs=1000, outputs=500)
-    turn = request_cost(service.task, cluster.optical_units[0])
+    rack, service = served(device=GEN_3, batch=8, inputs=1000, outputs=500)
+    turn = request_cost(service.task, rack.optical_units[0])
     assert turn.frames == 8
     assert math.isclose(turn.serve_s, 8 / 8000)
     signed = dataclasses.replace(service.task, bits=6, signed=True, mode="anchor")
-    assert request_cost(signed, cluster.optical_units[0]).frames == 8 * 6 * 2 * 2
+    assert request_cost(signed, rack.optical_units[0]).frames == 8 * 6 * 2 * 2
     with raises_invalid("cluster.optical_units", "2,000,000", "1,039,680"):
-        request_cost(dataclasses.replace(service.task, inputs=2_000_000), cluster.optical_units[0])
+        request_cost(dataclasses.replace(service.task, inputs=2_000_000), rack.optical_units[0])
 
 
 # -- queues ------------------------------------------------------------------------------------------------------------
@@ -202,26 +167,26 @@ def test_an_exposure_or_frame_rate_is_the_hardwares():
 def test_many_workers_saturate_the_unit(protocol):
     # 64 workers compute for 0.75 s and need the OPU for 50 ms. It is never idle after the first request, and serves 20 per
     # second.
-    topology, service = served(64, latency_s=0.0, bandwidth=math.inf)
-    trace = traced(protocol, topology, service, 40.0)
+    rack, service = served(64, latency_s=0.0, bandwidth=math.inf)
+    trace = traced(protocol, rack, service, 40.0)
     assert trace.counts["serve"] == math.floor((40.0 - 0.25) / 0.05 + 1e-9)
-    assert math.isclose(gradient_rate(topology, service, Cluster()) * 64, 20.0)
+    assert math.isclose(gradient_rate(graph_of(rack), service, rack) * 64, 20.0)
     # Four workers do not saturate it. Their requests become staggered, and no worker waits.
-    topology, service = served(4, latency_s=0.0, bandwidth=math.inf)
-    trace = traced(protocol, topology, service, 80.0)
+    rack, service = served(4, latency_s=0.0, bandwidth=math.inf)
+    trace = traced(protocol, rack, service, 80.0)
     assert math.isclose(
-        trace.counts["gradient_commit"] / 320, gradient_rate(topology, service, Cluster()), rel_tol=0.02
+        trace.counts["gradient_commit"] / 320, gradient_rate(graph_of(rack), service, rack), rel_tol=0.02
     )
-    assert math.isclose(gradient_rate(topology, service, Cluster()), 1 / 0.8)
+    assert math.isclose(gradient_rate(graph_of(rack), service, rack), 1 / 0.8)
 
 
 def test_the_waiting_time_is_that_of_a_queue_with_one_server():
     # Many workers send rare requests at random times, so arrivals are nearly Poisson and service is deterministic. An M/D/1 queue
     # waits rho / (2 (1 - rho)) service times on average. Here it is a little less, as waiting workers send no requests.
     n, rho, serve_s = 200, 0.5, 0.01
-    topology, service = served(n, latency_s=0.0, bandwidth=math.inf, batch=20, before=1.0, after=0.0)
+    rack, service = served(n, latency_s=0.0, bandwidth=math.inf, batch=20, before=1.0, after=0.0)
     cluster = Cluster(Exponential(n * serve_s / rho))
-    trace = traced(Mailbox(), topology, service, 600.0, cluster)
+    trace = traced(Mailbox(), rack, service, 600.0, cluster)
     request = trace.time_s[trace.op == [op.name for op in trace.ops].index("request")]
     serve = trace.time_s[trace.op == [op.name for op in trace.ops].index("serve")]
     waits = serve - serve_s - request[: serve.size]
@@ -233,9 +198,9 @@ def test_the_waiting_time_is_that_of_a_queue_with_one_server():
 
 @pytest.mark.parametrize("protocol", [Mailbox(), Rendezvous()])
 def test_crashed_workers_requests_are_served_and_their_replies_lost(protocol):
-    topology, service = served(8, latency_s=1e-3)
+    rack, service = served(8, latency_s=1e-3)
     cluster = Cluster(faults=Faults(crash_every_s=2.0, down_s=0.5))
-    trace = traced(protocol, topology, service, 60.0, cluster, seed=3)
+    trace = traced(protocol, rack, service, 60.0, cluster, seed=3)
     requests, serves = events_of(trace, "request"), events_of(trace, "serve")
     lost = trace.counts["abandon"]
     assert lost > 20
@@ -243,47 +208,40 @@ def test_crashed_workers_requests_are_served_and_their_replies_lost(protocol):
     assert [who for _, _, who, _ in serves] == [who for _, _, who, _ in requests][: len(serves)]
     done = trace.counts["gradient_commit"]
     assert done < len(serves) <= len(requests) <= done + lost + 8
-    later = traced(protocol, topology, service, 61.0, cluster, seed=3)
+    later = traced(protocol, rack, service, 61.0, cluster, seed=3)
     assert np.array_equal(later.operands[: len(trace)], trace.operands)
 
 
 def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
-    topology, service = served(8)
+    rack, service = served(8)
     cluster = Cluster(Exponential(1.0))
     for protocol in (Mailbox(), Rendezvous()):
-        one = traced(protocol, topology, service, 20.0, cluster, seed=5)
-        assert traced(protocol, topology, service, 20.0, cluster, seed=5).hash == one.hash
+        one = traced(protocol, rack, service, 20.0, cluster, seed=5)
+        assert traced(protocol, rack, service, 20.0, cluster, seed=5).hash == one.hash
         plain = protocol.timeline(
             protocol.environment(named("ring", n=8), Requirements(), cluster), StopAtTime(20.0), 5
         )
-        idle = protocol.timeline(protocol.environment(topology, Requirements(), cluster), StopAtTime(20.0), 5)
+        idle = traced(protocol, rack, None, 20.0, cluster, seed=5)
         assert idle.hash == plain.hash != one.hash
-        assert (
-            protocol.environment(topology, Requirements(), cluster).timing_key
-            == protocol.environment(named("ring", n=8), Requirements(), cluster).timing_key
-        )
-        other = dataclasses.replace(
-            topology, optical_units=(dataclasses.replace(cluster.optical_units[0], latency_s=2e-3),)
-        )
         clocks = [
-            protocol.environment(t, Requirements(), cluster, StepCosts(service=service)).timing_key
-            for t in (topology, other)
+            protocol.environment(graph_of(rack), Requirements(), units, StepCosts(service=service)).timing_key
+            for units in (rack, served(8, latency_s=2e-3)[0])
         ]
         assert clocks[0] != clocks[1]
 
 
 def test_a_stop_by_gradients_counts_what_the_units_let_through():
-    topology, service = served(32, latency_s=0.0, bandwidth=math.inf)
-    environment = Mailbox().environment(topology, Requirements(), Cluster(), StepCosts(service=service))
+    rack, service = served(32, latency_s=0.0, bandwidth=math.inf)
+    environment = Mailbox().environment(graph_of(rack), Requirements(), rack, StepCosts(service=service))
     trace = Mailbox().timeline(environment, StopAtGradients(500), 0)
     assert trace.gradients_of_events.sum() == 500
     assert abs(trace.horizon_s - 500 / 20) < 1.0
 
 
 def test_a_thousand_workers_and_ten_units():
-    topology = named("ring", n=1000, optical_units={"device": GEN_3, "count": 10, "latency_s": 5e-6})
+    rack = rack_of(1000, {"device": GEN_3, "count": 10, "latency_s": 5e-6})
     service = Service(RandomProjection(inputs=1000, outputs=4096, batch=64))
-    trace = traced(Mailbox(), topology, service, 10.0, Cluster(Constant(0.5)))
+    trace = traced(Mailbox(), rack, service, 10.0, Cluster(Constant(0.5)))
     units = trace.operands[trace.op == [op.name for op in trace.ops].index("serve"), 1]
     assert np.bincount(units).tolist() == [len(units) // 10] * 10
 
@@ -306,28 +264,20 @@ def layered():
 
 def test_feedback_determines_the_request_of_a_gradient(layered):
     cluster = Cluster(Constant(3.0))
-    ring = named("ring", n=4)
-    units = named("ring", n=4, optical_units={"device": GEN_2, "latency_s": 1e-3})
+    plain = Cluster()
+    units = rack_of(4, {"device": GEN_2, "latency_s": 1e-3})
 
-    def environment(topology, feedback, protocol=None, cluster=cluster):
+    def environment(rack, feedback, protocol=None, cluster=cluster):
         protocol = protocol or Mailbox()
         algorithm = ADPSGD(optimizer={"learning_rate": 0.1}, feedback=feedback)
-        return environment_of(protocol, topology, algorithm, layered, cluster)
+        return environment_of(protocol, named("ring", n=4), algorithm, layered, with_units(cluster, rack))
 
-    assert environment(ring, None).gradients_per_s == 1 / 3.0
-    assert math.isclose(environment(ring, "dfa").gradients_per_s, 1 / 2.0)
-    assert math.isclose(environment(ring, "shallow").gradients_per_s, 1.0)
-    assert (
-        environment(ring, "backprop").timing_key
-        == environment(ring, None).timing_key
-        == environment(units, None).timing_key
-    )
+    assert environment(plain, None).gradients_per_s == 1 / 3.0
+    assert math.isclose(environment(plain, "dfa").gradients_per_s, 1 / 2.0)
+    assert math.isclose(environment(plain, "shallow").gradients_per_s, 1.0)
+    assert environment(plain, "backprop").timing_key == environment(plain, None).timing_key
     # Without OPUs, projections take no time for any kind of feedback.
-    assert (
-        environment(ring, Optical()).timing_key
-        == environment(ring, "dfa").timing_key
-        == environment(units, "dfa").timing_key
-    )
+    assert environment(plain, Optical()).timing_key == environment(plain, "dfa").timing_key
     asked = environment(units, Optical())
     turn = request_cost(asked.costs.service.task, units.optical_units[0])
     assert turn.frames == 16 * 2 * 2
@@ -336,7 +286,7 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
     assert environment(units, Optical(), Poisson(), None).costs.service == asked.costs.service
     with raises_invalid("protocol", "poisson", "rendezvous", "mailbox", got="rounds"):
         environment(units, Optical(), Rounds(), None)
-    some = named("ring", n=4, optical_units={"device": GEN_2, "serves": [0, 2]})
+    some = rack_of(4, {"device": GEN_2, "serves": [0, 2]})
     with raises_invalid("cluster.optical_units", 1):
         environment(some, Optical())
     assert environment(some, "dfa").costs.service is None
@@ -348,7 +298,7 @@ def test_a_gradient_asks_for_a_projection_of_every_error(layered):
     assert optical.projection(layered) == RandomProjection(10, 16, 16, "anchor", bits=1, signed=True)
     assert Feedback(matrix="optical").projection(layered).bits == 6
     assert Feedback().projection(layered) is None
-    (unit,) = named("ring", n=4, optical_units={"device": GEN_3}).optical_units
+    (unit,) = rack_of(4, {"device": GEN_3}).optical_units
     assert request_cost(optical.projection(layered), unit).frames == 16 * 2 * 2
 
 
@@ -360,14 +310,16 @@ def test_workers_have_the_matrix_of_their_unit(layered):
     )
 
     def keys(units, algorithm=optical):
-        topology = named("ring", n=4, optical_units=units)
-        environment = environment_of(Mailbox(), topology, algorithm, layered, cluster)
+        rack = rack_of(4, units)
+        environment = environment_of(
+            Mailbox(), named("ring", n=4), algorithm, layered, with_units(cluster, rack)
+        )
         trace = Mailbox().timeline(environment, StopAtTime(0.5), 7)
         return jax.random.key_data(
             Simulation(replay_setup(trace, layered, algorithm)).context.feedback_keys
         ).tolist()
 
-    one, none = keys({"device": GEN_3}), keys(None)
+    one, none = keys({"device": GEN_3}), keys(())
     assert one == none
     assert len({tuple(key) for key in one}) == 1
     two = keys({"device": GEN_3, "count": 2})
@@ -381,9 +333,9 @@ def test_workers_have_the_matrix_of_their_unit(layered):
 def test_an_account_of_the_timeline_by_hand():
     # This is the timeline of test_two_workers_queue..., cut at 1.2 s. The OPU has served workers 0, 1 and 0, and has been serving
     # worker 1 since 1.178 s.
-    topology, service = served()
-    trace = traced(Mailbox(), topology, service, 1.2)
-    (account,) = unit_accounts(trace, topology, service)
+    rack, service = served()
+    trace = traced(Mailbox(), rack, service, 1.2)
+    (account,) = unit_accounts(trace, rack, service)
     assert (account.requests, account.served, account.frames) == (4, 3, 300)
     assert math.isclose(account.busy_s, 0.15 + 0.022)
     assert math.isclose(account.utilization, account.busy_s / 1.2)
@@ -395,19 +347,19 @@ def test_an_account_of_the_timeline_by_hand():
     assert math.isclose(account.on_j, watts * 1.2)
     for word in (GEN_2, "simulated", "batch 100", "intensity", "real rows", "without its host"):
         assert word in account.description
-    assert unit_accounts(trace, topology, None) == ()
+    assert unit_accounts(trace, rack, None) == ()
     with raises_invalid("cluster.optical_units", 0):
-        unit_accounts(trace, named("complete", n=2), service)
+        unit_accounts(trace, Cluster(), service)
 
 
 def test_busy_time_is_frames_taken_and_no_request_is_lost_to_the_count():
-    topology = named("ring", n=12, optical_units={"device": GEN_3, "count": 3})
+    rack = rack_of(12, {"device": GEN_3, "count": 3})
     service = Service(RandomProjection(200_000, 1000, batch=500, mode="anchor"))
     cluster = Cluster(Exponential(0.2), faults=Faults(crash_every_s=1.0, down_s=0.2))
-    trace = traced(Rendezvous(), topology, service, 30.0, cluster)
+    trace = traced(Rendezvous(), rack, service, 30.0, cluster)
     accounts, serve_s = (
-        unit_accounts(trace, topology, service),
-        request_cost(service.task, cluster.optical_units[0]).serve_s,
+        unit_accounts(trace, rack, service),
+        request_cost(service.task, rack.optical_units[0]).serve_s,
     )
     assert sum(account.requests for account in accounts) == trace.counts["request"]
     assert sum(account.served for account in accounts) == trace.counts["serve"]
@@ -419,8 +371,8 @@ def test_busy_time_is_frames_taken_and_no_request_is_lost_to_the_count():
 
 def test_waiting_for_a_unit_is_not_computing():
     # A gradient computes for 0.25 s, waits for the OPU, and computes for 0.5 s. Its chart has two bars with a gap.
-    topology, service = served()
-    trace = traced(Mailbox(messages_per_gradient=0.01), topology, service, 2.0)
+    rack, service = served()
+    trace = traced(Mailbox(messages_per_gradient=0.01), rack, service, 2.0)
     busy = activity(trace).compute
     first = np.flatnonzero((busy.worker == 0) & (busy.outcome == Outcome.DONE))
     spans = sorted(zip(busy.start_s[first].round(9), busy.end_s[first].round(9), strict=True))
@@ -430,17 +382,17 @@ def test_waiting_for_a_unit_is_not_computing():
 
 
 def test_units_have_a_row_in_charts():
-    topology, service = served(3)
-    rows = gantt_figure(traced(Mailbox(), topology, service, 5.0)).axes[0].get_yticklabels()
+    rack, service = served(3)
+    rows = gantt_figure(traced(Mailbox(), rack, service, 5.0)).axes[0].get_yticklabels()
     assert [row.get_text() for row in rows] == ["0", "1", "2", "OPU 0"]
 
 
 @pytest.mark.slow
 def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
-    topology = named("ring", n=4, optical_units={"device": GEN_2, "count": 2, "latency_s": 1e-5})
+    rack = rack_of(4, {"device": GEN_2, "count": 2, "latency_s": 1e-5})
     algorithm = ADPSGD(optimizer={"learning_rate": 0.1}, feedback=Optical())
-    arguments = {"cluster": Cluster(Exponential(0.1)), "stop": 2.0, "seeds": 2}
-    result = simulate(layered, topology, algorithm, Mailbox(), **arguments)
+    arguments = {"cluster": with_units(Cluster(Exponential(0.1)), rack), "stop": 2.0, "seeds": 2}
+    result = simulate(layered, "ring", algorithm, Mailbox(), **arguments)
     assert [len(units) for units in result.optical_units] == [2, 2]
     served_by_all = sum(unit.served for units in result.optical_units for unit in units)
     assert served_by_all == result.trace.counts["serve"] > 10
@@ -450,9 +402,9 @@ def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
     np.testing.assert_allclose(eager.metrics["loss"][:, -1], result.metrics["loss"][:, -1], rtol=1e-4)
     rows = result.info["rows"]
     assert [width for op, width in zip(result.trace.ops, rows["widths"], strict=True) if op.is_mark] == [0, 0]
-    alone = simulate(layered, topology, algorithm, Mailbox(), **arguments | {"seeds": [1]})
+    alone = simulate(layered, "ring", algorithm, Mailbox(), **arguments | {"seeds": [1]})
     assert alone.optical_units[0] == result.optical_units[1]
-    untraced = simulate(layered, topology, algorithm, Mailbox(), record=Record(trace=False), **arguments)
+    untraced = simulate(layered, "ring", algorithm, Mailbox(), record=Record(trace=False), **arguments)
     assert untraced.optical_units == result.optical_units
     np.testing.assert_array_equal(untraced.metrics["loss"], result.metrics["loss"])
     path = tmp_path / "trace.npz"

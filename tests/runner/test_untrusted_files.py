@@ -16,7 +16,7 @@ import tomli_w
 from decentral import files
 from decentral.analysis.tables import comparison_table
 from decentral.cli.main import main
-from decentral.cluster import read_outages
+from decentral.cluster import read_cluster, read_outages
 from decentral.cluster.compute import RecordedTimes
 from decentral.config.grid import read_points
 from decentral.config.overrides import read_tables
@@ -30,7 +30,6 @@ from decentral.results import folder as folders
 from decentral.runner import resume as resuming
 from decentral.runner import run as running
 from decentral.spec.spec import load_spec
-from decentral.topology import load_network
 from tests.helpers.errors import raises_invalid
 from tests.helpers.run_folders import make_run
 
@@ -54,8 +53,8 @@ READERS = {
     "events.npz": lambda path: Recorded(path).trace,
     "trace.npz": Trace.load,
     "samples.svm": lambda path: libsvm(path=path),
-    "network.toml": load_network,
-    "rtt.csv": lambda path: load_network({"links": {"latency_s": path}}),
+    "network.toml": read_cluster,
+    "rtt.csv": lambda path: read_cluster({"links": {"latency_s": path}}),
     "outages.csv": lambda path: read_outages(path, 2, "s"),
     "outages.json": lambda path: read_outages(path, 2, "s"),
     "spec.toml": read_tables,

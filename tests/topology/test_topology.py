@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decentral.cluster import read_cluster
 from decentral.topology import (
     SCHEDULES,
     TOPOLOGIES,
@@ -459,21 +460,20 @@ def to_networkx_and_back() -> list[Topology]:
     graph = nx.relabel_nodes(nx.cycle_graph(4), dict(enumerate(["10", "9", "x", "b"])))
     for k, edge in enumerate(graph.edges):
         graph.edges[edge].update(latency_s=0.1 * k, bandwidth_bytes_per_s=1e6 / (k + 1))
-    units = {"device": "LightOn OPU Gen-3", "count": 2, "latency_s": 1e-6}
     return [
         named("barbell", n=8, rates="optimal"),
         named("exponential", n=8, rate=3.0),
-        named("network", n=5, name="wan_five"),
+        read_cluster("wan_five").topology(),
         named("ring", n=4).with_edge_rates([1, 2, 3, 0]),
         named("ring", n=1),
-        Topology.from_graph(graph, "mine", rates="degree", optical_units=units),
+        Topology.from_graph(graph, "mine", rates="degree"),
     ]
 
 
 @pytest.mark.parametrize("topology", to_networkx_and_back(), ids=repr)
 def test_to_networkx_and_back_is_the_same_topology(topology):
     again = Topology.from_graph(topology.to_networkx())
-    for field in ("name", "n", "labels", "optical_units"):
+    for field in ("name", "n", "labels"):
         assert getattr(again, field) == getattr(topology, field)
     np.testing.assert_array_equal(again.edges, topology.edges)
     np.testing.assert_array_equal(again.edge_rates, topology.edge_rates)

@@ -124,7 +124,7 @@ def step(model: Workload, layout: Layout, cluster: Machine, constants: Constants
         >>> from decentral import cost
         >>> cluster = cost.of_device(decentral.cluster.device("H100-SXM5"), devices=8, node_size=8, node_bytes_per_s=400e9)
         >>> layout = cost.Layout(dp=8, global_batch=8, sharding="zero_3")
-        >>> result = cost.step(cost.model_from("llama3_8b"), layout, cluster)
+        >>> result = cost.estimate(cost.model_from("llama3_8b"), layout, cluster).step
         >>> print(f"{result.total_s:.1f} s, of which {result.parts['peak']:.1f} s at peak FLOP/s")
         0.9 s, of which 0.4 s at peak FLOP/s
     """

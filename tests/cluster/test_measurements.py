@@ -5,8 +5,9 @@ import warnings
 import numpy as np
 import pytest
 
-from decentral.topology import load_network, read_bandwidths, read_latencies
-from tests.helpers.errors import raises_invalid, warns_with
+from decentral import load_cluster
+from decentral.cluster import read_bandwidths, read_latencies
+from tests.helpers.errors import mentions, raises_invalid, warns_with
 
 NAN = np.nan
 ONE_WAY_S = [[NAN, 0.005, 0.015], [0.005, NAN, 0.01025], [0.015, 0.01025, NAN]]
@@ -89,25 +90,22 @@ def test_invalid_tables(write, text, key):
 
 
 def test_a_path_has_the_unit_of_its_key_and_self_pairs_apply_within_a_site(write):
-    links = load_network(
+    links = load_cluster(
         {"graph": {"sites": ["a", "b"]}, "links": {"latency_s": write("0.001,0.05\n0.05,0.001\n")}}
     ).links
-    assert links["latency_s"].tolist() == [[0, 0.05], [0.05, 0]]
-    assert links["same_latency_s"] == 0.001
+    assert links.latency_s == ((0, 0.05), (0.05, 0))
+    assert links.same_latency_s == 0.001
 
 
 def test_wrong_units_are_reported(write):
     file = write("0,50\n50,0\n")
-    with warns_with(UserWarning, "cluster.links.latency_s", 50):
-        load_network({"links": {"latency_s": file}})
+    assert mentions(load_cluster({"links": {"latency_s": file}}).warnings, "cluster.links.latency_s", 50)
     latency = {"file": file, "unit": "ms", "round_trip": False}
     for unit in ("GB/s", "B/s"):
-        with warns_with(UserWarning, "cluster.links.bandwidth_bytes_per_s"):
-            load_network(
-                {"links": {"latency_s": latency, "bandwidth_bytes_per_s": {"file": file, "unit": unit}}}
-            )
+        links = {"latency_s": latency, "bandwidth_bytes_per_s": {"file": file, "unit": unit}}
+        assert mentions(load_cluster({"links": links}).warnings, "cluster.links.bandwidth_bytes_per_s")
     with raises_invalid("cluster.links.latency_s.round_trip"):
-        load_network({"links": {"latency_s": {"file": file, "unit": "ms"}}})
+        load_cluster({"links": {"latency_s": {"file": file, "unit": "ms"}}})
 
 
 def test_a_header_that_contradicts_the_unit_warns(write):

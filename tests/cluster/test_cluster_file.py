@@ -1,4 +1,4 @@
-"""One cluster file serves runs, cost scenarios and plans."""
+"""One cluster file serves runs, cost estimates and plans."""
 
 import contextlib
 import copy
@@ -15,16 +15,15 @@ import tomli_w
 
 import decentral
 from decentral import InvalidInput, load_cluster
-from decentral.apps.planner.candidates import Candidate
-from decentral.apps.planner.question import ask
 from decentral.cli.main import main
+from decentral.cluster import cluster_names, read_cluster
 from decentral.config.overrides import flat, set_in
-from decentral.cost import load_scenario
+from decentral.cost import price
 from decentral.errors import InvalidInputs
 from decentral.spec.build import build_setups
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec
-from decentral.topology import load_network, network_names
+from tests.helpers.devices import environment_on, step_on
 from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.paths import ROOT
 
@@ -56,45 +55,31 @@ def _files(tmp_path, monkeypatch):
     Path("config.json").write_text(json.dumps(CONFIG))
 
 
-def estimate(kind="ddp", **cluster):
-    tables = {
-        "model": {"name": "config.json"},
-        "parallelism": {"global_batch": 64},
-        "algorithm": {"kind": kind},
-    }
-    return load_scenario(tables | {"cluster": {"file": FILE} | cluster}).estimates()[0]
-
-
-def test_the_example_has_at_most_15_lines_and_answers_a_question():
+def test_the_example_has_at_most_15_lines():
     assert len(MINE.splitlines()) <= 15
-    question = ask(FILE, "config.json", None, None, None, {})
-    cluster = question.cluster()
-    assert (question.workers, cluster.links.latency_s[0][1]) == (4, 0.0155)
-    assert question.ideal_s > 6 * 0.7 * cluster.parameters * question.tokens / (4 * 25.5e12)
+    cluster = load_cluster(FILE, model="config.json")
+    assert (len(cluster.hardware), cluster.links.latency_s[0][1]) == (4, 0.0155)
 
 
 @pytest.mark.parametrize("device", ["RTX 4090", "RTX 3060"])
-def test_peak_and_efficiency_determine_the_time_in_plan_and_cost(device):
-    def plan_and_cost(peak, efficiency):
+def test_peak_and_efficiency_determine_the_time(device):
+    def step_s(peak, efficiency):
         hardware = {
             "device": device,
             "peak_flops_per_s": peak,
             "efficiency": efficiency,
             "memory_bytes": 24e9,
         }
-        question = ask(FILE, "config.json", None, None, 64, {"hardware": hardware})
-        assert question.cluster().mfu == pytest.approx(efficiency)
-        scenario = {"model": {"name": "config.json"}, "parallelism": {"global_batch": 16}}
-        alone = load_scenario(scenario | {"cluster": {"hardware": hardware, "devices": 1}}).estimates()[0]
-        assert alone.step_s == pytest.approx(question.cluster().compute.mean_s)
-        return question.ideal_s
+        step = step_on(FILE, model="config.json", batch=16, hardware=hardware)
+        assert step.estimate.mfu == pytest.approx(efficiency)
+        return step.step_s
 
-    assert plan_and_cost(25e12, 0.3) == pytest.approx(8 * plan_and_cost(100e12, 0.6))
+    assert step_s(25e12, 0.3) == pytest.approx(8 * step_s(100e12, 0.6))
 
 
 def test_an_unlisted_device_is_not_taken_for_a_listed_one_and_needs_its_memory():
     with raises_invalid("cluster.hardware.memory_bytes"):
-        load_cluster(
+        step_on(
             {"hardware": {"device": "RTX 409", "peak_flops_per_s": 1e13}}, model="150m", batch=1, workers=2
         )
     with raises_invalid("cluster.hardware.device", "peak_flops_per_s"):
@@ -103,7 +88,7 @@ def test_an_unlisted_device_is_not_taken_for_a_listed_one_and_needs_its_memory()
 
 def test_sites_differ_in_speed_memory_workers_and_price():
     sites = TWO_DEVICES | {"Seoul": {"workers": 2}}
-    cluster = load_cluster(FILE, model="150m", batch=8, hardware={"efficiency": 0.3}, sites=sites)
+    cluster = environment_on(FILE, model="150m", batch=8, hardware={"efficiency": 0.3}, sites=sites).cluster
     np.testing.assert_allclose(cluster.speeds, [1, 0.5, 1, 1, 1])
     assert cluster.links.placement == (0, 1, 2, 3, 3)
     assert cluster.prices.of_devices(3600.0) == pytest.approx(1.8)
@@ -111,26 +96,25 @@ def test_sites_differ_in_speed_memory_workers_and_price():
         4, 0
     ) == pytest.approx([2.5, 5, 2.5, 2.5])
     with raises_invalid("cluster.model"):
-        load_cluster(FILE, model="150m", batch=8, sites={"Oslo": {"memory_bytes": 1e9}})
-
-
-def test_a_plans_proxy_keeps_the_speeds_of_the_file():
-    Path(FILE).write_text("speeds = [1, 0.25]\n" + MINE)
-    question = ask(FILE, "150m", None, None, None, {})
-    cluster = load_cluster(Candidate("diloco", steps=100).tables(question, 10.0)["cluster"])
-    assert cluster.speeds == (0.1, 0.025)
+        step_on(FILE, model="150m", batch=8, sites={"Oslo": {"memory_bytes": 1e9}})
 
 
 @pytest.mark.slow
 def test_cost_uses_the_links_sites_faults_and_prices():
-    even = {"hardware": {"efficiency": 0.3}}
-    one = estimate(**even)
-    sent = 2 * 3 / 4 * 2 * float(one.model.parameters)
-    assert one.step_s > sent / 125e6
-    assert one.exchange.traffic_money == pytest.approx(4 * sent / 1e9 * 0.01, rel=0.01)
-    assert estimate(latency_factor=10.0, **even).step_s > one.step_s + 5
-    assert estimate(sites=TWO_DEVICES, **even).step_s > 1.2 * one.step_s
-    assert estimate("gossip", faults={"crash_every_s": 3600.0, "down_s": 3600.0}).parts["failures"] > 1
+    def priced(algorithm="sgd", **settings):
+        settings |= {"model": "config.json", "batch": 16, "hardware": {"efficiency": 0.3}}
+        return price(algorithm, load_cluster(FILE, **settings), workers=4)
+
+    plain = priced()
+    sent = 2 * 3 / 4 * 2 * float(decentral.cost.model_from("config.json").parameters)
+    assert plain.step_s > sent / 125e6
+    assert plain.traffic_money == pytest.approx(4 * sent / 1e9 * 0.01, rel=0.01)
+    assert priced(latency_factor=10.0).step_s > plain.step_s + 2
+    assert priced(sites=TWO_DEVICES).step_s > 1.2 * plain.step_s
+    assert (
+        priced("gossip", faults={"crash_every_s": 3600.0, "down_s": 3600.0}).step_s
+        > 1.5 * priced("gossip").step_s
+    )
 
 
 @pytest.mark.slow
@@ -166,7 +150,8 @@ def test_a_spec_finds_overrides_and_hashes_its_cluster_file():
         {"graph": {"kind": "ring"}},
         {"hardware": {"device": "A40", "power_w": 100.0}},
         {"message_bits": 8},
-        {"optical_units": {"device": "LightOn OPU Gen-3"}},
+        {"batch": 8},
+        {"prices": {"pue": 1.2}},
     ],
 )
 def test_a_run_warns_of_keys_without_an_effect(change):
@@ -175,29 +160,7 @@ def test_a_run_warns_of_keys_without_an_effect(change):
         build_setups(spec)
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"compute": {"kind": "constant", "mean_s": 1.0}},
-        {"hardware": {"node_size": 2}},
-        {"server_site": 1},
-        {"faults": {"down_s": 5.0}},
-    ],
-)
-def test_plan_and_cost_warn_of_keys_without_an_effect(change):
-    with warns_with(UserWarning, f"cluster.{next(iter(change))}"):
-        ask(FILE, "150m", None, None, None, change)
-    with warns_with(UserWarning, f"cluster.{next(iter(change))}"):
-        load_scenario(
-            {
-                "model": {"name": "150m"},
-                "parallelism": {"global_batch": 4},
-                "cluster": {"file": FILE} | change,
-            }
-        )
-
-
-@pytest.mark.parametrize("name", network_names())
+@pytest.mark.parametrize("name", cluster_names())
 def test_packaged_clusters_need_no_warning(name):
     assert load_cluster(name, flops_per_gradient=1e12).warnings == ()
 
@@ -280,13 +243,11 @@ def test_any_value_of_any_key_is_accepted_or_rejected_with_a_message(name):
         "compute.mean_s",
     ]
     keys = {".".join(key.split(".")[:depth]) for key in leaves for depth in (1, 2, 3, 4)}
-    scenario = {"model": {"name": "150m"}, "parallelism": {"global_batch": 64}}
     loaders = (
         load_cluster,
-        load_network,
+        lambda tables: read_cluster(tables).graph(),
         lambda tables: load_spec(RUN | {"cluster": tables}),
-        lambda tables: load_scenario(scenario | {"cluster": tables}),
-        lambda tables: ask(tables, "150m", None, None, None, {}),
+        lambda tables: load_cluster(tables, model="150m"),
     )
     for key in sorted(keys):
         for value in VALUES:

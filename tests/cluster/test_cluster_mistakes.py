@@ -5,9 +5,9 @@ import pytest
 import decentral
 from decentral import load_cluster
 from decentral.config.overrides import overridden
-from decentral.cost import load_scenario, price
-from decentral.cost.report import evaluate_scenario, text
-from tests.helpers.errors import mentions, raises_invalid, warns_with
+from decentral.cost import price
+from tests.helpers.devices import step_on
+from tests.helpers.errors import mentions, raises_invalid
 
 MODEL = {"layers": 4, "hidden": 512, "heads": 8, "ffn": 2048, "vocab": 32000, "sequence": 512}
 A100 = {"device": "A100-SXM4-80GB"}
@@ -15,9 +15,8 @@ NODES = {"hardware": A100, "devices": 16, "links": {"node_size": 4, "nic_bytes_p
 UNIFORM = {"hardware": A100, "workers": 4, "links": {"nic_bytes_per_s": 1e9}}
 
 
-def scenario(cluster, changes=None, **tables):
-    cluster = overridden(cluster, changes or {})
-    return load_scenario({"model": MODEL, "parallelism": {"global_batch": 64}, "cluster": cluster} | tables)
+def with_model(cluster, changes):
+    return load_cluster(overridden(cluster, changes), model=MODEL)
 
 
 def warns_of(cluster, *data):
@@ -45,63 +44,50 @@ def test_unlimited_links_between_nodes_warn():
     [(UNIFORM, "latency_s", 50.0), (UNIFORM, "nic_bytes_per_s", 10.0), (NODES, "nic_bytes_per_s", 400.0)],
 )
 def test_links_in_a_wrong_unit_warn(cluster, key, value):
-    with warns_with(UserWarning, f"cluster.links.{key}"):
-        scenario(cluster, {f"links.{key}": value})
+    assert warns_of(with_model(cluster, {f"links.{key}": value}), f"cluster.links.{key}")
 
 
 @pytest.mark.parametrize("key", ["peak_flops_per_s", "memory_bytes", "memory_bytes_per_s"])
 def test_devices_in_a_wrong_unit_are_rejected(key):
     with raises_invalid(f"cluster.hardware.{key}", got=25.5):
-        scenario(NODES, {f"hardware.{key}": 25.5})
+        with_model(NODES, {f"hardware.{key}": 25.5})
 
 
 def test_a_site_does_not_turn_a_data_center_into_one_worker():
     with raises_invalid("cluster.links.node_size"):
-        scenario(NODES, {"sites.a.prices.device_hour": 2.0})
+        with_model(NODES, {"sites.a.prices.device_hour": 2.0})
 
 
 def test_only_a_given_memory_changes_the_capacity():
     def verdict(**hardware):
-        return scenario(NODES | {"hardware": A100 | hardware}).estimates()[0].memory.verdict
+        return step_on(NODES | {"hardware": A100 | hardware}, model=MODEL).memory.verdict
 
     assert verdict(power_w=300.0) == verdict() != verdict(memory_bytes=80e9)
 
 
 def test_devices_per_worker_groups_the_devices_of_a_data_center():
-    assert scenario(NODES, {"hardware.devices_per_worker": 2}).layouts[0].n_workers == 8
+    assert (
+        max(decentral.cluster.read_cluster(NODES, hardware=A100 | {"devices_per_worker": 2}).worker_counts())
+        == 8
+    )
 
 
 def test_the_interconnect_of_the_devices_applies_between_workers_without_a_warning():
-    slow, usual = scenario(NODES, {"hardware.scaleup_bytes_per_s": 1e8}), scenario(NODES)
-    assert slow.estimates()[0].step_s > 2 * usual.estimates()[0].step_s
+    slow = with_model(NODES, {"hardware.scaleup_bytes_per_s": 1e8, "workers": 16})
+    assert slow.links.port_bytes_per_s < 1e8
+    assert not slow.warnings
 
 
 @pytest.mark.parametrize(
     ("cluster", "key"),
     [
         ({"sites": {"a": {"efficiency": 0.1}, "b": {}}}, "sites.a.efficiency"),
-        ({"hardware": A100, "sites": {"a": {"workers": 4}}}, "hardware.device"),
+        ({"hardware": A100, "compute": 1.0, "sites": {"a": {"workers": 4}}}, "hardware.device"),
         (overridden(NODES, {"workers": 4, "links.intra_latency_s": 0.1}), "links.intra_latency_s"),
     ],
 )
 def test_a_run_warns_of_keys_without_an_effect(cluster, key):
     assert warns_of(load_cluster(cluster, default_workers=4), f"cluster.{key}")
-
-
-def test_small_amounts_are_not_shown_as_zero():
-    changes = {"links.nic_bytes_per_s": 25e6, "prices.device_hour": 0.1}
-    report = evaluate_scenario(scenario(NODES, changes, training={"tokens": 1e6}))
-    assert mentions(text(report), "0.2 Gb/s", f"{float(report.estimates[0].run_money):.3g}")
-
-
-def test_a_run_of_about_an_hour_is_shown_without_an_exponent():
-    tokens = 3000 * float(scenario(NODES).estimates()[0].tokens_per_s)
-    assert mentions(text(evaluate_scenario(scenario(NODES, training={"tokens": tokens}))), "50 min")
-
-
-def test_a_job_notes_that_it_continues_through_the_outages_of_a_cluster_file():
-    notes = scenario(UNIFORM, {"faults.down": [[0, 10.0, 20.0]]}).estimates()[0].exchange.notes
-    assert mentions(notes, "failures.device_mtbf_s")
 
 
 def test_a_cluster_that_makes_no_progress_is_rejected():
@@ -134,15 +120,6 @@ def test_traffic_is_priced_along_the_routes_of_the_messages(algorithm, links, pa
     assert found.traffic_money == pytest.approx(paid * 8 * found.sent_bytes / 1e9, rel=0.1)
 
 
-def test_ddp_between_distant_nodes_takes_as_long_as_the_simulated_all_reduce():
-    distant, workers = {"links.inter_latency_s": 0.1}, {"workers": 16}
-    plain = scenario(NODES, distant, algorithm=[{"kind": "ddp"} | workers])
-    priced = scenario(NODES, distant | {"prices.traffic_gb": 0.01}, algorithm=[{"kind": "ddp"} | workers])
-    simulated = scenario(NODES, distant, algorithm=[{"kind": "sgd"} | workers])
-    steps_s = [float(one.estimates()[0].step_s) for one in (plain, priced, simulated)]
-    assert steps_s[:2] == pytest.approx([steps_s[2]] * 2, rel=0.05)
-
-
-def test_a_restart_time_without_failures_warns():
-    with warns_with(UserWarning, "device_mtbf_s"):
-        scenario(NODES, failures={"restart_s": 60.0})
+def test_a_restart_time_without_failures_is_rejected():
+    with raises_invalid("cluster.failures.device_mtbf_s"):
+        with_model(NODES, {"failures.restart_s": 60.0})

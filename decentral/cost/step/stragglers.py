@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from functools import cached_property
+
 import numpy as np
 import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
-from decentral.cluster.compute import ComputeModel, Pareto
+from decentral.cluster.compute import ComputeModel, IndependentTimes, Pareto
 from decentral.cost.step.checks import check_numbers
 from decentral.errors import InvalidInput
 
@@ -60,3 +63,28 @@ def expected_max(compute: ComputeModel, n: ArrayLike) -> np.ndarray:
     The workers' compute times are drawn independently from the distribution ``compute``.
     """
     return k_of_n(compute, n, n)
+
+
+@dataclass(frozen=True)
+class SlowestReplica(IndependentTimes):
+    """The compute time of a worker that waits for the slowest of its data-parallel replicas.
+
+    Attributes:
+        replica: The distribution of each replica's time.
+        replicas: The number of replicas.
+    """
+
+    replica: IndependentTimes
+    replicas: int
+
+    def __post_init__(self) -> None:
+        check_numbers("replicas", self.replicas, 1)
+
+    @cached_property
+    def mean_s(self) -> float:  # type: ignore[override]
+        """The expected time of the slowest replica."""
+        return float(expected_max(self.replica, self.replicas))
+
+    def quantile(self, uniform: np.ndarray) -> np.ndarray:
+        """Return the quantiles of the slowest replica's time at the probabilities ``uniform``."""
+        return self.replica.quantile(np.minimum(uniform ** (1 / self.replicas), np.nextafter(1, 0)))

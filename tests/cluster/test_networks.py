@@ -10,12 +10,12 @@ from pathlib import Path
 import networkx as nx
 import numpy as np
 import pytest
-from decentral.topology.cluster_file import TAGS
 
 from decentral import load_cluster
+from decentral.cluster.file import TAGS, cluster_names, named_topology, read_cluster
 from decentral.cluster.topohub import _from_node_link
 from decentral.errors import MissingExtra
-from decentral.topology import TOPOLOGIES, Topology, load_network, named, network_graph, network_names
+from decentral.topology import Topology
 from tests.helpers.errors import raises_invalid, raises_with, warns_with
 
 MINE = """
@@ -36,7 +36,7 @@ links.km = "assumed: for the test"
 
 def changed(*changes: tuple[str, str], name: str | None = None) -> dict:
     """The tables of MINE, or of a packaged network, after replacements in the text."""
-    text = MINE if name is None else network_names()[name].read_text()
+    text = MINE if name is None else cluster_names()[name].read_text()
     for old, new in changes:
         assert old in text
         text = text.replace(old, new)
@@ -47,49 +47,46 @@ def changed(*changes: tuple[str, str], name: str | None = None) -> dict:
 
 
 def test_the_packaged_networks():
-    assert set(network_names()) >= {"nvlink_node", "jean_zay_a100", "a40_25gbe", "wan_five", "home_broadband"}
+    assert set(cluster_names()) >= {"nvlink_node", "jean_zay_a100", "a40_25gbe", "wan_five", "home_broadband"}
 
 
-@pytest.mark.parametrize("name", network_names())
+@pytest.mark.parametrize("name", cluster_names())
 def test_every_number_has_a_source_and_the_graph_is_a_topology(name):
-    network = load_network(name)
-    tables = tomllib.loads(network_names()[name].read_text())
+    network = read_cluster(name)
+    tables = tomllib.loads(cluster_names()[name].read_text())
     assert (network.name, tables["name"]) == (name, name)
     used = {f"{table}.{key}" for table in ("links", "hardware") for key in tables[table]} - {"links.kind"}
-    used |= {f"optical_units.{key}" for unit in tables.get("optical_units", ()) for key in unit}
+    used |= {f"optical_units.{key}" for key in tables.get("optical_units", ())}
     assert used <= network.sources.keys()
     assert {text.partition(":")[0] for text in network.sources.values()} <= set(TAGS)
-    assert list(network.graph) == list(range(network.n))
     assert network.topology(rate=2.0).rate == pytest.approx(2)
-    assert network.n % network.n_sites == 0
 
 
 def test_jean_zay_is_measured_at_a_third_of_its_nic_rate():
-    links = load_network("jean_zay_a100", n=64).links
-    assert (links["kind"], links["node_size"]) == ("nodes", 8)
-    assert links["nic_bytes_per_s"] * 8 == 135e9
-    assert links["port_bytes_per_s"] > 10 * links["nic_bytes_per_s"]
+    links = load_cluster("jean_zay_a100").links
+    assert links.node_size == 8
+    assert links.nic_bytes_per_s * 8 == 135e9
+    assert links.port_bytes_per_s > 10 * links.nic_bytes_per_s
 
 
 def test_nodes_form_a_ring_and_are_complete_inside():
-    network = load_network("a40_25gbe", n=12)
-    assert network.n_sites == 3
+    network = read_cluster("a40_25gbe")
     expected = nx.cartesian_product(nx.cycle_graph(3), nx.complete_graph(4))
     expected = nx.relabel_nodes(expected, lambda node: 4 * node[0] + node[1])
-    assert nx.utils.edges_equal(network.graph.edges, expected.edges)
-    assert nx.utils.graphs_equal(nx.Graph(load_network("a40_25gbe", n=4).graph.edges), nx.complete_graph(4))
-    assert load_network("a40_25gbe", n=8).graph.number_of_edges() == 16
+    assert nx.utils.edges_equal(network.graph(12).edges, expected.edges)
+    assert nx.utils.graphs_equal(nx.Graph(read_cluster("a40_25gbe").graph(4).edges), nx.complete_graph(4))
+    assert read_cluster("a40_25gbe").graph(8).number_of_edges() == 16
 
 
 def test_delays_of_the_five_sites_follow_from_where_they_are():
-    network = load_network("wan_five")
-    longitude, latitude = np.radians([network.graph.nodes[k]["pos"] for k in range(5)]).T
+    network = read_cluster("wan_five")
+    longitude, latitude = np.radians([network.graph().nodes[site.name]["pos"] for site in network.sites]).T
     cosines = np.sin(latitude)[:, None] * np.sin(latitude) + np.cos(latitude)[:, None] * np.cos(
         latitude
     ) * np.cos(longitude[:, None] - longitude)
     seconds = 1.5 * 6371 * np.arccos(np.clip(cosines, -1, 1)) / 200_000
-    np.testing.assert_allclose(network.links["latency_s"], seconds, atol=1e-4)
-    assert network.links["bandwidth_bytes_per_s"].shape == (5, 5)
+    np.testing.assert_allclose(np.array(network.base.links.latency_s), seconds, atol=1e-4)
+    assert np.array(network.base.links.bandwidth_bytes_per_s).shape == (5, 5)
 
 
 def test_homes_send_less_than_they_receive_and_lines_repeat():
@@ -100,9 +97,8 @@ def test_homes_send_less_than_they_receive_and_lines_repeat():
 
 
 def test_networks_are_a_kind_of_topology():
-    assert TOPOLOGIES["network"] is network_graph
-    assert named("network", n=5, name="wan_five").summary()["edges"] == 10
-    assert named("network", n=16).n == 16  # two nodes of Jean-Zay
+    assert named_topology("network", n=5, name="wan_five").summary()["edges"] == 10
+    assert named_topology("network", n=16).n == 16  # two nodes of Jean-Zay
 
 
 # -- files and kilometers ----------------------------------------------------------------------------------------------
@@ -110,18 +106,18 @@ def test_networks_are_a_kind_of_topology():
 
 def test_a_file_of_your_own_with_lengths(tmp_path):
     (tmp_path / "mine.toml").write_text(MINE)
-    network = load_network(tmp_path / "mine.toml")
+    network = read_cluster(tmp_path / "mine.toml")
     # From a to c, the 1200 km via b are shorter than either direct cable.
     np.testing.assert_allclose(
-        network.links["latency_s"] * 200_000, [[0, 1000, 1200], [1000, 0, 200], [1200, 200, 0]]
+        np.array(network.base.links.latency_s) * 200_000, [[0, 1000, 1200], [1000, 0, 200], [1200, 200, 0]]
     )
-    assert (network.sites, network.n_sites) == (("a", "b", "c"), 3)
-    assert network.graph.number_of_edges() == 3  # parallel cables are one edge
+    assert list(network.graph()) == ["a", "b", "c"]
+    assert network.graph().number_of_edges() == 3  # parallel cables are one edge
 
 
 def test_the_shorter_of_parallel_cables_counts_in_any_order():
     for lengths in ("[1000, 9000, 4000, 3000]", "[1000, 9000, 3000, 4000]"):
-        latency = load_network(changed(("[1000, 200, 4000, 3000]", lengths))).links["latency_s"]
+        latency = np.array(load_cluster(changed(("[1000, 200, 4000, 3000]", lengths))).links.latency_s)
         np.testing.assert_allclose(latency[0] * 200_000, [0, 1000, 3000])
 
 
@@ -130,41 +126,43 @@ def test_the_shorter_of_parallel_cables_counts_in_any_order():
 
 def test_topohub_delays_are_its_shortest_paths():
     topohub = pytest.importorskip("topohub")
-    network = load_network("topohub:topozoo/Geant2012")
-    assert (network.n, network.graph.number_of_edges()) == (37, 58)
+    network = read_cluster("topohub:topozoo/Geant2012")
+    assert (len(network.sites), network.graph().number_of_edges()) == (37, 58)
     assert network.name == "topohub:topozoo/Geant2012"
     file = Path(topohub.__file__).parent / "data/topozoo/Geant2012.json"
     data = nx.node_link_graph(json.loads(file.read_text()), edges="edges")
-    assert network.links["latency_s"].max() * 200_000 == pytest.approx(data.graph["stats"]["diameter_len"])
+    assert np.array(network.base.links.latency_s).max() * 200_000 == pytest.approx(
+        data.graph["stats"]["diameter_len"]
+    )
     lengths = dict(nx.all_pairs_dijkstra_path_length(data, weight="dist"))
     expected = [[lengths[a][b] / 200_000 for b in data] for a in data]
-    np.testing.assert_allclose(network.links["latency_s"], expected, rtol=1e-12)
-    assert network.sites[0] == data.nodes["0"]["name"]
-    assert named("network", n=37, name="topohub:topozoo/Geant2012").n == 37
+    np.testing.assert_allclose(np.array(network.base.links.latency_s), expected, rtol=1e-12)
+    assert network.sites[0].name == data.nodes["0"]["name"]
+    assert named_topology("network", n=37, name="topohub:topozoo/Geant2012").n == 37
 
 
 def test_both_ways_to_a_collections_network_agree():
     topohub = pytest.importorskip("topohub")
-    by_name = load_network("topohub:topozoo/Abilene")
+    by_name = read_cluster("topohub:topozoo/Abilene")
     file = Path(topohub.__file__).parent / "data/topozoo/Abilene.json"
     by_graph = Topology.from_graph(nx.node_link_graph(json.loads(file.read_text()), edges="edges"))
     np.testing.assert_array_equal(by_name.topology().edges, by_graph.edges)
-    assert by_name.topology().labels == by_name.sites
+    assert by_name.topology().labels == tuple(site.name for site in by_name.sites)
     assert by_graph.labels[2] == "2"
 
 
-def test_an_unknown_topohub_network_names_the_nearest():
+def test_an_unknown_topohub_cluster_names_the_nearest():
     pytest.importorskip("topohub")
     with raises_invalid("cluster.file", "'topozoo/Geant2012'", got="topohub:topozoo/Geant2013"):
-        load_network("topohub:topozoo/Geant2013")
+        read_cluster("topohub:topozoo/Geant2013")
     with raises_invalid("cluster.file", got="topohub:../../secret"):
-        load_network("topohub:../../secret")
+        read_cluster("topohub:../../secret")
 
 
 def test_without_topohub_the_message_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "topohub", None)
     with raises_with(MissingExtra, "topohub", "decentral[networks]"):
-        load_network("topohub:topozoo/Geant2012")
+        read_cluster("topohub:topozoo/Geant2012")
 
 
 def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
@@ -179,10 +177,12 @@ def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
         ],
     }
     with warns_with(UserWarning, "x", "3 of 5", "2 components"):
-        network = load_network(_from_node_link("x", data))
-    assert network.sites == ("None (0)", "None (1)", "city 4")
-    np.testing.assert_allclose(network.links["latency_s"] * 200_000, [[0, 0, 20], [0, 0, 20], [20, 20, 0]])
-    assert network.graph.nodes[2]["pos"] == (4.0, 0.5)
+        network = read_cluster(_from_node_link("x", data))
+    assert tuple(network.graph()) == ("None (0)", "None (1)", "city 4")
+    np.testing.assert_allclose(
+        np.array(network.base.links.latency_s) * 200_000, [[0, 0, 20], [0, 0, 20], [20, 20, 0]]
+    )
+    assert network.graph().nodes["city 4"]["pos"] == (4.0, 0.5)
 
 
 # -- invalid input -----------------------------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
 )
 def test_invalid_networks_are_rejected(arguments, rejected):
     with rejected:
-        load_network(*arguments)
+        read_cluster(arguments[0]).graph(*arguments[1:])
 
 
 @pytest.mark.parametrize(
@@ -277,4 +277,4 @@ def test_files_that_are_not_networks(name, old, new, rejected):
 def test_a_file_that_is_not_toml(tmp_path):
     (tmp_path / "x.toml").write_text("name = ")
     with raises_invalid("cluster.file", "x.toml"):
-        load_network(tmp_path / "x.toml")
+        read_cluster(tmp_path / "x.toml")
