@@ -8,7 +8,6 @@ import json
 import math
 import os
 import sys
-from typing import Any
 
 from decentral.cli.arguments import (
     Commands,
@@ -16,7 +15,6 @@ from decentral.cli.arguments import (
     add_imports,
     add_launcher,
     add_overrides,
-    add_spec,
     save_requested_figure,
 )
 from decentral.errors import Conflict, InvalidInput, suggest
@@ -44,20 +42,16 @@ def add_commands(commands: Commands) -> None:
         commands,
         "cost",
         estimate_cost,
-        "estimate the cost of training a model on a real cluster: time, MFU, memory, energy, money",
+        "estimate the cost of training methods on a real cluster: tokens/s, MFU, memory, energy, money",
     )
     parser.set_defaults(compiles=False)
-    add_spec(parser, "cost_scenarios")
-    add_overrides(parser, "cluster.devices=512 parallelism.dp=64")
-    add_imports(parser)
+    _add_training_arguments(parser, "all_reduce,a2cid2,dadao,acco,petra,diloco,mulo,optical_dfa")
     parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.add_argument(
-        "--why", action="store_true", help="break down the time of a step and its effect on MFU"
-    )
+    parser.add_argument("--why", action="store_true", help="break down the time of a step")
     parser.add_argument(
         "--search",
         action="store_true",
-        help="try all valid parallel layouts and list the Pareto-optimal ones",
+        help="list the best layout for each number of workers",
     )
     parser.add_argument(
         "--against",
@@ -65,12 +59,12 @@ def add_commands(commands: Commands) -> None:
         nargs="+",
         action="extend",
         default=[],
-        help="compare with a changed scenario, e.g. parallelism.precision=fp8 model.window=4096",
+        help="compare with a changed spec, e.g. cluster.parallelism.precision=fp8",
     )
     parser.add_argument(
         "--most",
         metavar="KEY",
-        help="find the largest value of a key that fits into memory, e.g. model.moe.experts",
+        help="find the largest value of a key that fits into memory, e.g. cluster.model.layers",
     )
     parser.add_argument(
         "--sensitivity", action="store_true", help="show how the result depends on each hardware parameter"
@@ -83,15 +77,7 @@ def add_commands(commands: Commands) -> None:
         plan,
         "find the method that trains a model to a given loss fastest on a cluster (takes some minutes)",
     )
-    parser.add_argument(
-        "cluster",
-        metavar="CLUSTER",
-        help="a cluster file (docs/clusters.md), or the name of a packaged one (see: decentral list networks)",
-    )
-    parser.add_argument(
-        "--model",
-        help="a size such as 1b, a name such as llama3_8b, a Hugging Face config.json, or a TOML file with a [model] table",
-    )
+    _add_training_arguments(parser, "all_reduce,diloco:100,a2cid2:ring (with local steps or a graph)")
     parser.add_argument(
         "--target",
         metavar="TOKENS",
@@ -103,23 +89,45 @@ def add_commands(commands: Commands) -> None:
         help="the available time, e.g. 3h or 2d; without --target, it determines the number of tokens of the target",
     )
     parser.add_argument(
-        "--only",
-        metavar="M1,M2",
-        default=(),
-        help="select methods, optionally with local steps or a graph, e.g. diloco:100,a2cid2:ring,all_reduce",
-    )
-    parser.add_argument(
         "--batch",
         metavar="N",
         type=int,
         help="the global batch size in sequences (default: four sizes are tried)",
     )
     parser.add_argument("--price", type=float, help="the price of one device hour")
-    add_overrides(parser, "graph.n=64 hardware.device=A100-SXM4-80GB workers=4")
     add_launcher(parser, "spawn", "where to run, as for a sweep (default: spawn, one process per core)")
     parser.add_argument(
         "--out", metavar="DIR", help="a new output folder (default: runs/plan-001, or the next free number)"
     )
+
+
+def _add_training_arguments(parser: argparse.ArgumentParser, example: str) -> None:
+    """Add the arguments that ``cost`` and ``plan`` share."""
+    parser.add_argument(
+        "spec",
+        metavar="CLUSTER|SPEC",
+        help="a cluster or a spec, as a file or a name (see: decentral list networks, decentral list cost_specs)",
+    )
+    parser.add_argument(
+        "--model", help="a size such as 7b, a name such as llama3_8b, or a Hugging Face config.json"
+    )
+    parser.add_argument("--devices", type=int, metavar="N", help="the number of GPUs")
+    parser.add_argument(
+        "--algorithms",
+        metavar="A1,A2",
+        type=lambda text: text.split(","),
+        default=[],
+        help=f"the methods, e.g. {example}",
+    )
+    add_overrides(parser, "cluster.global_batch=512 cluster.workers=4")
+    add_imports(parser)
+
+
+def _overrides(options: argparse.Namespace) -> list[str]:
+    """Return the overrides that ``--model``, ``--devices`` and ``--set`` stand for."""
+    shorthands = {"cluster.model": options.model, "cluster.devices": options.devices}
+    given = [f"{key}={json.dumps(value)}" for key, value in shorthands.items() if value is not None]
+    return [*given, *options.set]
 
 
 def topology(options: argparse.Namespace) -> None:
@@ -194,79 +202,44 @@ def topology(options: argparse.Namespace) -> None:
 
 
 def estimate_cost(options: argparse.Namespace) -> None:
-    """Run ``decentral cost``, which prints the estimated time, memory, energy and price of training a model on a cluster.
+    """Run ``decentral cost``, which prints the tokens/s, MFU and memory of methods on a cluster."""
+    from decentral.cost import what_if
+    from decentral.cost.report import compare_methods
 
-    Options such as ``--why``, ``--search`` and ``--sensitivity`` print a more specific analysis instead.
-    """
-    from decentral.cost import report as cost_report
-    from decentral.cost.scenario import load_scenario
-
-    def load(*changes: str) -> Any:
-        return load_scenario(options.spec, overrides=[*(options.set or ()), *changes], measure=_measure)
-
-    if options.most or options.against:
-        alone = "--most" if options.most else "--against"
-        for other in ("json", "plot", "why", "search", "sensitivity", *(["against"] if options.most else [])):
-            if getattr(options, other):
-                raise Conflict(
-                    alone, f"{alone} cannot be combined with --{other}. Run the command once for each option."
-                )
-        if options.most:
-            print(cost_report.most(load, options.most), end="")
-            return
-    scenario = load()
-    done = cost_report.evaluate_scenario(scenario, searched=options.search, sensitive=options.sensitivity)
+    report = compare_methods(options.spec, algorithms=options.algorithms, overrides=_overrides(options))
+    available = {
+        "why": lambda: what_if.why(report),
+        "search": lambda: what_if.search(report),
+        "against": lambda: what_if.against(report, options.against),
+        "most": lambda: what_if.most(report, options.most),
+        "sensitivity": lambda: what_if.sensitivity(report),
+    }
+    analyses = {option: analyze() for option, analyze in available.items() if getattr(options, option)}
     if options.json:
-        output = json.dumps(cost_report.data(done), indent=2, allow_nan=False) + "\n"
-    elif options.against:
-        changed = cost_report.evaluate_scenario(load(*options.against))
-        output = cost_report.against(done, changed, " ".join(options.against))
+        values = {option: analysis.values for option, analysis in analyses.items()}
+        print(json.dumps(report.data() | values, indent=2, allow_nan=False))
+    elif analyses:
+        print(report.table(), *analyses.values(), sep="\n", end="")
     else:
-        requested = {
-            cost_report.why: options.why,
-            cost_report.layouts: options.search,
-            cost_report.sensitivities: options.sensitivity,
-        }
-        output = "\n".join(section(done) for section in requested if requested[section]) or cost_report.text(
-            done
-        )
-    print(output, end="")
+        print(report)
     if options.plot:
         from decentral.plotting import breakdown_figure
 
-        parts = {one.algorithm.label: one.parts for one in done.estimates}
-        drawn = save_requested_figure(
-            "--plot", options.plot, breakdown_figure(scenario.name, parts, cost_report.PART_LABELS)
-        )
-        print(drawn, file=sys.stderr if options.json else sys.stdout)
-
-
-def _measure(table: Any, notes: list[str]) -> Any:
-    from decentral.spec.build import measured_workload  # Only this part of the command needs JAX.
-
-    return measured_workload(table, notes)
+        if not report.prices:
+            raise Conflict("--plot", "No method fits into memory, so there is nothing to draw.")
+        figure = breakdown_figure(report.methods.cluster.name, report.parts_s(), what_if.PART_LABELS)
+        path = save_requested_figure("--plot", options.plot, figure)
+        print(path, file=sys.stderr if options.json else sys.stdout)
 
 
 def plan(options: argparse.Namespace) -> None:
-    """Run ``decentral plan``, which finds and prints the method that trains a given model fastest on a given cluster."""
-    from decentral.apps.planner.command import plan as planned
-    from decentral.config.overrides import parse_override
+    """Run ``decentral plan``, which finds the method that trains a model fastest on a cluster."""
+    from decentral.apps.planner.command import plan as make_plan
 
-    if options.model is None:
-        raise Conflict(
-            "--model", "The model is missing. Give a size, a name or a file, for example --model 1b."
-        )
-    given = {
-        name: getattr(options, name)
-        for name in ("budget", "target", "only", "batch", "price", "out", "launcher")
-    }
-    found = planned(
-        options.cluster,
-        options.model,
-        settings=dict(map(parse_override, options.set)),
-        progress=True,
-        **given,
-    )
+    names = ("algorithms", "budget", "target", "batch", "price", "out", "launcher")
+    given = {name: getattr(options, name) for name in names}
+    recommendation = make_plan(options.spec, overrides=_overrides(options), progress=True, **given)
+    folder = recommendation.folder
     print(
-        f"\n{found}\n\nfigure    {found.folder / 'plan.png'}\nmethod 1  decentral run {found.folder / 'winner.toml'}"
+        f"\n{recommendation}\n\nfigure    {folder / 'plan.png'}\nmethod 1  decentral run {folder / 'winner.toml'}"
     )

@@ -16,7 +16,7 @@ LISTED = (
     "protocols",
     "hardware",
     "experiments",
-    "cost_scenarios",
+    "cost_specs",
     "meta_trainings",
 )
 
@@ -43,7 +43,7 @@ def list_names(options: argparse.Namespace) -> None:
 
 def _entries(category: str) -> dict[str, str]:
     """Return the name and a one-line description of everything in one category of ``decentral list``, such as algorithms."""
-    if category in ("experiments", "cost_scenarios", "meta_trainings"):
+    if category in ("experiments", "cost_specs", "meta_trainings"):
         from decentral.config.overrides import packaged
 
         texts = {name: path.read_text() for name, path in packaged(category).items()}

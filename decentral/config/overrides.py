@@ -19,7 +19,7 @@ SHORT = {"lr": "optimizer.learning_rate"}
 """The abbreviations of frequently used algorithm keys, such as ``lr``, with the full dotted key of each."""
 DEEPEST = 50
 """The deepest allowed nesting of tables and lists in a spec. It is limited because the functions that read them are recursive."""
-INNER = ("cost_scenarios", "meta_trainings")
+INNER = ("cost_specs", "meta_trainings")
 """The subfolders of ``experiments`` whose specs do not describe training runs."""
 
 
@@ -190,7 +190,7 @@ def find_spec(source: str | Path, category: str = "experiments") -> Path:
 
     Args:
         source: The path of a TOML file, or the name of a spec that ships with decentral.
-        category: The kind of spec, which is ``"experiments"``, ``"cost_scenarios"`` or ``"meta_trainings"``.
+        category: The kind of spec, which is ``"experiments"``, ``"cost_specs"`` or ``"meta_trainings"``.
 
     Raises:
         InvalidInput: There is no such file or packaged spec. The message suggests the closest name.
@@ -209,7 +209,7 @@ def packaged(folder: str) -> dict[str, Path]:
     """Return the TOML files that ship with decentral in one folder, as a dictionary from their names to their paths.
 
     Args:
-        folder: ``"experiments"``, ``"topologies"``, ``"cost_scenarios"`` or ``"meta_trainings"``.
+        folder: ``"experiments"``, ``"topologies"``, ``"cost_specs"`` or ``"meta_trainings"``.
     """
     here = Path(str(resources.files("decentral")))
     inner = Path("experiments") / folder if folder in INNER else Path(folder)
@@ -267,6 +267,13 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
     category, _, rest = key.partition(".")
     if category == "cluster" and rest and isinstance(tables.get("cluster"), str | os.PathLike):
         tables["cluster"] = {"file": os.fspath(tables["cluster"])}
+    cluster = tables.get("cluster")
+    if (
+        key.startswith("cluster.model.")
+        and isinstance(cluster, dict)
+        and isinstance(cluster.get("model"), str)
+    ):
+        cluster["model"] = {"name": cluster["model"]}
     if category != "algorithm" or not rest:
         set_in(tables, key, value, origin)
         return

@@ -19,7 +19,7 @@ from decentral.analysis.link_load import traffic_routes
 from decentral.cluster import Faults
 from decentral.cluster.compute import LONGEST_NS, ComputeModel
 from decentral.cluster.sharing import NO_RESOURCE
-from decentral.engine.ops import FETCH, SERVER, Op
+from decentral.engine.ops import EXCHANGE, FETCH, SERVER, Op
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
 from decentral.protocol import Environment, Federated, NodeProtocol, Rounds, StepCosts, StopAtTime
@@ -66,7 +66,7 @@ class Rates(NamedTuple):
 
     Attributes:
         gradients: The rate of gradients that are applied to a model.
-        messages: The rate of sent messages. An all-reduce counts as the number of messages that would carry the same bytes.
+        exchanges: The rate of a worker's pairwise exchanges, pushes or synchronizations.
         sent_bytes: The rate of sent bytes, including the worker's share of what servers send.
         updates: The rate of updates of the global model, or 0 if every worker has its own model.
         between_sites: The share of the bytes that leaves a site or node.
@@ -78,7 +78,7 @@ class Rates(NamedTuple):
     """
 
     gradients: float
-    messages: float
+    exchanges: float
     sent_bytes: float
     updates: float
     between_sites: float
@@ -130,11 +130,13 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
     if faults.crash_every_s < SHORTEST_UPTIME * (gradient_s := environment.cluster_or_default.compute.mean_s):
         message = (
             f"A worker crashes every {faults.crash_every_s:.3g} s, too often to finish a gradient that takes "
-            f"{gradient_s:.3g} s. Increase cluster.faults.crash_every_s or failures.device_mtbf_s."
+            f"{gradient_s:.3g} s. Increase cluster.faults.crash_every_s."
         )
         raise Conflict("cluster.faults.crash_every_s", message, got=faults.crash_every_s)
     worker_rounds = WORKER_ROUNDS if _is_noisy(environment, seed) else WORKER_ROUNDS / 8
     rounds = float(np.clip(worker_rounds / n, FEWEST_ROUNDS, MOST_ROUNDS))
+    if environment.costs.stages:
+        rounds = FEWEST_ROUNDS
     # The rounds before the first delayed average is due never wait, so they must be a small part of the trace.
     rounds_in_flight = environment.requirements.delay_steps // _local_steps(protocol, environment)
     rounds = max(rounds, 3 * FEWEST_ROUNDS * rounds_in_flight)
@@ -196,7 +198,10 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
             f"A worker communicated only {seen:.2g} times in {horizon_s:.3g} s, so the traffic is approximate."
         )
 
-    weights = (np.ones(len(trace)) if span_s else _hann(trace.time_s / horizon_s)) / (n * horizon_s)
+    # A pipeline completes no batch while it fills.
+    start_s = float(trace.time_s[trace.gradients_of_events.argmax()]) if environment.costs.stages else 0.0
+    progress = np.maximum(trace.time_s - start_s, 0) / (horizon_s - start_s)
+    weights = (np.ones(len(trace)) if span_s else _hann(progress)) / (n * (horizon_s - start_s))
     weights *= _availability_correction(trace, faults, seed, seen, windowed=not span_s)
     overload = _overload(protocol, environment, seed, horizon_s)
     if overload > 1:
@@ -205,19 +210,14 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
             f"The workers send {overload:.3g} times as much as the busiest link or NIC carries. The step time is that of "
             "workers that slow down to this limit. In a simulated run they do not, and their messages queue without bound."
         )
-    messages = trace.messages_of_events
-    message_bytes = np.array([_message_bytes(op, environment.costs) for op in trace.ops])[trace.op]
-    state_bytes = np.array([environment.costs.state_bytes * (op == FETCH) for op in trace.ops], float)[
-        trace.op
-    ]
     is_update = np.array([op.is_reduction for op in trace.ops])[trace.op]
     cluster = environment.cluster_or_default
-    has_sites = cluster.links.n_sites > 1 or getattr(cluster, "prices", None) is not None
+    has_sites = cluster.links.n_sites > 1 or cluster.prices.traffic_gb is not None
     routes = traffic_routes(trace, protocol, environment) if has_sites else None
     return Rates(
         gradients=merged * float(weights @ trace.gradients_of_events),
-        messages=float(weights @ messages),
-        sent_bytes=float(weights @ (messages * message_bytes + state_bytes)),
+        exchanges=float(weights @ _exchanges_of_events(trace, environment)),
+        sent_bytes=float(weights @ _bytes_of_events(trace, environment.costs)),
         updates=n * float(weights @ is_update),
         between_sites=_share_between_sites(routes, environment),
         routes=routes,
@@ -394,8 +394,37 @@ def _rounds_in(trace: Trace, environment: Environment) -> float:
     collectives = sum(trace.counts[op.name] for op in trace.ops if op.is_group)
     if collectives:
         return collectives / environment.requirements.mixings
-    events = trace.messages_of_events / 2 if trace.n_workers > 1 else trace.gradients_of_events
+    counts_gradients = trace.n_workers == 1 or environment.costs.stages
+    events = trace.gradients_of_events if counts_gradients else trace.messages_of_events / 2
     return float(events.sum()) / trace.n_workers
+
+
+def _exchanges_of_events(trace: Trace, environment: Environment) -> np.ndarray:
+    """Return the number of workers that exchange, push or synchronize at each event."""
+    is_group = np.array([op.is_group for op in trace.ops])[trace.op]
+    messages = trace.messages_of_events
+    if environment.costs.stages:
+        return messages * _is_pairwise(trace)
+    if is_group.any():
+        return is_group * trace.n_workers
+    return messages / 2 if environment.has_server else messages
+
+
+def _bytes_of_events(trace: Trace, costs: StepCosts) -> np.ndarray:
+    """Return the bytes of each event. A pipeline's activations are counted when their batch is complete."""
+    messages = trace.messages_of_events
+    if costs.stages:
+        batch_bytes = np.sum(costs.activation_bytes) + (len(costs.stages) - 1) * costs.error_bytes
+        return trace.gradients_of_events * float(batch_bytes) + messages * _is_pairwise(trace) * float(
+            costs.message_bytes
+        )
+    message_bytes = np.array([_message_bytes(op, costs) for op in trace.ops])
+    state_bytes = np.array([costs.state_bytes * (op == FETCH) for op in trace.ops], float)
+    return messages * message_bytes[trace.op] + state_bytes[trace.op]
+
+
+def _is_pairwise(trace: Trace) -> np.ndarray:
+    return np.array([op.pattern == EXCHANGE.pattern for op in trace.ops])[trace.op]
 
 
 def _message_bytes(op: Op, costs: StepCosts) -> float:

@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cost.step.estimate import Estimate
+from decentral.cost.workload.models import Transformer
+
 SHARE = 0.8
 """The intended coverage of a cost estimate's prediction interval, for measurements from sources that were not fitted."""
 
@@ -51,8 +54,7 @@ class Trust(NamedTuple):
 EXPOSED = 0.2
 """The largest fraction of a step spent on communication between workers for which DDP's validation on fast networks applies."""
 MEASURED_BY = {
-    "ddp": "dense",
-    "fsdp": "dense",
+    "sgd": "dense",
     "local_sgd": "low communication",
     "diloco": "low communication",
     "sgp": "gossip",
@@ -136,26 +138,25 @@ def trust(regime: str) -> Trust:
     return Trust(regime, len(errors), rows, float(np.exp(low)), float(np.exp(high)))
 
 
-def trust_of(kind: str, device: str, precision: str, sparse: bool, exposed: float = 0.0) -> list[Trust]:
-    """Return how accurate the cost model is, according to published measurements, for a given algorithm and device.
+def trust_of(kind: str, estimate: Estimate, exposed: float) -> list[Trust]:
+    """Return the accuracy of a worker's own step and, if it matters, of the time between workers.
 
     Args:
-        kind: The name of the algorithm, such as "ddp" or "diloco".
-        device: The name of the device.
-        precision: The format of the layers' matrix products.
-        sparse: Whether the model is a mixture of experts.
-        exposed: The fraction of the step time that is spent on communication between workers. For DDP and FSDP, the accuracy of
-            the communication time is reported only if this fraction is above 20%.
-
-    Returns:
-        A list of one or two ``Trust`` objects. The first gives the accuracy of a single worker's step time. The second, if
-        present, gives the accuracy of the communication time between workers.
+        kind: The kind of algorithm, such as "diloco".
+        estimate: The step of one worker.
+        exposed: The share of the step that is spent on communication between workers.
     """
-    own = trust(regime_of(device, precision, sparse))
-    whose = MEASURED_BY.get(kind)
-    if whose == "dense":
-        slow = trust(gossip("ddp"))._replace(regime="all-reduce on a slow network")
-        return [own] if exposed <= EXPOSED else [own, slow]
-    if whose is None:
-        return [own, Trust(f"communication of {kind}", 0, 0, None, None)]
-    return [own, trust(gossip(kind) if whose == "gossip" else whose)]
+    model = estimate.model
+    method = estimate.method
+    if method.optimizer is not None or method.gradient_share < 1:
+        own = trust("learned optimizer" if method.optimizer else "feedback alignment")
+    elif isinstance(model, Transformer):
+        own = trust(regime_of(estimate.machine.device.name, estimate.layout.precision, model.moe is not None))
+    else:
+        own = trust("not a transformer")
+    own = own._replace(regime=f"A worker's own step ({own.regime})")
+    family = MEASURED_BY.get(kind, "")
+    if family == "dense" and exposed <= EXPOSED:
+        return [own]
+    between = trust({"dense": gossip("ddp"), "gossip": gossip(kind)}.get(family, family))
+    return [own, between._replace(regime="The time between workers")]

@@ -31,6 +31,7 @@ COLORS = {
     "data parallel": "#c8937f",
     "optimizer": "#d8d8d8",
     "projection": "#e0a3a3",
+    "optical": "#e377c2",
     "between workers": "#bd1f01",
     "stragglers": "#4d4d4d",
     "data": "#7fb77e",
@@ -47,8 +48,8 @@ def breakdown_figure(
 ) -> ShownFigure:
     """Draw the time of a training step as one stacked bar per algorithm.
 
-    Each segment of a bar is one part of the step, such as attention or the optimizer's update. The times usually come from a cost
-    estimate of ``decentral.cost``, whose attribute ``parts`` maps the name of each part to its seconds.
+    Each segment of a bar is one part of the step, such as attention or the optimizer's update. The times usually come from
+    :meth:`decentral.cost.CostReport.parts_s`.
 
     Args:
         title: The title of the figure.

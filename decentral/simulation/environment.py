@@ -253,6 +253,13 @@ def _for_stand_in(algorithm: Algorithm) -> Algorithm:
         return dataclasses.replace(algorithm, inner=_for_stand_in(inner))  # type: ignore[type-var]
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=None)  # type: ignore[type-var]
+    return with_learning_rates(for_any_model(algorithm))
+
+
+def with_learning_rates(algorithm: Algorithm) -> Algorithm:
+    """Fill in missing learning rates with a placeholder, which does not affect the times of events."""
+    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+        return dataclasses.replace(algorithm, inner=with_learning_rates(inner))  # type: ignore[type-var]
     if getattr(algorithm, "learning_rate", 0.0) is None:
         algorithm = dataclasses.replace(algorithm, learning_rate=0.01)  # type: ignore[type-var]
     has_outer_rate = getattr(algorithm, "outer_learning_rate", None) is not None
@@ -261,7 +268,7 @@ def _for_stand_in(algorithm: Algorithm) -> Algorithm:
         lacks_rate = optimizer.needs_learning_rate and (name == "optimizer" or not has_outer_rate)
         return optimizer.with_learning_rate(0.01) if lacks_rate else optimizer
 
-    return with_optimizers(for_any_model(algorithm), with_rate)
+    return with_optimizers(algorithm, with_rate)
 
 
 def with_compute_costs(

@@ -15,11 +15,9 @@ from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import OPTIMIZERS
 from decentral.algorithm.optimizer import as_optimizer
 from decentral.cluster import MeasuredTime
-from decentral.cost.workload.models import Workload
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
 from decentral.problem import Problem
-from decentral.problem.workload import computed_samples, workload_of
 from decentral.protocol import Environment, StepCosts, Stop
 from decentral.results.writer import NOT_RUNNABLE
 from decentral.simulation.memory import check_memory, require_memory
@@ -29,7 +27,7 @@ from decentral.simulation.shapes import size_of
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unused_settings import warn_of_unused
 from decentral.spec.objects import ObjectSpec
-from decentral.spec.spec import Spec, precision, validate
+from decentral.spec.spec import Spec
 from decentral.spec.tune import deciding
 from decentral.topology import DirectedTopology, Topology, named
 
@@ -361,41 +359,3 @@ def check_update(problem: Problem, algorithm: Algorithm) -> None:
                 "an optimizer with valid optax arguments",
                 f"A test step of the optimizer failed: {cause}",
             ) from None
-
-
-def measured_workload(table: Any, notes: list[str]) -> Workload:
-    """Measure the workload of a problem's model for a cost estimate, by compiling the model's gradient.
-
-    The workload consists of the number of parameters, the FLOPs and the memory traffic.
-
-    Args:
-        table: The ``[problem]`` table in the TOML file of the cost estimate.
-        notes: A list of remarks for the user, to which a sentence with the measured FLOPs is appended.
-    """
-    if not isinstance(table, Mapping):
-        raise InvalidInput(
-            "problem", table, 'a TOML table that describes the problem, such as { kind = "quadratic" }'
-        )
-    kind, table = table.get("kind"), dict(table)
-    run = {
-        "name": "problem", "topology": {"kind": "complete", "n": table.pop("n", 2)}, "algorithm": {"kind": "sgd"},
-        "stop": {"kind": "gradients", "gradients": 1}, "problem": table,
-    }  # fmt: skip
-    spec = validate(run, "problem")
-    with precision(spec.dtype == "float64"):
-        problem = spec.problem_of(spec.seed)
-        if problem.workers_per_model > 1:
-            raise Conflict(
-                "problem.pipeline",
-                "A cost estimate measures the whole model, so the problem cannot be split into pipeline stages. "
-                "Set problem.pipeline = false.",
-                got=True,
-            )
-        workload = workload_of(problem)
-        samples = computed_samples(problem)
-    flops = workload.gradient_flops * samples
-    notes.append(
-        f"problem {kind}: one worker's gradient on {samples:g} samples takes {flops:.4g} FLOPs "
-        f'(to simulate this, set cluster.compute = {{ kind = "device", name = "...", flops = {flops:.4g} }})'
-    )
-    return workload

@@ -169,9 +169,9 @@ class Spec:
         """Build the communication graph for one seed."""
         return _object("topology", self.topology, seed)
 
-    def problem_of(self, seed: int) -> Problem:
-        """Build the optimization problem for one seed."""
-        return _object("problem", self.problem, seed, self.topology.n)
+    def problem_of(self, seed: int, workers: int | None = None) -> Problem:
+        """Build the optimization problem for one seed, by default for the workers of the topology."""
+        return _object("problem", self.problem, seed, workers or self.topology.n)
 
     @cached_property
     def _built(self) -> dict[str, Any]:
@@ -198,11 +198,14 @@ class Spec:
 
     @cached_property
     def _protocols(self) -> dict[str, Protocol]:
-        protocols = {}
-        for (name, algorithm), table in zip(self.algorithms().items(), self.algorithm, strict=True):
-            choices = map(self._given_protocol, (self.protocol, table.protocol))
-            protocols[name] = protocol_for(algorithm, self.topology.n, self.cluster_object(), *choices)
-        return protocols
+        cluster = self.cluster_object()
+        return {name: self.protocol_of(name, self.topology.n, cluster) for name in self.algorithm_names()}
+
+    def protocol_of(self, name: str, workers: int, cluster: Cluster | None) -> Protocol:
+        """Return the protocol of the algorithm ``name`` for a number of workers and a cluster."""
+        table = self.algorithm[self.algorithm_names().index(name)]
+        choices = map(self._given_protocol, (self.protocol, table.protocol))
+        return protocol_for(self.algorithms()[name], workers, cluster, *choices)
 
     def _given_protocol(self, table: Any) -> Any:
         """Return the protocol of a validated table, or the table itself if it only changes settings."""
@@ -308,7 +311,7 @@ def load_spec(
     return validate(tables if seeds is None else tables | {"seeds": seeds}, where)
 
 
-def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
+def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool = False) -> Spec:
     """Check the keys, types and values of a run's configuration, given as nested dictionaries, and return a :class:`Spec`.
 
     Objects that are cheap to build are built once as a check. Data sets are not loaded until the spec is run.
@@ -316,6 +319,7 @@ def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
     Args:
         tables: The content of the configuration's TOML file, as nested dictionaries.
         where: The name of the spec in error messages.
+        is_partial: Whether the spec is only priced, so that the problem, the stop and the topology may be None.
 
     Raises:
         InvalidInputs: The spec is invalid. The error lists every mistake that was found.
@@ -344,10 +348,16 @@ def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
     if seed is not None and seeds is not None and seed + seeds > 2**31:
         message = f"The last seed would be {seed + seeds - 1}, but seeds cannot exceed 2**31 - 1. Reduce seed or seeds."
         problems.append(str(Conflict("seeds", message, got=seeds)))
-    values = {
+    omitted = [category for category in OPTIONAL if category not in tables]
+    if is_partial:
+        omitted += [category for category in ("problem", "stop") if category not in tables]
+        topology = tables.get("topology", {})
+        if isinstance(topology, Mapping) and not topology.keys() >= {"kind", "n"}:
+            omitted.append("topology")
+    values: dict[str, Any] = dict.fromkeys(omitted) | {
         category: _table(category, tables.get(category, {}), category, problems, seed or 0)
         for category in REGISTRIES
-        if category != "algorithm" and (category in tables or category not in OPTIONAL)
+        if category not in ("algorithm", *omitted)
     }
     if (
         values.get("cluster") is not None and values["topology"] is not None
@@ -363,7 +373,7 @@ def validate(tables: Mapping[str, Any], where: str = "spec") -> Spec:
         )
     values["algorithm"] = _algorithm_tables(tables.get("algorithm"), problems)
     spec = None if problems else Spec(**values, name=tables["name"], seed=seed or 0, seeds=seeds or 1)
-    problems += _conflicts(spec) if spec else []
+    problems += _conflicts(spec) if spec and not is_partial else []
     if problems or spec is None:
         raise InvalidInputs(where, dict.fromkeys(problems))
     return spec
@@ -550,18 +560,6 @@ def _table(key: str, table: Any, category: str, problems: list[str], seed: int =
 
     checked = table_type(category, kind, kinds[kind])
     return grammar.read(key, {**table, "kind": kind}, checked, check_nested, problems, called)
-
-
-def read_component(key: str, table: Any, category: str, problems: list[str]) -> Any:
-    """Validate one TOML table of a spec, and build the algorithm, protocol or topology that it describes.
-
-    If the table is invalid, the error messages are appended to the list ``problems``, and the result is None.
-    """
-    before = len(problems)
-    checked = _table(key, table, category, problems)
-    if len(problems) > before:
-        return None
-    return checked if isinstance(checked, Mapping) else _object(category, checked)
 
 
 def _object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:

@@ -21,7 +21,7 @@ PACKAGE = Path(decentral.__file__).resolve().parent
 NOT_HASHED = ("apps", "cli", "loggers.py", "plotting", "testing.py")
 """Files and folders of the package that take no part in a simulated run."""
 NOT_HASHED_SUFFIXES = (".css", ".js")
-DATA = ("topologies", "experiments/cost_scenarios")
+DATA = ("topologies", "experiments/cost_specs")
 """Folders of the checkout whose files a spec can refer to by name."""
 LIBRARIES = ("jax", "jaxlib", "networkx", "numpy", "optax", "scipy")
 """Libraries whose version can change the results of a run."""

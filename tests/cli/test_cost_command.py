@@ -4,15 +4,15 @@ import json
 import re
 
 import pytest
+from decentral.cost.scenario import load_scenario
+from decentral.topology.cluster_file import KNOWN_CLUSTERS
 
 from decentral.cli.main import main
 from decentral.cluster import device
 from decentral.config.overrides import packaged
 from decentral.cost.report import PART_LABELS, data, evaluate_scenario, text, why
-from decentral.cost.scenario import load_scenario
 from decentral.plotting.cost import COLORS
 from decentral.spec.build import measured_workload
-from decentral.topology.cluster_file import KNOWN_CLUSTERS
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
@@ -31,7 +31,7 @@ def with_(**tables):
     return {key: table for key, table in (SMALL | tables).items() if table is not None}
 
 
-@pytest.mark.parametrize("name", packaged("cost_scenarios"))
+@pytest.mark.parametrize("name", packaged("cost_specs"))
 def test_packaged_projections_are_legal_and_say_where_the_time_goes(name):
     done = evaluate_scenario(load_scenario(name))
     output, numbers = text(done), data(done)
@@ -51,7 +51,7 @@ def test_packaged_projections_are_legal_and_say_where_the_time_goes(name):
 
 
 def test_the_report_says_what_is_not_known_and_the_waterfall_ends_at_the_mfu(capsys):
-    assert main(["list", "cost_scenarios"]) == 0
+    assert main(["list", "cost_specs"]) == 0
     assert "llama3_70b" in capsys.readouterr().out
     assert main(["cost", "llama3_70b", "--set", "parallelism.pp=2", "parallelism.dp=16"]) == 0
     output = capsys.readouterr().out

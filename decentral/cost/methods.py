@@ -1,0 +1,168 @@
+"""The methods of a spec on its cluster, each with a number of workers for which it fits into memory."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from decentral.cluster import ClusterSpec, Faults, read_cluster
+from decentral.config.overrides import algorithm_names, algorithm_tables, changed, packaged, read_tables
+from decentral.cost.pricing import Price, price
+from decentral.cost.step.search import TooLarge
+from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.problem.workload import workload_of
+from decentral.protocol import AllReduce
+from decentral.simulation.tables import uses_cluster_graph
+from decentral.spec.spec import Spec, precision, validate
+
+Source = str | os.PathLike | Mapping[str, Any]
+DEFAULT_METHODS = ("all_reduce", "a2cid2", "acco", "diloco")
+"""The methods that are priced if the user names none."""
+MOST_WORKERS = 32
+"""The default number of workers on a cluster with more nodes, which then form larger workers."""
+
+
+def spec_tables(source: Source, algorithms: Sequence[str] = ()) -> dict[str, Any]:
+    """Read a spec, or make one for a cluster. ``algorithms`` selects tables by name and adds other kinds."""
+    if isinstance(source, Mapping):
+        tables = {"name": "spec"} | read_tables(source)
+    else:
+        source = os.fspath(source)
+        path = (packaged("experiments") | packaged("cost_specs")).get(source, source)
+        tables = read_tables(path) if os.path.isfile(path) else {}
+        if not tables.keys() & {"cluster", "algorithm", "problem"}:
+            tables = {"name": "cluster", "cluster": {"file": source}}
+        tables.setdefault("name", Path(source).stem)
+    if algorithms:
+        given = dict(zip(algorithm_names(tables), algorithm_tables(tables), strict=True))
+        tables["algorithm"] = [given.get(name, {"kind": name}) for name in algorithms]
+    return tables
+
+
+@dataclass(frozen=True, eq=False)
+class Methods:
+    """The algorithms of a spec, and the cluster on which they are priced.
+
+    Attributes:
+        tables: The spec as plain data.
+        spec: The validated spec, whose problem, topology and stop may be None.
+        cluster: The cluster before it is divided into workers.
+    """
+
+    tables: dict[str, Any]
+    spec: Spec
+    cluster: ClusterSpec
+
+    @classmethod
+    def read(cls, tables: Mapping[str, Any], overrides: Sequence[str] = ()) -> Methods:
+        """Apply overrides of the form ``"key=value"`` to the tables of a spec, and validate them."""
+        defaults = {"algorithm": [{"kind": kind} for kind in DEFAULT_METHODS]}
+        tables = read_tables(defaults | dict(tables), overrides=overrides)
+        spec = validate(tables, str(tables["name"]), is_partial=True)
+        cluster = read_cluster(tables.get("cluster", {}))
+        job = cluster.job
+        if job.model is None and spec.problem is None:
+            raise Conflict("cluster.model", "There is no model to price. Name one, as in --model 7b.")
+        if not cluster.derives_times:
+            raise Conflict(
+                "cluster.hardware",
+                "Tokens/s and MFU need real devices instead of a compute time. Name a cluster of 'decentral list "
+                "networks', or set cluster.hardware.device and cluster.model.",
+            )
+        if job.model is None and (job.batch or job.global_batch):
+            with precision(spec.dtype == "float64"):
+                model = workload_of(spec.problem_of(spec.seed, 1 if spec.topology is None else None))
+            cluster = dataclasses.replace(cluster, job=dataclasses.replace(job, model=model))
+        return cls(tables, spec, cluster)
+
+    def with_values(self, values: Mapping[str, Any]) -> Methods:
+        """Return a copy in which some dotted keys of the spec have other values."""
+        return self.read(changed(self.tables, values))
+
+    @property
+    def workers(self) -> int | None:
+        """The number of workers if the spec determines it."""
+        if (workers := self.tables.get("topology", {}).get("n")) is not None:
+            return check_integer("topology.n", workers)
+        if self.cluster.job.model is None:
+            return len(self.cluster.cluster().hardware)
+        return self.cluster.workers
+
+    def price_with(self, name: str, workers: int) -> Price:
+        """Price the algorithm ``name`` with a given number of workers."""
+        spec = self.spec
+        topology = self.tables.get("topology", {})
+        cluster = self.cluster.cluster(workers, graph_used=uses_cluster_graph(topology))
+        # The problem of a pipeline determines its stages, even if another model is priced.
+        needs_problem = self.cluster.job.model is None or bool(getattr(spec.problem, "pipeline", False))
+        with precision(needs_problem and spec.dtype == "float64"):
+            return price(
+                spec.algorithms()[name],
+                cluster,
+                spec.protocol_of(name, workers, cluster),
+                topology if topology.keys() - {"n"} else None,
+                workers=workers,
+                problem=spec.problem_of(spec.seed, workers) if needs_problem else None,
+                stages=topology.get("stages"),
+                seed=spec.seed,
+            )
+
+    def worker_counts(self, name: str) -> list[int]:
+        """List the numbers of workers that an algorithm can have, from the most to the least preferred."""
+        if self.workers is not None:
+            return [self.workers]
+        counts = self.cluster.worker_counts()
+        preferred = min(counts[0], MOST_WORKERS)
+        fewer = sorted((count for count in counts if 1 < count <= preferred), reverse=True)
+        more = sorted(count for count in counts if count > preferred)
+        # With one worker, any other method would not communicate, and faults and speeds would not count.
+        base = self.cluster.base
+        is_uniform = base.faults == Faults() and self.cluster.outage_trace is None and not base.unequal
+        is_plain = self.spec.protocol_of(name, preferred, None) == AllReduce()
+        alone = [1] if 1 in counts and is_uniform and is_plain else []
+        return [*fewer, *alone, *more] or counts
+
+    def best_price(self, name: str) -> Price | TooLarge:
+        """Price an algorithm with the first number of workers that fits, or return why none fits.
+
+        An all-reduce computes the same updates with one layout over all devices, and gets it if that is faster.
+        """
+        prices: list[Price] = []
+        errors: list[InvalidInput] = []
+        too_large: dict[int, TooLarge] = {}
+        for workers in self.worker_counts(name):
+            if (prices and workers > 1) or workers > min(too_large, default=workers):
+                continue
+            try:
+                prices.append(self.price_with(name, workers))
+            except TooLarge as error:
+                too_large[workers] = error
+            except InvalidInput as error:  # The batch, a fixed layout or the graph may suit another number.
+                errors.append(error)
+        if prices:
+            return max(prices, key=_samples_per_s)
+        if too_large:
+            return too_large[min(too_large)]
+        raise errors[0]
+
+    def prices(self) -> dict[str, Price | TooLarge]:
+        """Price every algorithm, and issue the warnings about the cluster that apply to all of them."""
+        prices = {name: self.best_price(name) for name in self.spec.algorithm_names()}
+        messages = [
+            set(result.environment.cluster_or_default.warnings)
+            for result in prices.values()
+            if isinstance(result, Price)
+        ]
+        for message in sorted(set.intersection(*messages)) if messages else ():
+            warnings.warn(message, stacklevel=3)
+        return prices
+
+
+def _samples_per_s(result: Price) -> float:
+    assert result.performance is not None
+    return result.performance.samples_per_s

@@ -1,0 +1,248 @@
+"""The long-run throughput and traffic of an algorithm on a cluster, from the events that a run would execute."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+
+from decentral.algorithm import Algorithm
+from decentral.algorithm.base import as_algorithm
+from decentral.cluster import Cluster, Faults, Job
+from decentral.cost.failures import restart_goodput
+from decentral.cost.step.worker import Performance, performance
+from decentral.cost.throughput import measure, with_faults
+from decentral.cost.workload.models import Measured
+from decentral.errors import Conflict, InvalidInput, check_integer, check_number
+from decentral.problem import Problem
+from decentral.protocol import Environment, Pipeline, Protocol, Recorded
+from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.simulation.environment import environment_of, with_learning_rates
+from decentral.simulation.tables import Table, as_cluster, as_topology, protocol_for, uses_cluster_graph
+from decentral.topology import DirectedTopology, Topology, named
+
+MOST_COMPLETE = 256
+"""The largest number of workers for which asynchronous gossip defaults to the complete graph."""
+ENOUGH_EXCHANGES = 0.8
+"""The share of the requested exchanges below which the links count as saturated."""
+
+
+@dataclass(frozen=True, eq=False)
+class Price:
+    """The long-run mean time and traffic per step of an algorithm on a cluster, as returned by :func:`price`.
+
+    A step is the time in which the cluster applies one gradient per worker.
+
+    Attributes:
+        step_s: The seconds per step, including waiting and faults.
+        fault_free_step_s: The seconds per step on the same cluster without faults and failures.
+        compute_s: The seconds per step if no worker ever had to wait.
+        performance: The tokens/s, MFU, memory, power and price, or None if the cluster has no hardware.
+        sent_bytes: The bytes that a worker sends per step, including its share of what servers send.
+        between_sites_bytes: The part of ``sent_bytes`` that goes to another site or node.
+        traffic_money: The price of that traffic in one step of all workers, or None if it is not known.
+        exchanges: The pairwise exchanges, pushes or synchronizations of a worker per step. It is None if there
+            is one worker or one pipeline. Asynchronous gossip on slow links has fewer exchanges, not longer steps.
+        requested_exchanges: The pairwise exchanges per step that the protocol asks for, or 0.
+        gradients_per_update: The gradients that each worker contributes to one update of the global model, or 1
+            if there is no global model. In ACCO, slow links increase this number.
+        protocol: The protocol that was simulated.
+        environment: The graph, the cluster and the sizes that were simulated.
+        notes: Sentences about approximations and warnings of the protocol.
+    """
+
+    step_s: float
+    fault_free_step_s: float
+    compute_s: float
+    performance: Performance | None
+    sent_bytes: float
+    between_sites_bytes: float
+    traffic_money: float | None
+    exchanges: float | None
+    requested_exchanges: float
+    gradients_per_update: float
+    protocol: Protocol
+    environment: Environment = dataclasses.field(repr=False)
+    notes: tuple[str, ...]
+
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+        return self.environment.topology.n
+
+    @property
+    def useful_share(self) -> float:
+        """The throughput with the cluster's faults, divided by the throughput without them."""
+        return self.fault_free_step_s / self.step_s
+
+    @property
+    def goodput(self) -> float:
+        """The achieved throughput, divided by that of workers that never wait or fail."""
+        return self.compute_s / self.step_s
+
+    @property
+    def misses_exchanges(self) -> bool:
+        """Whether the workers make less than 80% of the exchanges that the protocol asks for."""
+        return self.exchanges is not None and self.exchanges < ENOUGH_EXCHANGES * self.requested_exchanges
+
+
+def price(
+    algorithm: Algorithm | Table | str,
+    cluster: Cluster | Table | str,
+    protocol: Protocol | Table | str | None = None,
+    topology: Topology | DirectedTopology | Table | str | None = None,
+    *,
+    workers: int | None = None,
+    problem: Problem | None = None,
+    stages: int | None = None,
+    parameters: float | None = None,
+    message_bits: float | None = None,
+    seed: int = 0,
+) -> Price:
+    """Estimate the throughput and the traffic of an algorithm, by simulating only the timing of its events.
+
+    No gradient is computed. The result is typically within 2% of a long run of :func:`~decentral.simulate`.
+
+    Args:
+        algorithm: An algorithm, its name or its table. It needs no learning rate.
+        cluster: A ``Cluster``, or the name, path or contents of a cluster file.
+        protocol: The protocol. The default is the algorithm's own.
+        topology: The communication graph. The default is a ring, except for pipelines and asynchronous gossip.
+            Gossip gets the exponential graph if the number of workers is a power of two, and otherwise the
+            complete graph of up to 256 workers.
+        workers: The number of workers, unless the topology or the cluster's hardware gives it.
+        problem: The problem to price if the cluster names no model.
+        stages: The stages of each pipeline if there is no problem. By default, all workers form one pipeline.
+        parameters: The size of the model, for a cluster with explicit compute times.
+        message_bits: The bits of an uncompressed value in a message, which override those of the cluster.
+        seed: The seed of the events, and of random speeds and latencies.
+
+    Returns:
+        The means per step, and on real devices the tokens/s, the MFU and the memory.
+
+    Raises:
+        InvalidInput: The model or the number of workers is missing, the model does not fit into memory, or the
+            algorithm, protocol, topology and cluster are incompatible.
+
+    Example:
+        >>> from decentral import Cluster, cost
+        >>> cluster = Cluster(links={"nic_bytes_per_s": 1e8})  # A gradient takes 1 s.
+        >>> result = cost.price({"kind": "diloco", "local_steps": 100}, cluster, workers=4, parameters=1e9)
+        >>> print(f"{result.step_s:.2f} s and {result.sent_bytes / 1e6:.0f} MB per step")
+        1.30 s and 30 MB per step
+    """
+    algorithm = with_learning_rates(as_algorithm(algorithm))
+    graph_size = topology.get("n") if isinstance(topology, dict) else getattr(topology, "n", None)
+    workers = workers or graph_size or getattr(problem, "n_workers", None)
+    cluster = as_cluster(cluster, workers, graph_used=uses_cluster_graph(topology)) or Cluster()
+    workers = check_integer("workers", workers or len(cluster.hardware) or None)
+    cluster = _with_model_size(cluster, parameters, message_bits)
+    if problem is None and cluster.compute.needs_problem:
+        raise Conflict("cluster.compute", "This compute time is that of a problem. Pass the problem too.")
+    protocol = protocol_for(algorithm, workers, cluster, protocol)
+    if isinstance(protocol, Recorded):
+        raise InvalidInput("protocol", "recorded", "a protocol that simulates its event times on the cluster")
+    graph = _default_graph(protocol, workers) if topology is None else as_topology(topology, seed, workers)
+    if graph.n != workers:
+        message = f"The topology has {graph.n} workers, but there are {workers}. Make the two equal."
+        raise Conflict("topology.n", message, got=graph.n)
+    environment = environment_of(protocol, graph, algorithm, problem, cluster, stages=stages)
+    return _measured_price(protocol, environment.for_seed(seed), algorithm.events_per_update)
+
+
+def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: float | None) -> Cluster:
+    """Return a cluster whose messages are those of a model of the given size and precision."""
+    job = cluster.workload or Job()
+    if parameters is not None:
+        if cluster.hardware:
+            raise Conflict(
+                "parameters", "Real devices need the shape of the model. Set cluster.model instead."
+            )
+        job = dataclasses.replace(
+            job, model=Measured(check_number("parameters", parameters, above=True), 1.0)
+        )
+    if message_bits is not None:
+        job = dataclasses.replace(job, message_bits=check_number("message_bits", message_bits, above=True))
+    return dataclasses.replace(cluster, workload=job)
+
+
+def _default_graph(protocol: Protocol, workers: int) -> Topology:
+    if isinstance(protocol, Pipeline):
+        return named("complete", n=workers)
+    if getattr(protocol, "gossips_asynchronously", False):
+        if workers.bit_count() == 1:
+            return named("exponential", n=workers)
+        if workers <= MOST_COMPLETE:
+            return named("complete", n=workers)
+    return named("ring", n=workers)
+
+
+def _measured_price(protocol: Protocol, environment: Environment, events_per_update: int) -> Price:
+    """Simulate the events without and with faults, and convert their rates to means per step."""
+    cluster = environment.cluster_or_default
+    workers = environment.topology.n
+    requirements = environment.requirements
+    notes = []
+    if requirements.may_stay_silent:
+        notes.append("Skipped messages depend on the workers' states, so all workers are assumed to send.")
+        requirements = dataclasses.replace(requirements, may_stay_silent=False)
+        environment = dataclasses.replace(environment, requirements=requirements)
+    fault_free = rates = measure(protocol, with_faults(environment, Faults()), environment.seed)
+    if cluster.faults != Faults():
+        rates = measure(protocol, environment, environment.seed, fault_free)
+    if fault_free.gradients < 0.97 * rates.gradients:
+        notes.append(
+            "Faults shorten the step, because they relieve a bottleneck or stagger the workers' messages. "
+            "A short run may not reach this long-run value."
+        )
+    # The random compute times of a finite trace can be shorter than their mean.
+    compute_s = _compute_s(environment)
+    step_s = max(1 / rates.gradients, compute_s) / _share_without_failures(environment)
+    sent_bytes = rates.sent_bytes / rates.gradients
+    step = environment.worker_step
+    is_one_copy = workers in (1, len(environment.costs.stages))
+    return Price(
+        step_s=step_s,
+        fault_free_step_s=max(1 / fault_free.gradients, compute_s),
+        compute_s=compute_s,
+        performance=None if step is None else performance(step, cluster, workers / step_s),
+        sent_bytes=sent_bytes,
+        between_sites_bytes=sent_bytes * rates.between_sites,
+        traffic_money=cluster.prices.of_traffic(workers * sent_bytes, rates.routes, cluster.server_site),
+        exchanges=None if is_one_copy else rates.exchanges / rates.gradients,
+        requested_exchanges=protocol.exchange_rate(requirements)
+        if isinstance(protocol, ClusterProtocol)
+        else 0.0,
+        gradients_per_update=rates.gradients * events_per_update / rates.updates if rates.updates else 1.0,
+        protocol=protocol,
+        environment=environment,
+        notes=(*notes, *rates.notes),
+    )
+
+
+def _compute_s(environment: Environment) -> float:
+    """Return the seconds per step of workers that never wait."""
+    cluster = environment.cluster_or_default
+    gradients_per_s = float((1 / cluster.gradient_s(environment.topology.n, environment.seed)).mean())
+    if (step := environment.worker_step) is not None:
+        mean_speed = gradients_per_s * cluster.compute.mean_s
+        return step.step_s * step.stages / mean_speed
+    service = environment.costs.service
+    return (1.0 if service is None else service.share) / gradients_per_s
+
+
+def _share_without_failures(environment: Environment) -> float:
+    """Return the share of the throughput that remains under ``cluster.failures``, which no trace contains."""
+    cluster = environment.cluster_or_default
+    failures = (cluster.workload or Job()).failures
+    if failures is None or environment.worker_step is None:
+        return 1.0
+    requirements = environment.requirements
+    is_one_job = {"gradient", "batches", "stages", "feedback"} & set(requirements.patterns)
+    if environment.has_server or not (is_one_job or requirements.fixed_weights or requirements.exact_rounds):
+        uptime_s = failures.device_mtbf_s / max(worker.devices for worker in cluster.hardware)
+        return uptime_s / (uptime_s + failures.restart_s)
+    share = restart_goodput(cluster, float(environment.worker_step.estimate.model.trainable_parameters))
+    if share < 1e-9:
+        message = "Devices fail faster than the job can restart and save a checkpoint. Increase this key."
+        raise Conflict("cluster.failures.device_mtbf_s", message)
+    return share

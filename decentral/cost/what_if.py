@@ -1,0 +1,194 @@
+"""The further tables of ``decentral cost``, each of which covers every method of a report."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from decentral.analysis.tables import comparison_table
+from decentral.cluster import ClusterSpec
+from decentral.cluster.spec import Site
+from decentral.cost.methods import Methods
+from decentral.cost.pricing import Price
+from decentral.cost.report import CostReport, on_devices, row_of
+from decentral.errors import InvalidInput
+
+PART_LABELS = {
+    "peak": "compute at peak",
+    "ceiling": "matmul rate below peak",
+    "shape": "matmul shapes",
+    "attention": "attention",
+    "memory-bound": "memory-bound kernels",
+    "quantization": "quantization",
+    "launches": "kernel launches",
+    "recompute": "recomputation",
+    "routing": "expert routing",
+    "bubble": "pipeline bubble",
+    "tensor parallel": "tensor parallel",
+    "context parallel": "context parallel",
+    "expert parallel": "expert parallel",
+    "sends": "sends between stages",
+    "sharding": "sharding",
+    "data parallel": "data parallel",
+    "optimizer": "optimizer",
+    "projection": "projection of the error",
+    "optical": "waiting for OPUs and workers",
+    "between workers": "between workers",
+    "stragglers": "stragglers",
+    "data": "data loading",
+    "failures": "failures",
+}
+"""The printed label of each part of a step, in the order of the breakdown."""
+MOST_SEARCHED = 256
+"""The largest number of workers that ``--search`` simulates."""
+SENSITIVITY_FACTOR = 1.1
+"""The factor of the finite differences, which must be large against the noise of a simulation."""
+
+
+class Analysis(NamedTuple):
+    """A table whose ``rows`` are printed below ``title``, and whose ``values`` are written as JSON."""
+
+    title: str
+    rows: Mapping[str, Mapping[str, str]]
+    values: Mapping[str, Any]
+
+    def __str__(self) -> str:
+        return f"{self.title}\n\n{comparison_table(self.rows, first='')}"
+
+
+def why(report: CostReport) -> Analysis:
+    """Break the step time of every method down by cause."""
+    shares = {
+        name: {part: seconds / report.prices[name].step_s for part, seconds in parts.items()}
+        for name, parts in report.parts_s().items()
+    }
+    rows = {
+        label: {name: f"{parts.get(part, 0.0):z.1%}" for name, parts in shares.items()}
+        for part, label in PART_LABELS.items()
+        if any(parts.get(part, 0.0) >= 5e-4 for parts in shares.values())
+    }
+    return Analysis("Share of the step time by cause:", rows, shares)
+
+
+def search(report: CostReport) -> Analysis:
+    """List the best layout of every method for each number of workers, ignoring the spec's own choices."""
+    methods = report.methods
+    job = methods.cluster.job
+    precision = tuple(pair for pair in job.parallelism if pair[0] in ("precision", "dispatcher"))
+    cluster = dataclasses.replace(methods.cluster, job=dataclasses.replace(job, parallelism=precision))
+    if cluster.has_nodes and job.model is not None:
+        cluster = dataclasses.replace(cluster, devices=cluster.total_devices, workers=None)
+    methods = dataclasses.replace(methods, cluster=cluster)
+    rows = {}
+    values: dict[str, list[dict[str, Any]]] = {name: [] for name in report.results}
+    for name in report.results:
+        counts = sorted(methods.worker_counts(name))
+        for workers in [count for count in counts if count <= MOST_SEARCHED] or counts[:1]:
+            with contextlib.suppress(InvalidInput):
+                result = methods.price_with(name, workers)
+                _, achieved = on_devices(result)
+                rows[f"{name} {workers}"] = {"algorithm": name, **row_of(result), "layout": achieved.layout}
+                values[name].append({"workers": workers, **dataclasses.asdict(achieved)})
+    return Analysis("The fastest layout that fits, for each number of workers:", rows, values)
+
+
+def against(report: CostReport, overrides: Sequence[str]) -> Analysis:
+    """Compare every method with itself after some keys of the spec have changed."""
+    methods = Methods.read(report.methods.tables, overrides)
+    other = CostReport(methods, methods.prices())
+    if len(other.results) != len(report.results):
+        raise InvalidInput("--against", " ".join(overrides), "a change that keeps the number of algorithms")
+    rows = {name: row_of(result) for name, result in other.results.items()}
+    values = other.data()["algorithms"]
+    for before, (name, after) in zip(report.results.values(), other.results.items(), strict=True):
+        if isinstance(before, Price) and isinstance(after, Price):
+            values[name]["speedup"] = _throughput(after) / _throughput(before)
+            rows[name]["speedup"] = f"{values[name]['speedup']:.2f}"
+    return Analysis(f"With {' '.join(overrides)}:", rows, values)
+
+
+def most(report: CostReport, key: str) -> Analysis:
+    """Find for every method the largest value of an integer key that fits into memory, within a factor of two."""
+    job = report.methods.cluster.job
+    start: Any = job
+    for part in key.split(".")[1:]:
+        start = dict(start).get(part, 1) if isinstance(start, tuple) else getattr(start, part, None)
+    is_integer = isinstance(start, int | float) and not isinstance(start, bool) and start % 1 == 0
+    if not key.startswith(("cluster.model.", "cluster.parallelism.")) or not is_integer:
+        allowed = "an integer key of cluster.model or cluster.parallelism, such as cluster.model.layers"
+        raise InvalidInput("--most", key, allowed)
+    report.methods.with_values({key: int(start)})  # This rejects an unknown key.
+    rows = {}
+    values = {}
+    for name in report.results:
+        value = int(start)
+        while value and _limit(report.methods, name, key, value):
+            value //= 2
+        while not (limit := _limit(report.methods, name, key, max(2 * value, 1))) and value < 2**30:
+            value *= 2
+        rows[name] = {key: f"{value:,}" if value else "none", "limited by": limit}
+        values[name] = {"value": value or None, "limited_by": limit}
+    return Analysis("The largest value that fits, within a factor of two:", rows, values)
+
+
+def _limit(methods: Methods, name: str, key: str, value: int) -> str:
+    """Return what rules out a value for one method, or an empty string."""
+    try:
+        result = methods.with_values({key: value}).best_price(name)
+    except InvalidInput as error:
+        return str(error).splitlines()[-1]
+    return "" if isinstance(result, Price) and on_devices(result)[0].memory.fits else "memory"
+
+
+def sensitivity(report: CostReport) -> Analysis:
+    """Return d log(step time) / d log(parameter) for every method, at its number of workers."""
+    values: dict[str, dict[str, float]] = {name: {} for name in report.prices}
+    larger = _scaled_clusters(report.methods.cluster, SENSITIVITY_FACTOR)
+    smaller = _scaled_clusters(report.methods.cluster, 1 / SENSITIVITY_FACTOR)
+    for name, result in report.prices.items():
+        for parameter in larger:
+            high, low = (
+                dataclasses.replace(report.methods, cluster=clusters[parameter]).price_with(
+                    name, result.workers
+                )
+                for clusters in (larger, smaller)
+            )
+            values[name][parameter] = math.log(high.step_s / low.step_s, SENSITIVITY_FACTOR**2)
+    rows = {name: {key: f"{slope:+z.2f}" for key, slope in slopes.items()} for name, slopes in values.items()}
+    return Analysis("The percent by which the step time changes if a parameter rises by 1%:", rows, values)
+
+
+def _scaled_clusters(cluster: ClusterSpec, factor: float) -> dict[str, ClusterSpec]:
+    """Return one copy of a cluster per hardware parameter, in which that parameter is multiplied by a factor."""
+    return {
+        "FLOP/s": _with_scaled_devices(cluster, factor, 1.0),
+        "memory bandwidth": _with_scaled_devices(cluster, 1.0, factor),
+        "link bandwidth": dataclasses.replace(cluster, bandwidth_factor=cluster.bandwidth_factor * factor),
+        "latency": dataclasses.replace(cluster, latency_factor=cluster.latency_factor * factor),
+    }
+
+
+def _with_scaled_devices(cluster: ClusterSpec, flops_factor: float, memory_factor: float) -> ClusterSpec:
+    def scaled(site: Site) -> Site:
+        if site.hardware is None:
+            return site
+        device = site.hardware.device
+        device = dataclasses.replace(
+            device,
+            peaks={dtype: rate * flops_factor for dtype, rate in device.peaks.items()},
+            ceilings={dtype: rate * flops_factor for dtype, rate in device.ceilings.items()},
+            memory_bytes_per_s=device.memory_bytes_per_s * memory_factor,
+        )
+        return dataclasses.replace(site, hardware=dataclasses.replace(site.hardware, device=device))
+
+    return dataclasses.replace(
+        cluster, default_site=scaled(cluster.default_site), sites=tuple(map(scaled, cluster.sites))
+    )
+
+
+def _throughput(result: Price) -> float:
+    _, achieved = on_devices(result)
+    return achieved.tokens_per_s or achieved.samples_per_s
