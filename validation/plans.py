@@ -20,13 +20,17 @@ from decentral.apps.planner.question import LARGE, SMALL, ask
 from decentral.apps.planner.race import Race
 from decentral.apps.planner.report import hours, label
 from decentral.apps.planner.trials import ideal_loss
+from decentral.config.overrides import overridden
 from decentral.runner.launchers import ONE_THREAD, launcher_from
 
 HERE = Path(__file__).parent
 SMALL_CLUSTERS = {
     "4 nodes of A40, 25 Gb/s": {},
-    "4 nodes of A40, 0.25 Gb/s": {"bandwidth_factor": 0.01},
-    "4 nodes of A40, 2.5 Gb/s, one half as fast": {"bandwidth_factor": 0.1, "speeds": [0.5, 1, 1, 1]},
+    "4 nodes of A40, 0.25 Gb/s": {"links": {"nic_bytes_per_s": 3.125e7}},
+    "4 nodes of A40, 2.5 Gb/s, one half as fast": {
+        "links": {"nic_bytes_per_s": 3.125e8},
+        "speeds": [0.5, 1, 1, 1],
+    },
 }
 
 
@@ -56,9 +60,10 @@ def published():
     with launcher_from("spawn", Path()) as (launcher, _), tempfile.TemporaryDirectory() as folder:
         for k, case in enumerate(tomllib.loads((HERE / "published_pairs.toml").read_text())["case"]):
             names = list(dict.fromkeys(name for pair in case["pairs"] for name in pair[:2]))
-            given = {key: case[key] for key in ("model", "target", "batch", "settings")}
+            given = {key: case[key] for key in ("model", "target", "batch")}
+            cluster = overridden(network(**case["cluster"]), case["settings"])
             found = plan(
-                network(**case["cluster"]), only=names, out=f"{folder}/{k}", launcher=launcher, **given
+                {"cluster": cluster}, algorithms=names, out=f"{folder}/{k}", launcher=launcher, **given
             )
             best = {one.candidate.asked: one for one in reversed(found.ranking)}
             for faster, slower, evidence in case["pairs"]:
@@ -93,7 +98,7 @@ def raced(settings):
 
     Call it in a new process, so that the first search has to compile everything.
     """
-    question = ask("a40_25gbe", "300m", None, None, 512, {"graph.n": 16} | settings)
+    question = ask({"file": "a40_25gbe", "model": "300m", "devices": 16} | settings, batch=512)
     fit = distinct(question, {one: estimate(question, one) for one in candidates(4)})
 
     def timed(halving):

@@ -32,8 +32,8 @@ from typing import Any
 import published_memory
 
 from decentral.cluster import DEVICES, Device
-from decentral.cost.algorithms import Strategy, between
 from decentral.cost.step import network
+from decentral.cost.step.estimate import estimate
 from decentral.cost.step.kernels import Constants
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import Machine, of_device
@@ -92,7 +92,6 @@ class Measurement:
         model: The model, or None if only communication was measured.
         layout: The parallel layout, or None if there is no model.
         cluster: The machine on which it was measured.
-        algorithm: The algorithm between workers, if there is one.
         extra: Further inputs of the prediction.
     """
 
@@ -104,7 +103,6 @@ class Measurement:
     cluster: Machine
     model: Transformer | None = None
     layout: Layout | None = None
-    algorithm: Strategy | None = None
     extra: Mapping[str, Any] | None = None
 
     def predict(self, constants: Constants = CONSTANTS) -> float:
@@ -117,11 +115,10 @@ class Measurement:
         assert self.layout is not None
         if self.regime == "memory":
             return published_memory.predict(self, constants)
-        one = step(self.model, self.layout, self.cluster, constants)
-        seconds = one.total_s
-        if self.algorithm is not None:
-            group = between(self.layout, self.cluster, one, constants)
-            seconds = seconds + self.algorithm.exchange(group).exposed_s
+        if self.layout.n_workers > 1:
+            seconds = estimate(self.model, self.layout, self.cluster, constants=constants).step_s
+        else:  # The fits call this often, and need no memory estimate.
+            seconds = step(self.model, self.layout, self.cluster, constants).total_s
         return float(self.layout.global_batch * self.model.sequence / seconds)
 
 
@@ -404,7 +401,7 @@ def _configuration(row: Mapping[str, Any]) -> tuple[Transformer, Layout]:
 
 def _throughput(row: Mapping[str, Any]) -> list[Measurement]:
     source, device, (model, layout) = row["source"]["paper"], device_of(row), _configuration(row)
-    precision, group = layout.precision, row["parallelism"].get("hsdp_shard")
+    precision = layout.precision
     cluster = _cluster(row, device, precision, float(layout.devices))
     published = _tokens_per_s(row, model, layout, cluster)
     regime = "dense, 16 bit"
@@ -418,8 +415,7 @@ def _throughput(row: Mapping[str, Any]) -> list[Measurement]:
         regime = "dense, TPU"
     elif "V100" in device.name:
         regime = "dense, 16 bit, V100"
-    algorithm = Strategy("ddp") if group else None
-    return [Measurement(row["id"], source, regime, "tokens/s", published, cluster, model, layout, algorithm)]
+    return [Measurement(row["id"], source, regime, "tokens/s", published, cluster, model, layout)]
 
 
 def _sharding(row: Mapping[str, Any]) -> str:

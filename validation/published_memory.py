@@ -23,10 +23,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from decentral.cost.algorithms import Strategy
+from decentral.cluster.job import OPTIMIZER_BYTES
 from decentral.cost.step.kernels import Constants
 from decentral.cost.step.layout import Layout
-from decentral.cost.step.memory import LOGIT_BYTES, OPTIMIZER_BYTES, Memory, memory
+from decentral.cost.step.memory import LOGIT_BYTES, Memory, memory
+from decentral.cost.step.method import MethodCosts
 from decentral.cost.step.model import CONSTANTS
 from decentral.cost.workload.models import Transformer
 
@@ -95,7 +96,7 @@ def estimate_memory(one: Measurement, optimizer_bytes: float, constants: Constan
     """Return the memory estimate of a measurement's run."""
     assert one.model is not None
     assert one.layout is not None
-    return memory(one.model, one.layout, one.cluster, Strategy("ddp"), optimizer_bytes, constants)
+    return memory(one.model, one.layout, one.cluster, MethodCosts(optimizer_bytes=optimizer_bytes), constants)
 
 
 def predict(one: Measurement, constants: Constants) -> float:

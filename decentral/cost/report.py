@@ -154,8 +154,8 @@ class CostReport:
             for note in self._notes_on(name):
                 owners.setdefault(note, []).append(name)
         notes = [f"{', '.join(names)}: {note}" for note, names in owners.items()]
-        for note in (*notes, *self._general_notes()):
-            sections.append(textwrap.fill(note, WIDTH, initial_indent="- ", subsequent_indent="  "))
+        notes += self._general_notes()
+        sections += [textwrap.fill(f"- {note}", WIDTH, subsequent_indent="  ") for note in notes]
         return "\n".join(sections)
 
     def _title(self) -> str:

@@ -166,9 +166,9 @@ class ObjectSpec(Spec):
             return as_topology(self.topology.given, seed, self.topology.n)
         return self.topology.first
 
-    def problem_of(self, seed: int) -> Problem:
+    def problem_of(self, seed: int, workers: int | None = None) -> Problem:
         if self.drawn_per_seed("problem"):
-            return as_problem(self.problem.given, seed, self.problem.n)
+            return as_problem(self.problem.given, seed, workers or self.problem.n)
         return self.problem.first
 
     @cached_property

@@ -1,10 +1,12 @@
 """ACCO, table 1: the memory per worker of eight data-parallel methods for 7.5e9 parameters, by number of workers."""
 
+import dataclasses
+from functools import cache
+
 import numpy as np
 
 from decentral.cluster import device
-from decentral.cost import SimulatedStrategy
-from decentral.cost.algorithms import JOB_KINDS, Strategy
+from decentral.cost import MethodCosts, price
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import of_device
 from decentral.cost.step.memory import memory
@@ -19,16 +21,23 @@ PARAMETERS, WORKERS = 7.5e9, 64
 # Method -> GB in the paper, and the algorithm and sharding in our cost model. The cost model lacks the table's SlowMo (150 GB)
 # and CO2 (180 GB).
 METHODS = {
-    "ZeRO-3": (2, "fsdp", "zero_3"),
-    "ZeRO-2": (16, "fsdp", "zero_2"),
-    "ZeRO-1": (31, "fsdp", "zero_1"),
+    "ZeRO-3": (2, "all_reduce", "zero_3"),
+    "ZeRO-2": (16, "all_reduce", "zero_2"),
+    "ZeRO-1": (31, "all_reduce", "zero_1"),
     "ACCO": (46, "acco", "none"),
     "DPU": (46, "dpu", "none"),
     "WP": (46, "wp", "none"),
-    "DDP": (120, "ddp", "none"),
+    "DDP": (120, "all_reduce", "none"),
     "DiLoCo": (150, "diloco", "none"),
 }
 SHOWN = {"DDP": GRAY, "ACCO": ORANGE, "ZeRO-1": BLUE, "ZeRO-2": PURPLE, "ZeRO-3": BROWN}
+
+
+@cache
+def costs_of(kind: str) -> MethodCosts:
+    """Return the state and the buffers that an algorithm needs per parameter, with two workers."""
+    result = price(kind, {"file": "jean_zay_a100", "model": "1b", "devices": 2}, workers=2)
+    return result.environment.worker_step.estimate.method
 
 
 def gigabytes(method: str, n=WORKERS):
@@ -39,8 +48,10 @@ def gigabytes(method: str, n=WORKERS):
     _, kind, sharding = METHODS[method]
     layout = Layout(dp=n, workers=n if sharding == "none" else 1, global_batch=n, sharding=sharding)
     cluster = of_device(device("A100-SXM4-80GB"), n, 1, 1e9)
-    strategy = Strategy(kind) if kind in JOB_KINDS else SimulatedStrategy(kind)
-    found = memory(Measured(PARAMETERS, 2 * PARAMETERS), layout, cluster, strategy)
+    costs = costs_of(kind)
+    if costs.state_shards > 1:
+        costs = dataclasses.replace(costs, state_shards=n)
+    found = memory(Measured(PARAMETERS, 2 * PARAMETERS), layout, cluster, costs)
     return found.allocated_bytes / 1e9
 
 

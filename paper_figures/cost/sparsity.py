@@ -15,9 +15,8 @@ from scipy.special import betainc
 
 from decentral.analysis.statistics import mean_interval
 from decentral.cluster import DEVICES
-from decentral.cost.algorithms import Strategy
-from decentral.cost.estimation import estimate
 from decentral.cost.step import kernels
+from decentral.cost.step.estimate import estimate
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import of_device
 from decentral.cost.step.model import CONSTANTS
@@ -85,7 +84,7 @@ def projected(
         precision=precision, overlap=overlap, exchange_overlap=overlap, dispatcher="deepep" if limited else "alltoall",
     )  # fmt: skip
     cluster = of_device(device, GPUS, NODE, NODE * NIC, precision=precision)
-    return estimate(model, layout, cluster, Strategy("fsdp"))
+    return estimate(model, layout, cluster)
 
 
 def per_token(seconds):

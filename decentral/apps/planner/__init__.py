@@ -1,6 +1,6 @@
 """The planner, which finds the method that trains a model fastest on a cluster. See :func:`plan`."""
 
-# question.py checks the arguments, and candidates.py lists the methods with their closed-form estimates. trials.py simulates
+# question.py checks the arguments, and candidates.py lists the methods with their first estimates. trials.py simulates
 # one candidate and race.py compares them. report.py presents the result, and command.py connects these steps.
 
 import lazy_loader

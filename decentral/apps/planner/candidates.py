@@ -1,4 +1,4 @@
-"""The training methods that the planner chooses from, their specs, and closed-form estimates of their training times."""
+"""The training methods that the planner chooses from, their specs, and first estimates of their training times."""
 
 from __future__ import annotations
 
@@ -10,20 +10,12 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, NamedTuple
 
-import numpy as np
-
-from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.base import as_algorithm
 from decentral.apps.planner.question import Question
-from decentral.cluster.sharing import NO_RESOURCE
-from decentral.cluster.transport import LinkTable
-from decentral.cost.cluster_config import TooLarge
-from decentral.cost.communication import extra_memory
+from decentral.cost.pricing import Price, price
+from decentral.cost.step.search import TooLarge
 from decentral.errors import InvalidInput, check_choice, check_integer
 from decentral.protocol.base import kind_of
-from decentral.protocol.synchronous.collectives import all_reduce_ns
-from decentral.simulation.shapes import bytes_per_parameter
-from decentral.simulation.tables import protocol_for
 from decentral.topology import Topology, named
 
 GRAPHS = {
@@ -35,8 +27,6 @@ BATCHES = (0.5, 1.0, 2.0, 4.0)
 """The batch sizes that the planner tries, as multiples of the reference batch size."""
 FRAGMENTS = 4
 """The number of fragments into which streaming DiLoCo divides the model."""
-FULLEST = 0.9
-"""The highest link utilization allowed for asynchronous gossip. Above it, the same pairs of workers keep being matched."""
 
 
 def streaming_delay(local_steps: int) -> int:
@@ -61,6 +51,7 @@ class CandidateMethod(NamedTuple):
             settings to simulate first.
         int8: Whether the messages can be quantized to 8 bits.
         gossips: Whether the method communicates over a graph.
+        is_accelerated: Whether its consensus time is sqrt(chi_1 chi_2) instead of chi_1.
     """
 
     title: str
@@ -70,6 +61,7 @@ class CandidateMethod(NamedTuple):
     patience: float = math.inf
     int8: bool = False
     gossips: bool = False
+    is_accelerated: bool = False
 
     @property
     def protocol(self) -> str:
@@ -81,7 +73,7 @@ METHODS = {
     "all_reduce": CandidateMethod(
         "all-reduce",
         "all workers average their gradients at every step, as in standard data parallelism (DDP)",
-        "sgd",
+        "all_reduce",
     ),
     "acco": CandidateMethod(
         "ACCO", "workers average their gradients while they compute the next ones", "acco"
@@ -141,9 +133,10 @@ METHODS = {
         8,
         int8=True,
         gossips=True,
+        is_accelerated=True,
     ),
 }
-"""The methods that the planner compares. Rarely used state, such as DiLoCo's outer state, is assumed to be on the host."""
+"""The methods that the planner compares."""
 
 
 @dataclass(frozen=True, order=True)
@@ -156,7 +149,7 @@ class Candidate:
         graph: The name of the communication graph.
         steps: The number of local steps between two synchronizations.
         batch: The batch size, as a multiple of the batch size of the all-reduce baseline.
-        asked: The user's ``--only`` entry that selected this candidate, such as ``"diloco:100"``, or the method's name if the
+        asked: The user's ``--algorithms`` entry that selected this candidate, such as ``"diloco:100"``, or the method's name if the
             user selected nothing.
     """
 
@@ -184,15 +177,6 @@ class Candidate:
         """
         return max(int(question.table["batch"] * self.batch / (2 if self.name == "acco" else 1)), 1)
 
-    def machines(self, question: Question) -> dict[str, Any]:
-        """Return the cluster settings that must be overridden to estimate the time and memory of this training method.
-
-        Returns:
-            A dictionary with two keys of the ``[cluster]`` table. ``batch`` is the batch size of one gradient on one worker.
-            ``extra_bytes_per_parameter`` is the device memory that the method needs beyond the model and its optimizer.
-        """
-        return {"batch": self.gradient_batch(question), "extra_bytes_per_parameter": _device_bytes(self.name)}
-
     def proxy_steps(self, stride: float) -> int:
         """Return this training method's number of local steps per synchronization, scaled down for a run on a proxy model.
 
@@ -215,17 +199,15 @@ class Candidate:
         fraction of them on communication.
         """
         n, steps = question.workers, self.proxy_steps(stride)
-        cluster = question.table | self.machines(question)
+        cluster = question.table | {"batch": self.gradient_batch(question)}
         algorithm: dict[str, Any] = {"kind": self.method.kind} | ({"compressor": "int8"} if self.int8 else {})
         protocol: dict[str, Any] = {"kind": self.method.protocol}
-        if self.name == "all_reduce":
-            protocol["overlap"] = question.cluster(**self.machines(question)).hidden
-        elif self.method.protocol == "poisson":
+        if self.method.protocol == "poisson":
             protocol["exchanges_per_time_unit"] = 1 / steps
         elif self.name == "dpsgd":
             protocol |= {"mixing": "matchings", "local_steps": steps, "overlap": self.steps == 1}
             protocol |= {"mixing": "one_peer_exponential"} if self.graph == "exponential" else {}
-        elif self.name != "acco":
+        elif self.method.protocol == "rounds":
             algorithm["local_steps"] = protocol["local_steps"] = steps
         if self.name.endswith("diloco"):
             # The best outer learning rate grows with the number of workers
@@ -239,12 +221,14 @@ class Candidate:
             algorithm["keep"], protocol["local_steps"] = 0.0, steps // FRAGMENTS
             algorithm["delay"] = streaming_delay(steps)
         if stride > 1:
-            longer, given = stride * steps / self.steps, question.description.tables
-            for key in given.get("links", {}).keys() & {"host_s_per_message", "host_s_per_byte"}:
-                cluster["links"] = cluster.get("links", {}) | {key: given["links"][key] * longer}
-            cluster["speeds"] = [speed / stride for speed in given.get("speeds", [1.0])]
-            cluster["latency_factor"] = given.get("latency_factor", 1.0) * longer
-            cluster["bandwidth_factor"] = given.get("bandwidth_factor", 1.0) / longer
+            longer = stride * steps / self.steps
+            given = question.description
+            for key in ("host_s_per_message", "host_s_per_byte"):
+                if host_s := getattr(given.base.links, key):
+                    cluster["links"] = cluster.get("links", {}) | {key: host_s * longer}
+            cluster["speeds"] = [speed / stride for speed in given.base.speeds]
+            cluster["latency_factor"] = given.latency_factor * longer
+            cluster["bandwidth_factor"] = given.bandwidth_factor / longer
         return {
             "topology": {"kind": self.graph, "n": n},
             "protocol": protocol,
@@ -267,7 +251,7 @@ def candidates(workers: int, only: Sequence[str] = (), batches: Sequence[float] 
     found = []
     for asked in only or METHODS:
         name, *options = asked.split(":")
-        method = METHODS[check_choice("--only", name, METHODS)]
+        method = METHODS[check_choice("--algorithms", name, METHODS)]
         steps, int8 = method.steps, (False, True)[: 1 + method.int8]
         dense = "complete" if workers & (workers - 1) else "exponential"
         graphs = (dense, "ring") if method.gossips and workers > 3 else ("ring",)
@@ -277,7 +261,7 @@ def candidates(workers: int, only: Sequence[str] = (), batches: Sequence[float] 
                 and len(method.steps) > 1
                 and not (name == "streaming_diloco" and int(option) % FRAGMENTS)
             ):
-                steps = (check_integer("--only", int(option), 1, 100_000),)
+                steps = (check_integer("--algorithms", int(option), 1, 100_000),)
             elif option in GRAPHS and method.gossips:
                 graphs = (option,)
             elif option in ("plain", "int8") and method.int8:
@@ -287,7 +271,7 @@ def candidates(workers: int, only: Sequence[str] = (), batches: Sequence[float] 
                 has += [*GRAPHS] * method.gossips + ["plain", "int8"] * method.int8
                 allowed = f"{name} followed by any of: {', '.join(has)}" if has else f"{name} without options"
                 raise InvalidInput(
-                    "--only", asked, allowed, f"The option {option!r} is not valid for this method."
+                    "--algorithms", asked, allowed, f"The option {option!r} is not valid for this method."
                 )
         found += [
             Candidate(name, *values, asked) for values in itertools.product(int8, graphs, steps, batches)
@@ -296,7 +280,7 @@ def candidates(workers: int, only: Sequence[str] = (), batches: Sequence[float] 
 
 
 class CandidateEstimate(NamedTuple):
-    """A closed-form estimate of the training time of one candidate (a method with its settings), made without simulation.
+    """An estimate of the training time of one candidate (a method with its settings), made without training a model.
 
     All-reduce training on a given number of tokens serves as the baseline. Its final loss is the target that the candidate must
     reach.
@@ -304,14 +288,14 @@ class CandidateEstimate(NamedTuple):
     Attributes:
         pass_s: The time in seconds that the candidate takes to process as many tokens as the baseline.
         length: The number of tokens that the candidate needs to reach the target, as a multiple of the baseline's tokens.
-        message_s: The duration of one exchange or all-reduce in seconds.
+        price: The simulated throughput and traffic, or None if no layout fits.
         batch: The effective batch size, as a multiple of the baseline's batch size.
         unfit: The reason why the candidate cannot run (``"memory"``, ``"layout"`` or ``"bandwidth"``), or an empty string.
     """
 
     pass_s: float = math.inf
     length: float = 1.0
-    message_s: float = math.nan
+    price: Price | None = None
     batch: float = 1.0
     unfit: str = ""
 
@@ -322,11 +306,11 @@ class CandidateEstimate(NamedTuple):
 
 
 def estimate(question: Question, one: Candidate) -> CandidateEstimate:
-    """Estimate the training time of a method in closed form, and check that the cluster has enough memory and bandwidth.
+    """Estimate the training time of a method, and check that the cluster has enough memory and bandwidth.
 
     The training time is the time to reach the target loss. It is the product of two factors:
 
-    * The time per token, which includes waiting for communication.
+    * The time per token, from the simulated events of the method.
     * The number of tokens that the method needs. This is predicted from the critical batch size (McCandlish et al. 2018) and the
       number of local steps. For gossip methods, it also depends on how well the communication graph is connected.
 
@@ -337,47 +321,28 @@ def estimate(question: Question, one: Candidate) -> CandidateEstimate:
     Returns:
         The estimate. If the candidate cannot run on the cluster, the field ``unfit`` gives the reason.
     """
+    tables = one.tables(question, 1.0)
+    algorithm = tables["algorithm"] | {"optimizer": {"kind": "adam"}}
+    job = dataclasses.replace(question.description.job, batch=one.gradient_batch(question))
+    graph = _graph(one.graph, question.workers)
     try:
-        cluster = question.cluster(**one.machines(question))
+        result = price(
+            algorithm, dataclasses.replace(question.cluster, workload=job), tables["protocol"], graph
+        )
     except InvalidInput as error:
         return CandidateEstimate(unfit="memory" if isinstance(error, TooLarge) else "layout")
-    n, graph, batch = question.workers, _graph(one.graph, question.workers), one.batch
-    size = cluster.parameters * _bytes_per_parameter(one.method.kind, one.int8, cluster.message_bits)
-    times_s = cluster.gradient_s(n, 0)
-    gradient_s = times_s.max() if one.waits else 1 / (1 / times_s).mean()
-    apart = one.proxy_steps(question.stride) * one.batch
+    gradient_batch = one.gradient_batch(question) / question.table["batch"]
+    batch = gradient_batch * round(result.gradients_per_update, 1)
+    drift = one.proxy_steps(question.stride) * one.batch
     if one.method.gossips:
-        links = LinkTable.of_graph(cluster.links, graph, size, 0)
-        each_s = (links.latency_ns + links.transmission_ns) / 1e9
-        # Each worker sends one message, to a random neighbor. It takes as long as the slowest worker or the busiest NIC.
-        probability, used = 1 / graph.degrees[links.source], links.resources != NO_RESOURCE
-        messages = np.bincount(links.resources[used], probability.repeat(used.sum(axis=1)))
-        nic_s = (messages * size / links.capacity_bytes_per_s).max(initial=0)
-        worker_s = each_s.max() if one.waits else np.bincount(links.source, probability * each_s).max()
-        message_s = max(nic_s, worker_s)
-        apart *= math.sqrt(graph.chi_1 * graph.chi_2) if one.name == "a2cid2" else graph.chi_1
-    else:
-        kind = "gather" if one.name == "sparse_loco" else "ring"
-        message_s = all_reduce_ns(cluster.links, np.arange(n), size, 0, kind) / 1e9
-    unfit = ""
-    if one.name == "acco":  # ACCO keeps accumulating gradients until the all-reduce has finished.
-        batch *= max(math.ceil(message_s / gradient_s), round(times_s.max() / gradient_s, 2))
-    elif not one.waits:
-        unfit = "bandwidth" if message_s > FULLEST * one.steps * gradient_s else ""
-    elif one.name == "all_reduce":
-        gradient_s += max(message_s - cluster.hidden * gradient_s, 0)
-    elif one.name == "streaming_diloco":
-        gradient_s += max(message_s - streaming_delay(one.steps) * gradient_s, 0) * FRAGMENTS / one.steps
-    else:
-        gradient_s = (
-            max(gradient_s, message_s)
-            if (one.name, one.steps) == ("dpsgd", 1)
-            else gradient_s + message_s / one.steps
-        )
+        drift *= math.sqrt(graph.chi_1 * graph.chi_2) if one.method.is_accelerated else graph.chi_1
     share = question.fewest_steps / question.steps
-    length = (1 + share * batch) / (1 + share) * math.sqrt(1 + 3 * apart / one.method.patience)
     return CandidateEstimate(
-        float(question.tokens / (cluster.tokens * n) * gradient_s), length, float(message_s), batch, unfit
+        pass_s=question.steps / gradient_batch * result.step_s,
+        length=(1 + share * batch) / (1 + share) * math.sqrt(1 + 3 * drift / one.method.patience),
+        price=result,
+        batch=batch,
+        unfit="bandwidth" if result.misses_exchanges else "",
     )
 
 
@@ -394,27 +359,11 @@ def distinct(
         The remaining entries of ``estimates``, which maps each candidate to its estimated training time.
     """
     best = {}
-    # In a tie, the order of the candidates prefers the one that synchronizes most often.
-    for one in sorted(
-        (one for one in estimates if not estimates[one].unfit), key=lambda one: (estimates[one].pass_s, one)
-    ):
+    fitting = [one for one in estimates if not estimates[one].unfit]
+    # Times within the noise of a simulation are a tie, which the candidate that synchronizes most often wins.
+    for one in sorted(fitting, key=lambda one: (round(estimates[one].pass_s / question.ideal_s, 2), one)):
         best.setdefault((one.asked, one.graph, one.proxy_steps(question.stride), estimates[one].batch), one)
     return {one: estimates[one] for one in best.values()}
-
-
-@cache
-def _device_bytes(name: str) -> float:
-    """Return the extra device memory that a training method needs beyond the model and optimizer, in bytes per parameter."""
-    method = METHODS[name]
-    if method.protocol == "rounds" and not method.gossips:
-        return 0.0  # The outer state is rarely needed and stays in the host's memory.
-    algorithm = as_algorithm(method.kind)
-    graph = _graph("ring", 4)
-    settings = {"overlap": True} if name == "dpsgd" else None
-    protocol = protocol_for(algorithm, graph.n, None, settings)
-    extra = extra_memory(algorithm, protocol, graph, 16)
-    # A state that is divided among all workers is neglected, and so is the saving on the optimizer, which is larger.
-    return extra.buffer_bytes + (0.0 if extra.is_sharded else extra.state_bytes)
 
 
 @cache
@@ -426,12 +375,3 @@ def _protocol_kind(algorithm_kind: str) -> str:
 @cache
 def _graph(kind: str, n: int) -> Topology:
     return named(kind, n=n)
-
-
-@cache
-def _bytes_per_parameter(kind: str, int8: bool, bits: int) -> float:
-    if kind in ("a2cid2", "gossip", "sgd", "acco"):
-        return 1.0 if int8 else bits / 8
-    algorithm: Any = ALGORITHMS[kind]
-    given = {"optimizer": {"kind": "sgd", "learning_rate": 1.0}} | ({"compressor": "int8"} if int8 else {})
-    return bytes_per_parameter(algorithm(**given).resolve(None, None), bits)["message_bytes"]

@@ -5,15 +5,19 @@ from __future__ import annotations
 import dataclasses
 import os
 import sys
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import tomli_w
 
-from decentral.apps.planner.candidates import BATCHES, candidates, distinct, estimate
+from decentral.apps.planner.candidates import BATCHES, METHODS, candidates, distinct, estimate
 from decentral.apps.planner.question import ask
 from decentral.apps.planner.race import Race
 from decentral.apps.planner.report import WHY_NOT, Recommendation, first_estimate, setting
+from decentral.config.overrides import algorithm_tables, changed
+from decentral.cost.methods import Methods, Source, spec_tables
+from decentral.cost.report import CostReport
 from decentral.errors import Conflict, check_number
 from decentral.plotting.style import save_figure
 from decentral.progress import write_line
@@ -22,15 +26,15 @@ from decentral.runner.launchers import Launcher, launcher_from
 
 
 def plan(
-    cluster: str | os.PathLike | Mapping[str, Any],
-    model: str | Mapping[str, Any],
+    source: Source,
+    model: str | Mapping[str, Any] | None = None,
     *,
     budget: str | float | None = None,
     target: str | float | None = None,
-    only: Sequence[str] = (),
+    algorithms: Sequence[str] = (),
     batch: int | None = None,
     price: float | None = None,
-    settings: Mapping[str, Any] | None = None,
+    overrides: Sequence[str] = (),
     out: str | os.PathLike | None = None,
     launcher: str | Launcher = "spawn",
     progress: bool = False,
@@ -42,28 +46,24 @@ def plan(
     printed result lists the limitations of this approximation.
 
     Args:
-        cluster: The name of a packaged cluster, the path of a cluster file, or a dictionary with the contents of such a file. See
-            docs/clusters.md.
-        model: The model to train, in one of these forms:
-
-            - A number of parameters, such as ``"1b"``, or a name, such as ``"llama3_8b"``.
-            - A dictionary of dimensions, with the same keys as the ``[model]`` table of a file for ``decentral cost``.
-            - The path of a TOML file with such a table, or of a Hugging Face ``config.json``.
+        source: The name or path of a cluster, or the name, path or contents of a spec, as for ``decentral cost``.
+        model: The value of ``cluster.model``, such as ``"1b"``, ``"llama3_8b"`` or the path of a ``config.json``.
         budget: The available time, in seconds or as a string such as ``"90min"``, ``"3h"`` or ``"2d"``.
         target: A number of tokens, such as ``"20b"``. The target loss is the loss that all-reduce training reaches after this
             many tokens. The default depends on ``budget``:
 
             - With a budget, it is the number of tokens that the devices could process in that time if they never waited.
             - Without a budget, it is 20 tokens per model parameter.
-        only: The methods to compare; by default all. A name can be followed by options, each after a colon, as in
+        algorithms: The methods to compare; by default those of the spec, or else all that the planner can rank.
+            A name can be followed by options, each after a colon, as in
             ``["diloco:100", "a2cid2:ring"]``. An option is a number of local steps, a communication graph, or a message format
             (``plain`` or ``int8``).
         batch: The global batch size in sequences. By default, four sizes are tried.
         price: The price of one device hour, which overrides the prices in the cluster file.
-        settings: Dotted keys that override those of the cluster file, such as ``{"workers": 4, "graph.n": 64}``.
+        overrides: Strings such as ``"cluster.workers=4"``, with the values in TOML syntax.
         out: The output folder, which must be new. The default is ``runs/plan-001``, or the next free number.
         launcher: The launcher that runs the simulations, as in :func:`decentral.sweep`.
-        progress: Whether to print a first estimate and the current stage of the search.
+        progress: Whether to print the table of ``decentral cost``, a first estimate and the current stage of the search.
 
     Returns:
         The ranking of the methods. Print it to get the full report.
@@ -72,23 +72,37 @@ def plan(
         InvalidInput: An argument is invalid, or no selected method can run on this cluster. Nothing has been written.
         RunFailed: One of the simulations failed.
     """
-    question = ask(cluster, model, budget, target, batch, settings or {})
     log = write_line if progress else lambda line: None
     check_number("--price", 0 if price is None else price)
-    only = only.split(",") if isinstance(only, str) else only
-    batches = [size for size in BATCHES if size * question.table["batch"] >= 1] if batch is None else [1.0]
-    estimates = {one: estimate(question, one) for one in candidates(question.workers, only, batches)}
+    tables = spec_tables(source, list(dict.fromkeys(entry.partition(":")[0] for entry in algorithms)))
+    if model is not None:
+        tables = changed(tables, {"cluster.model": model})
+    methods = Methods.read({"algorithm": [{"kind": kind} for kind in METHODS]} | tables, overrides)
+    only = _ranked(methods, algorithms) if "algorithm" in tables else []
+    if methods.workers is not None:
+        methods = methods.with_values({"cluster.workers": methods.workers})
+    cluster = methods.tables["cluster"]
+    question = ask(cluster if isinstance(cluster, Mapping) else {"file": cluster}, budget, target, batch)
+    batches = [size for size in BATCHES if size * question.table["batch"] >= 1]
+    if batch or methods.cluster.job.batch or methods.cluster.job.global_batch:
+        batches = [1.0]
+    field = candidates(question.workers, only, batches)
+    if batch and not methods.cluster.job.batch:
+        methods = methods.with_values({"cluster.global_batch": batch})
+    log(CostReport(methods, methods.prices()).table())
+    log(setting(question))
+    estimates = {one: estimate(question, one) for one in field}
     fit = distinct(question, estimates)
     if not fit:
         why = " or ".join(sorted({WHY_NOT[found.unfit] for found in estimates.values()}))
         raise Conflict(
-            "--only",
+            "--algorithms",
             f"None of the selected methods ({','.join(only) or 'all'!r}) can run on this cluster, because they {why}. "
             "Select other methods, more local steps or a smaller model.",
             ",".join(only),
         )
     with folders.fresh(out, "plan") as path, launcher_from(launcher, path / "jobs") as where:
-        log(f"{setting(question)}\n{first_estimate(question, estimates)}")
+        log(first_estimate(question, estimates))
         race = Race(question, where, log, progress and sys.stderr.isatty())
         ranking = race.run(fit, named=bool(only))
         found = Recommendation(
@@ -103,3 +117,28 @@ def plan(
     folders.write_json(path / "plan.json", found.data())
     save_figure(found.figure(), path / "plan.png")
     return found
+
+
+def _ranked(methods: Methods, algorithms: Sequence[str]) -> list[str]:
+    """Return the selected methods that the proxy models can rank, and warn about the others."""
+    tables = algorithm_tables(methods.tables)
+    kinds = {table.get("name", table["kind"]): table["kind"] for table in tables}
+    ranked = []
+    unranked = []
+    for entry in algorithms or kinds:
+        name, colon, options = entry.partition(":")
+        if kinds[name] in METHODS:
+            ranked.append(kinds[name] + colon + options)
+        else:
+            unranked.append(name)
+    message = f"The planner cannot rank {', '.join(unranked)} by time to a loss, only {', '.join(METHODS)}."
+    if not ranked:
+        raise Conflict("--algorithms", f"{message} Use decentral cost or decentral run.")
+    if unranked:
+        warnings.warn(message, stacklevel=3)
+    if any(table.keys() - {"name", "kind"} for table in tables):
+        warnings.warn(
+            "The spec's algorithm settings apply to the first table only. The planner searches its own.",
+            stacklevel=3,
+        )
+    return ranked

@@ -5,19 +5,16 @@ from __future__ import annotations
 import dataclasses
 import math
 import os
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from decentral import files
-from decentral.config.overrides import overridden
-from decentral.cost.cluster_config import TooLarge, with_model
-from decentral.cost.cluster_description import ClusterDescription, describe
-from decentral.cost.model_config import COUNTS, amount, expand_model, is_config_path, model_from
-from decentral.cost.simulated_cluster import CostModelCluster
-from decentral.cost.workload.models import Transformer
+from decentral.cluster import Cluster, ClusterSpec, read_cluster
+from decentral.cost.pricing import Price, price
+from decentral.cost.step.search import TooLarge
+from decentral.cost.workload.config import COUNTS, amount, expand_model, is_config_path
+from decentral.cost.workload.models import Workload
 from decentral.errors import Conflict, InvalidInput, check_integer
 
 TIMES = {"s": 1, "min": 60, "h": 3600, "d": 86400}
@@ -70,21 +67,35 @@ class Question:
     tokens: float
     budget_s: float | None = None
 
-    def cluster(self, **changes: Any) -> CostModelCluster:
-        """Return the user's cluster as a simulated cluster, with the compute times and message sizes of the user's model.
-
-        Keyword arguments override the user's cluster settings, as in ``cluster(batch=64)``.
-        """
-        return with_model(describe(self.table | changes)) if changes else self._cluster
+    @cached_property
+    def description(self) -> ClusterSpec:
+        """The validated contents of ``table``."""
+        return read_cluster(self.table)
 
     @cached_property
-    def description(self) -> ClusterDescription:
-        """The contents of the cluster file, with the user's overrides applied."""
-        return describe(self.table)
+    def cluster(self) -> Cluster:
+        """The cluster with the baseline's batch size."""
+        return self.description.cluster()
 
     @cached_property
-    def _cluster(self) -> CostModelCluster:
-        return with_model(self.description)
+    def baseline(self) -> Price:
+        """The price of all-reduce training."""
+        return price("all_reduce", self.cluster)
+
+    @property
+    def model(self) -> Workload:
+        """The model that is to be trained."""
+        assert self.description.job.model is not None
+        return self.description.job.model
+
+    @property
+    def baseline_s(self) -> float:
+        """The time in seconds that all-reduce needs to reach the target."""
+        return self.steps * self.baseline.step_s
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The cached objects are large, and a child process can build them again.
+        return dataclasses.asdict(self)
 
     def but(self, **changes: Any) -> Question:
         """Return a copy of the planner's input (model, cluster and target) in which some cluster settings are changed.
@@ -101,17 +112,17 @@ class Question:
     @property
     def unit(self) -> str:
         """The unit of the training data: ``"tokens"`` for a transformer and ``"samples"`` for any other model."""
-        return "tokens" if isinstance(model_from(self.table["model"]), Transformer) else "samples"
+        return "tokens" if self.model.tokens_per_sample else "samples"
 
     @property
     def steps(self) -> float:
         """The number of steps that all-reduce training takes to process ``self.tokens`` tokens and reach the target loss."""
-        return self.tokens / (self.cluster().tokens * self.workers)
+        return self.tokens / (self.table["batch"] * (self.model.tokens_per_sample or 1) * self.workers)
 
     @property
     def ideal_s(self) -> float:
         """The time in seconds that all-reduce would need to reach the target if no worker ever waited."""
-        return self.steps / self.cluster().gradient_rate(self.workers)
+        return self.steps * self.baseline.compute_s
 
     @property
     def fewest_steps(self) -> float:
@@ -142,29 +153,33 @@ class Question:
 
 
 def ask(
-    cluster: str | os.PathLike | Mapping, model: str | Mapping, budget: str | float | None, target: str | float | None,
-    batch: int | None, settings: Mapping[str, Any],
-) -> Question:  # fmt: skip
-    """Validate the arguments of :func:`~decentral.apps.planner.plan`, fill in the defaults and return them as a ``Question``."""
-    if isinstance(model, str) and model.endswith(".toml"):
-        model = files.read_toml(model, "--model").get("model", {})
-    if is_config_path(model) or isinstance(model, Mapping):  # The runs of a plan must not depend on the file.
-        model = expand_model(model)
-    for key in {"batch", "kind", "extra_bytes_per_parameter"} & settings.keys():
-        raise Conflict(
-            f"--set {key}",
-            f"The planner chooses {key} itself, so it cannot be set to {settings[key]!r}. Use --batch for the batch size, "
-            "--only to select methods, and --set speeds=[...] for the speeds of the workers.",
-            settings[key],
+    cluster: Mapping[str, Any],
+    budget: str | float | None = None,
+    target: str | float | None = None,
+    batch: int | None = None,
+) -> Question:
+    """Validate a ``[cluster]`` table and the arguments of ``plan``, and fill in the defaults."""
+    table = dict(cluster)
+    description = read_cluster(table)
+    workload = description.job.model
+    if workload is None:
+        raise Conflict("cluster.model", "The planner needs a named model, for example --model 1b.")
+    # The specs of a plan must work from any folder.
+    if is_config_path(table.get("model")) or isinstance(table.get("model"), Mapping):
+        table["model"] = expand_model(table["model"])
+    if os.path.isfile(table.get("file", "")):
+        table["file"] = os.path.abspath(table["file"])
+    table.pop("global_batch", None)
+    batch = description.job.global_batch if batch is None else batch
+    if target is None and budget is None:
+        target = description.job.tokens
+    if description.job.failures is not None:
+        message = (
+            "The planner simulates runs, which never restart from a checkpoint. Use cluster.faults instead."
         )
-    if not isinstance(cluster, Mapping):  # The plan's specs must work from any folder.
-        cluster = {"file": os.path.abspath(cluster) if os.path.isfile(cluster) else os.fspath(cluster)}
-    table = overridden(cluster, settings)
-    description = describe(table)
-    table = overridden({**cluster, "model": model}, settings)
-    workload = model_from(table["model"])
+        raise Conflict("cluster.failures", message)
     budget_s = None if budget is None else amount("--budget", budget, TIMES)
-    if target is None and budget is None and not isinstance(workload, Transformer):
+    if target is None and budget is None and not workload.tokens_per_sample:
         raise Conflict(
             "--target",
             "The model is not a transformer, so there is no default target. Give the number of training samples with "
@@ -182,7 +197,7 @@ def ask(
 
     def on(workers: int, tokens: float) -> Question:
         question = Question(
-            table | {"workers": check_integer("workers", workers, 2, MOST_WORKERS)}, tokens, budget_s
+            table | {"workers": check_integer("cluster.workers", workers, 2, MOST_WORKERS)}, tokens, budget_s
         )
         if batch is not None:
             if check_integer("--batch", batch) % workers:
@@ -193,13 +208,15 @@ def ask(
                     "The global batch is divided equally among the workers.",
                 )
             return question.but(batch=batch // workers)
-        sequences = REFERENCE_BATCH * tokens / question.fewest_steps / getattr(workload, "sequence", 1)
-        each = 2 ** max(round(math.log2(sequences / description.devices)), 0)
+        if description.job.batch is not None:
+            return question.but(batch=description.job.batch)
+        sequences = REFERENCE_BATCH * tokens / question.fewest_steps / (workload.tokens_per_sample or 1)
+        each = 2 ** max(round(math.log2(sequences / description.total_devices)), 0)
         # Workers of different sizes get the same batch, which each of them must be able to divide among its devices.
         unit = math.lcm(*(one.devices for one in description.hardware_of(workers)))
-        return question.but(batch=unit * max(round(each * description.devices / workers / unit), 1))
+        return question.but(batch=unit * max(round(each * description.total_devices / workers / unit), 1))
 
-    *smaller, largest = [description.tables["workers"]] if "workers" in description.tables else default_counts
+    *smaller, largest = [description.workers] if description.workers else default_counts
     workers = next((count for count in smaller if _fits(on(count, tokens))), largest)
     question = on(workers, tokens)
     if target is None and budget_s is not None:
@@ -217,22 +234,18 @@ def ask(
             "data, such as 20b for 20 billion tokens, not a loss."
         )
         raise Conflict(name, message, got)
-    if question.cluster().faults.on_return == "reset":
+    if question.cluster.faults.on_return == "reset":
         raise InvalidInput(
             "faults.on_return",
             "reset",
             "'keep' or 'copy'",
             "The planner cannot reset a worker after an outage, because that would also restart its learning rate schedule.",
         )
-    unused = description.unused("plan", question.workers)
-    for message in (*question.cluster().warnings, *unused):
-        warnings.warn(message, stacklevel=3)
     return question
 
 
 def _fits(question: Question) -> bool:
     try:
-        question.cluster()
+        return question.baseline_s < math.inf
     except TooLarge:
         return False
-    return True

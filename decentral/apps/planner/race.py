@@ -1,6 +1,6 @@
 """The planner's search by successive halving.
 
-Closed-form estimates select the first candidates. These are tuned with equal budgets, and the fastest get more seeds.
+Estimates from simulated events select the first candidates. These are tuned with equal budgets, and the fastest get more seeds.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ The final measurement uses both proxy models.
 OF_A_METHOD = (4, 3, 2)
 """The largest number of candidates of one method in each of the three stages.
 
-The limit keeps the search diverse, because the closed-form estimates rank the settings of one method more reliably than they
+The limit keeps the search diverse, because the first estimates rank the settings of one method more reliably than they
 rank different methods.
 """
 MARGIN = 1.05
@@ -201,7 +201,7 @@ class Race:
         A candidate is a training method with one choice of its settings.
 
         Args:
-            estimates: The closed-form estimates of the candidates that can run on the cluster.
+            estimates: The first estimates of the candidates that can run on the cluster.
             named: Whether the user selected the methods by name. If so, the best candidate of each method is kept, however slow
                 it is.
             halving: Whether to eliminate candidates between the stages. If False, all candidates reach the last stage.
@@ -249,11 +249,11 @@ class Race:
         Returns:
             A dictionary from the description of each degradation to the training times under it.
         """
-        table = self.question.description.tables
-        first, *speeds = np.resize(table.get("speeds", 1.0), self.question.workers).tolist()
+        cluster = self.question.description
+        first, *speeds = np.resize(cluster.base.speeds, self.question.workers).tolist()
         changes = {
-            "twice the latency": {"latency_factor": 2 * table.get("latency_factor", 1.0)},
-            "half the bandwidth": {"bandwidth_factor": table.get("bandwidth_factor", 1.0) / 2},
+            "twice the latency": {"latency_factor": 2 * cluster.latency_factor},
+            "half the bandwidth": {"bandwidth_factor": cluster.bandwidth_factor / 2},
             "one worker half as fast": {"speeds": [first / 2, *speeds]},
         }
 

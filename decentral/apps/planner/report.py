@@ -6,21 +6,21 @@ import textwrap
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from decentral.analysis.tables import comparison_table
-from decentral.apps.planner.candidates import GRAPHS, Candidate, CandidateEstimate, estimate
+from decentral.apps.planner.candidates import GRAPHS, Candidate, CandidateEstimate
 from decentral.apps.planner.question import PROXY_FEWEST_STEPS, Question
 from decentral.apps.planner.race import Finalist, WhatIf, leaders
 from decentral.apps.planner.trials import Trial
-from decentral.cost.communication import price as price_of
-from decentral.cost.simulated_cluster import Prices
+from decentral.cost.pricing import Price
+from decentral.cost.report import on_devices
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GREEN, INK, ORANGE, PURPLE, RED
+from decentral.units import format_number
 
 WIDTH = 120
 BASELINE = Candidate("all_reduce")
@@ -36,29 +36,16 @@ WHY_NOT = {
 }
 
 
-def number(value: float, padded: bool = False) -> str:
-    """Format a number with three significant digits, and with the suffix k, M, B or T from 10,000 on.
-
-    With ``padded``, trailing zeros are kept, so that the entries of a table column have the same precision.
-    """
-    value, suffix = float(f"{value:.3g}"), ""
-    for size, letter in ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k")):
-        if value >= max(size, 1e4):
-            value, suffix = value / size, letter
-            break
-    return (f"{value:#.3g}" if padded and value < 100 else f"{value:g}") + suffix
-
-
-def hours(seconds: float, padded: bool = False) -> str:
+def hours(seconds: float) -> str:
     """Format a duration that is given in seconds as a number of hours, without the unit."""
-    return number(seconds / 3600, padded)
+    return format_number(seconds / 3600)
 
 
 def label(question: Question, one: Candidate, found: CandidateEstimate) -> str:
     """Return the name under which the planner's report shows a training method with its settings."""
     parts = [one.method.title + (f" every {one.steps} steps" if one.steps > 1 else "")]
     parts += [f"{one.graph} graph"] * one.method.gossips + ["8 bits"] * one.int8
-    return ", ".join([*parts, f"batch {number(question.tokens / question.steps * found.batch)}"])
+    return ", ".join([*parts, f"batch {format_number(question.tokens / question.steps * found.batch)}"])
 
 
 def _paragraphs(*texts: str) -> str:
@@ -68,42 +55,27 @@ def _paragraphs(*texts: str) -> str:
     )
 
 
-@lru_cache(maxsize=64)
-def _traffic_money(question: Question, candidate: Candidate) -> float:
-    """Return the price of the traffic that a training method sends between sites (such as data centers) in one step.
-
-    A step is the time in which every worker computes one gradient. The result is 0 if the price is not known.
-    """
-    tables = candidate.tables(question, 1.0)
-    cluster = question.cluster(**candidate.machines(question))
-    algorithm = tables["algorithm"] | {"optimizer": {"kind": "adam"}}
-    found = price_of(algorithm, cluster, tables["protocol"], tables["topology"])
-    return found.traffic_money or 0.0
-
-
 def setting(question: Question) -> str:
     """Return the opening paragraphs of the report, which describe the model, the workers and the target."""
-    cluster, description = question.cluster(), question.description
-    kinds = Counter(f"{one.devices} x {one.device.name}" for one in description.hardware_of(cluster.workers))
+    kinds = Counter(f"{one.devices} x {one.device.name}" for one in question.cluster.hardware)
     workers = " and ".join(f"{count} worker{'s' * (count > 1)} of {kind}" for kind, count in kinds.items())
     # A config.json does not state the sequence length, so the report shows the choice.
-    model = question.table["model"]
-    length = model.get("sequence") if isinstance(model, Mapping) else None
-    sequence = f" (model.sequence = {length})" if length else ""
+    length = question.model.tokens_per_sample
+    sequence = f" (sequences of {length:,.0f} tokens)" if length else ""
     return _paragraphs(
-        f"A model of {number(cluster.parameters)} parameters{sequence} on {description.file.name}: "
+        f"A model of {format_number(question.model.parameters)} parameters{sequence} on {question.description.name}: "
         f"{workers}, each with a copy of the model.",
-        f"Target: the loss that the all-reduce baseline (DDP) reaches after {number(question.tokens)} {question.unit}, "
-        f"in {number(question.steps)} steps with a batch of {number(question.tokens / question.steps)}. "
-        f"By a closed-form estimate, this takes {hours(estimate(question, BASELINE).pass_s)} hours, of which "
-        f"{hours(question.ideal_s)} are computation at {cluster.mfu:.0%} MFU.",
+        f"Target: the loss that the all-reduce baseline (DDP) reaches after {format_number(question.tokens)} {question.unit}, "
+        f"in {format_number(question.steps)} steps with a batch of {format_number(question.tokens / question.steps)}. "
+        f"This takes {hours(question.baseline_s)} hours, of which "
+        f"{hours(question.ideal_s)} are computation.",
     )
 
 
 def first_estimate(question: Question, estimates: Mapping[Candidate, CandidateEstimate]) -> str:
     """Return a preview of the planner's result, which is shown before the simulations start.
 
-    The text lists the three fastest methods according to the closed-form estimates.
+    The text lists the three fastest methods according to their throughput and a formula for the data that they need.
     """
     cut = Counter(found.unfit for found in estimates.values() if found.unfit)
     best: dict[str, Candidate] = {}
@@ -118,7 +90,7 @@ def first_estimate(question: Question, estimates: Mapping[Candidate, CandidateEs
         f"  about {hours(estimates[one].seconds)} hours: {label(question, one, estimates[one])}"
         for one in list(best.values())[:3]
     ]
-    return "\n".join([f"{counted}. A first estimate, from closed-form formulas only:", *lines])
+    return "\n".join([f"{counted}. A first estimate, without training:", *lines])
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -134,7 +106,7 @@ class Recommendation:
         ranking: The finalists, fastest first. Each has ``candidate`` (the method and its settings), ``mean_s`` (the time to
             target in seconds) and ``band_s`` (the lower and upper end of that time's uncertainty range).
         dropped: The best result of each method that was eliminated before the last stage.
-        estimates: The rough training times of all candidates, computed from formulas before any simulation.
+        estimates: The rough training times of all candidates, computed before any training.
         what_if: The training times on degraded versions of the cluster (for example, with half the bandwidth), keyed by a
             description of the change.
         price: The price of one device hour that was passed to ``plan``, or None.
@@ -174,15 +146,19 @@ class Recommendation:
             f"undecided between methods {', '.join(most)} and {last}" if most else f"method {last} is fastest"
         )
 
+    def _price(self, candidate: Candidate) -> Price:
+        result = self.estimates[candidate].price
+        assert result is not None
+        return result
+
     def _cost(self, trial: Trial, seconds: float) -> dict[str, Any]:
-        cluster = self.question.cluster(**trial.candidate.machines(self.question))
-        gradients, prices = seconds * trial.gradients_per_s, cluster.prices or Prices((), ())
-        cost = cluster.cost(seconds, gradients)
-        money = prices.of_devices(seconds) if self.price is None else self.price * cost["device_hours"]
-        traffic = None
-        if prices.traffic_gb is not None:
-            traffic = _traffic_money(self.question, trial.candidate) * gradients / cluster.workers
-        return cost | {"money": money, "traffic_money": traffic}
+        result = self._price(trial.candidate)
+        _, achieved = on_devices(result)
+        cost = achieved.totals(seconds) | {"mfu": achieved.mfu, "waiting": achieved.waiting}
+        if self.price is not None:
+            cost["money"] = self.price * achieved.devices * seconds / 3600
+        traffic = result.traffic_money
+        return cost | {"traffic_money": None if traffic is None else traffic * seconds / result.step_s}
 
     def data(self) -> dict[str, Any]:
         """Return the planner's results as the dictionary that is written to ``plan.json``.
@@ -209,7 +185,7 @@ class Recommendation:
 
     def _row(self, trial: Trial, seconds: float, band: str) -> dict[str, str]:
         cost = self._cost(trial, seconds)
-        row = {"hours": hours(seconds, padded=True), "range (h)": band, "idle": f"{cost['waiting']:.0%}"}
+        row = {"hours": hours(seconds), "range (h)": band, "idle": f"{cost['waiting']:.0%}"}
         columns = {
             self.question.unit: "tokens",
             "GPU hours": "device_hours",
@@ -218,7 +194,7 @@ class Recommendation:
         }
         columns |= {"traffic cost": "traffic_money"}
         return row | {
-            title: number(cost[key], padded=True) for title, key in columns.items() if cost[key] is not None
+            title: format_number(cost[key]) for title, key in columns.items() if cost[key] is not None
         }
 
     @property
@@ -230,7 +206,7 @@ class Recommendation:
             f"{k} {self.label(one.candidate)}": self._row(
                 one.trials[0],
                 one.mean_s,
-                "-".join(hours(end, padded=True) for end in one.band_s) if one.reached else "guess",
+                "-".join(hours(end) for end in one.band_s) if one.reached else "guess",
             )
             for k, one in enumerate(self.ranking, 1)
         }
@@ -242,7 +218,7 @@ class Recommendation:
     def _degraded_table(self) -> str:
         rows, notes = {}, []
         for change, (finalists, others_s) in self.what_if.items():
-            rows[change] = {str(k): hours(one.mean_s, padded=True) for k, one in enumerate(finalists, 1)}
+            rows[change] = {str(k): hours(one.mean_s) for k, one in enumerate(finalists, 1)}
             rows[change]["result"] = "another method may be faster" if others_s else self._verdict(finalists)
             ahead = [
                 f"{self.label(one)}: {hours(others_s[one])} hours"
@@ -258,9 +234,9 @@ class Recommendation:
         text = f"Result: {self._verdict(self.ranking)}. "
         text += f"Method 1 is {self.label(first.candidate)}: about {hours(first.mean_s)} hours."
         if first.candidate != BASELINE:
-            text += f" The all-reduce baseline takes {hours(estimate(question, BASELINE).pass_s)} hours (closed-form estimate)."
+            text += f" The all-reduce baseline takes {hours(question.baseline_s)} hours."
         if question.budget_s is not None:
-            tokens = number(question.tokens * question.budget_s / first.mean_s)
+            tokens = format_number(question.tokens * question.budget_s / first.mean_s)
             text += (
                 f" Within your budget of {hours(question.budget_s)} hours, method 1 reaches the loss that the baseline has "
                 f"after about {tokens} {question.unit}."
@@ -271,12 +247,11 @@ class Recommendation:
             if left
             else ""
         )
-        layout = question.cluster(**first.candidate.machines(question)).layout
+        layout = on_devices(self._price(first.candidate))[1].layout
         return _paragraphs(text, f"Parallel layout inside each worker: {layout}.")
 
     def _limitations(self) -> str:
         question, first = self.question, self.ranking[0].candidate
-        ratio = self.estimates[first].message_s / question.cluster(**first.machines(question)).compute.mean_s
         real = question.fewest_steps / question.steps
         own = PROXY_FEWEST_STEPS * question.stride / question.steps
         small, large = (
@@ -295,7 +270,7 @@ class Recommendation:
             "- The ranges show the variation between random seeds. Step times and the target may be off by another 10%, and "
             "your model may behave differently.",
             "- Matched to your setup: the workers, their speeds, and the fraction of time spent on communication (for method "
-            f"1, one synchronization takes {number(ratio)} times as long as one gradient). There are no failures unless you "
+            f"1, workers wait for {1 - self._price(first).goodput:.0%} of the time). There are no failures unless you "
             "set faults.",
             f"- {'Matched' if 2 / 3 < own / real < 3 / 2 else 'Not matched'}: the gradient noise. The baseline's batch is "
             f"{real:.0%} of the critical batch size, at which twice as much data is needed ({rule}). For the proxy models, "
@@ -316,7 +291,7 @@ class Recommendation:
         )
         legend["idle"] = "the fraction of time in which the devices do not compute"
         legend |= {name: meaning for name, meaning in ROUGH.items() if f" {name} " in table}
-        prices = self.question.cluster().prices or Prices((), ())
+        prices = self.question.cluster.prices
         if self.price is None and prices.device_hour is None:
             legend["GPU cost"] = (
                 "to see it, give the price of a GPU hour with --price, or as prices.device_hour in the cluster file"
@@ -331,8 +306,8 @@ class Recommendation:
 
     def figure(self) -> Any:
         """Return a matplotlib figure with the loss curves of the five fastest methods and their times to the target loss."""
-        cluster, best = self.question.cluster(), self.ranking[:5]
-        title = f"A {number(cluster.parameters)} model on {self.question.description.file.name}: {self._verdict(self.ranking)}"
+        best = self.ranking[:5]
+        title = f"A {format_number(self.question.model.parameters)} model on {self.question.description.name}: {self._verdict(self.ranking)}"
         note = (
             "Two small proxy models replace the real model. The top panel shows the large one, rescaled to the hours below. "
             "Its learning rate decays to 0, so only the ends of the curves are comparable. The bars show the variation between "
@@ -368,7 +343,7 @@ class Recommendation:
                 ylim=(len(best) - 0.5, -0.8),
             )
             right_h = max(above.get_xlim()[1], below.get_xlim()[1])
-            baseline_s = estimate(self.question, BASELINE).pass_s
+            baseline_s = self.question.baseline_s
             below.set_title(
                 f"all-reduce baseline: {hours(baseline_s)} h",
                 loc="right",

@@ -70,7 +70,6 @@ class Trial:
             been tuned, and has one value per seed after the final measurement.
         losses: The loss curves of the final measurement divided by the target, with shape ``(seeds, evaluation points)``. It is
             None during tuning.
-        gradients_per_s: The number of gradients that all workers together compute per second.
     """
 
     candidate: Candidate
@@ -80,7 +79,6 @@ class Trial:
     learning_rate: float = math.nan
     seconds: np.ndarray = dataclasses.field(default_factory=lambda: np.zeros(0))
     losses: np.ndarray | None = None
-    gradients_per_s: float = math.nan
 
     @property
     def mean_s(self) -> float:
@@ -165,12 +163,15 @@ class _Run(Simulation):
         super().next_window()
 
 
-def _simulate_events(tables: dict[str, Any], seeds: range) -> tuple[Trace, Any, Any, Any]:
+def _simulate_events(
+    tables: dict[str, Any], seeds: range, question: Question | None
+) -> tuple[Trace, Any, Any, Any]:
     """Simulate when the workers of a run compute and communicate, without training a model.
 
     Args:
         tables: The run's configuration (spec), as a dictionary.
         seeds: The seeds to simulate.
+        question: The source of the hardware within a worker, or None for a run without a cluster.
 
     Returns:
         A tuple ``(trace, problem, algorithm, environment)``. The trace lists the simulated events, and the environment holds the
@@ -182,27 +183,35 @@ def _simulate_events(tables: dict[str, Any], seeds: range) -> tuple[Trace, Any, 
         inner.pop("local_steps", None)
     spec = validate(tables | {"seed": seeds[0], "seeds": len(seeds)})
     problem, (name,) = spec.problem_of(0), spec.algorithm_names()
+    cluster = spec.cluster_object()
+    if cluster is not None and question is not None:
+        # The links of a shortened run are slowed down, which must not change the layout within a worker.
+        cluster = dataclasses.replace(cluster, hardware=question.cluster.hardware)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)
         setup = make_setup(
             name, [problem] * len(seeds), [spec.topology_of(0)] * len(seeds), spec.algorithms()[name], spec.protocols()[name],
-            cluster=spec.cluster_object(), stop=spec.stop_object(), record=spec.record_object(), seeds=seeds,
+            cluster=cluster, stop=spec.stop_object(), record=spec.record_object(), seeds=seeds,
             constants=spec.constants_of(name),
         )  # fmt: skip
         (setup,) = with_events([setup])
     return setup.trace, problem, setup.algorithms[0], setup.environments[0]
 
 
-def _simulate(tables: dict[str, Any], rates: Sequence[float], seeds: range) -> tuple[np.ndarray, float]:
+def _simulate(
+    tables: dict[str, Any], rates: Sequence[float], seeds: range, question: Question | None = None
+) -> np.ndarray:
     """Simulate the training run that ``tables`` configures, once for each combination of a learning rate and a seed.
 
     Returns:
-        A pair ``(losses, gradients_per_s)``. The losses have shape ``(rates, seeds, evaluation points)``, and are capped at the
-        initial loss. ``gradients_per_s`` is the number of gradients that all workers together compute per second.
+        The losses, with shape ``(rates, seeds, evaluation points)``. They are capped at the initial loss.
     """
-    losses, per_s, together = [], [], REPLICAS // len(rates)
+    losses = []
+    together = REPLICAS // len(rates)
     for first in range(0, len(seeds), together):
-        trace, problem, algorithm, environment = _simulate_events(tables, seeds[first : first + together])
+        trace, problem, algorithm, environment = _simulate_events(
+            tables, seeds[first : first + together], question
+        )
         each = np.repeat(rates, together)
         each[0] *= 1 + 1e-6  # Identical learning rates in all replicas would compile to a different program.
         algorithms, record = list(map(algorithm.with_learning_rate, each.tolist())), Record(RECORDS)
@@ -215,9 +224,8 @@ def _simulate(tables: dict[str, Any], rates: Sequence[float], seeds: range) -> t
         losses.append(
             np.stack([metrics["loss"] for metrics in run.recorded], 1).reshape(len(rates), together, -1)
         )
-        per_s.append(trace.realized_rates()["gradient"] * trace.n_workers)
     whole = np.concatenate(losses, 1)
-    return np.fmin(whole, whole[..., :1]), float(np.mean(per_s))
+    return np.fmin(whole, whole[..., :1])
 
 
 def _best(rates: Sequence[float], losses: np.ndarray) -> tuple[float, float]:
@@ -251,8 +259,8 @@ def ideal_loss(width: int, steps: float, length: float = 1.0) -> float:
         "algorithm": {"kind": "sgd"},
     }
     tables, rates = _spec(alone, width, steps, steps * length, 1.0), [0.01 * 1.8**k for k in range(REPLICAS)]
-    rate, _ = _best(rates, _simulate(tables, rates, TUNING_SEEDS)[0])
-    return math.exp(np.log(_simulate(tables, [rate], range(3 * SEEDS))[0][..., -1]).mean())
+    rate, _ = _best(rates, _simulate(tables, rates, TUNING_SEEDS))
+    return math.exp(np.log(_simulate(tables, [rate], range(3 * SEEDS))[..., -1]).mean())
 
 
 def law(question: Question, width: int) -> Law:
@@ -267,13 +275,11 @@ def law(question: Question, width: int) -> Law:
 
 def _run(question: Question, law: Law, trial: Trial, rates: Sequence[float], seeds: range) -> Trial:
     trial = dataclasses.replace(trial.next(), learning_rate=rates[0])
-    losses, per_s = _simulate(trial.spec(question, question.stride), rates, seeds)
+    losses = _simulate(trial.spec(question, question.stride), rates, seeds, question)
     rate, final = _best(rates, losses) if len(rates) > 1 else (rates[0], losses[0, :, -1])
     seconds = trial.length * trial.pass_s * (np.atleast_1d(final) / law.target) ** (1 / law.exponent)
     curves = losses[0] / law.target if len(rates) == 1 else None
-    return dataclasses.replace(
-        trial, learning_rate=rate, seconds=seconds, losses=curves, gradients_per_s=per_s * question.stride
-    )
+    return dataclasses.replace(trial, learning_rate=rate, seconds=seconds, losses=curves)
 
 
 def tune(question: Question, law: Law, trial: Trial) -> Trial:
@@ -313,7 +319,7 @@ def slowdown(question: Question, law: Law, trial: Trial, changes: dict[str, Any]
     other = question.but(**changes)
     there = dataclasses.replace(trial, pass_s=estimate(other, trial.candidate).pass_s, seconds=np.zeros(0))
     before, after = (
-        _simulate_events(one.spec(asked, asked.stride), range(1))[0].realized_rates()
+        _simulate_events(one.spec(asked, asked.stride), range(1), asked)[0].realized_rates()
         for one, asked in ((trial, question), (there, other))
     )
     # The drop in gradients per second is a lower bound on the result.
