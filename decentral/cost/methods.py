@@ -14,6 +14,7 @@ from decentral.cluster import ClusterSpec, Faults, read_cluster
 from decentral.config.overrides import algorithm_names, algorithm_tables, changed, packaged, read_tables
 from decentral.cost.pricing import Price, price
 from decentral.cost.step.search import TooLarge
+from decentral.cost.step.worker import Performance, WorkerStep
 from decentral.errors import Conflict, InvalidInput, check_integer
 from decentral.problem.workload import workload_of
 from decentral.protocol import AllReduce
@@ -25,6 +26,8 @@ DEFAULT_METHODS = ("all_reduce", "a2cid2", "acco", "diloco")
 """The methods that are priced if the user names none."""
 MOST_WORKERS = 32
 """The default number of workers on a cluster with more nodes, which then form larger workers."""
+MERGING_GAIN = 1.1
+"""The speedup for which a method gets fewer, larger workers."""
 
 
 def spec_tables(source: Source, algorithms: Sequence[str] = ()) -> dict[str, Any]:
@@ -128,24 +131,32 @@ class Methods:
         return [*fewer, *alone, *more] or counts
 
     def best_price(self, name: str) -> Price | TooLarge:
-        """Price an algorithm with the first number of workers that fits, or return why none fits.
+        """Price an algorithm with as many workers as is efficient, or return why it does not fit into memory.
 
-        An all-reduce computes the same updates with one layout over all devices, and gets it if that is faster.
+        Workers are merged as long as this is necessary or much faster. An all-reduce computes the same updates
+        with one layout over all devices, and gets that layout if it is faster at all.
         """
-        prices: list[Price] = []
+        best = None
+        keeps_merging = True
         errors: list[InvalidInput] = []
         too_large: dict[int, TooLarge] = {}
         for workers in self.worker_counts(name):
-            if (prices and workers > 1) or workers > min(too_large, default=workers):
+            if workers > min(too_large, default=workers):
+                break
+            if best is not None and workers > (best.workers if keeps_merging else 1):
                 continue
             try:
-                prices.append(self.price_with(name, workers))
+                result = self.price_with(name, workers)
             except TooLarge as error:
                 too_large[workers] = error
             except InvalidInput as error:  # The batch, a fixed layout or the graph may suit another number.
                 errors.append(error)
-        if prices:
-            return max(prices, key=_samples_per_s)
+            else:
+                keeps_merging = best is None or _is_better(result, best)
+                if keeps_merging:
+                    best = result
+        if best is not None:
+            return best
         if too_large:
             return too_large[min(too_large)]
         raise errors[0]
@@ -163,6 +174,18 @@ class Methods:
         return prices
 
 
-def _samples_per_s(result: Price) -> float:
+def on_devices(result: Price) -> tuple[WorkerStep, Performance]:
+    """Return the step and the performance of a method that was priced on real devices."""
+    assert result.environment.worker_step is not None
     assert result.performance is not None
-    return result.performance.samples_per_s
+    return result.environment.worker_step, result.performance
+
+
+def _is_better(merged: Price, best: Price) -> bool:
+    """Return whether fewer, larger workers are preferable to the best choice so far."""
+    merged_step, merged_performance = on_devices(merged)
+    best_step, best_performance = on_devices(best)
+    if not (merged_step.memory.fits and best_step.memory.fits):
+        return not best_step.memory.fits
+    gain = merged_performance.samples_per_s / best_performance.samples_per_s
+    return gain > (MERGING_GAIN if merged.workers > 1 else 1.0)

@@ -12,11 +12,11 @@ from typing import Any
 
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import Job
-from decentral.cost.methods import Methods, Source, spec_tables
+from decentral.cost.methods import Methods, Source, on_devices, spec_tables
 from decentral.cost.pricing import Price
 from decentral.cost.scaling import LAWS
 from decentral.cost.step.search import TooLarge
-from decentral.cost.step.worker import Performance, WorkerStep, worker_step
+from decentral.cost.step.worker import worker_step
 from decentral.cost.trust import trust_of
 from decentral.protocol.service import optical_balance
 from decentral.protocol.synchronous.collectives import all_reduce_caveat
@@ -55,13 +55,6 @@ def compare_methods(
     """
     methods = Methods.read(spec_tables(source, algorithms), overrides)
     return CostReport(methods, methods.prices())
-
-
-def on_devices(result: Price) -> tuple[WorkerStep, Performance]:
-    """Return the step and the performance of a method that was priced on real devices."""
-    assert result.environment.worker_step is not None
-    assert result.performance is not None
-    return result.environment.worker_step, result.performance
 
 
 def row_of(result: Price | TooLarge) -> dict[str, str]:
@@ -143,7 +136,8 @@ class CostReport:
             legend = (
                 "A worker is a group of GPUs, and the method runs between workers. In one step, all workers "
                 "together process one batch. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
-                "use. A method that exchanges rarely may need more data; compare losses with decentral run or "
+                "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
+                "A method that exchanges rarely may need more data; compare losses with decentral run or "
                 "decentral plan."
             )
             sections.append(textwrap.fill(legend, WIDTH) + "\n")
@@ -153,7 +147,10 @@ class CostReport:
         for name in self.results:
             for note in self._notes_on(name):
                 owners.setdefault(note, []).append(name)
-        notes = [f"{', '.join(names)}: {note}" for note, names in owners.items()]
+        notes = [
+            note if len(names) == len(self.results) else f"{', '.join(names)}: {note}"
+            for note, names in owners.items()
+        ]
         notes += self._general_notes()
         sections += [textwrap.fill(f"- {note}", WIDTH, subsequent_indent="  ") for note in notes]
         return "\n".join(sections)
@@ -239,7 +236,10 @@ class CostReport:
 
 def _parts_s(result: Price) -> dict[str, float]:
     step, _ = on_devices(result)
-    parts = {part: float(seconds) * step.stages for part, seconds in step.estimate.parts.items()}
+    # All stages of a pipeline keep the pace of the largest one.
+    share = step.estimate.method.stage_flops_share
+    parts = {part: float(seconds) / share for part, seconds in step.estimate.parts.items()}
+    parts["bubble"] += step.step_s * (step.stages - 1 / share)
     parts["stragglers"] = parts.get("stragglers", 0.0) + result.compute_s - step.step_s * step.stages
     undisturbed_s = min(result.fault_free_step_s, result.step_s)
     parts["optical" if step.uses_opus else "between workers"] = undisturbed_s - result.compute_s

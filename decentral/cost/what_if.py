@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import ClusterSpec
 from decentral.cluster.spec import Site
-from decentral.cost.methods import Methods
+from decentral.cost.methods import Methods, on_devices
 from decentral.cost.pricing import Price
-from decentral.cost.report import CostReport, on_devices, row_of
+from decentral.cost.report import CostReport, row_of
 from decentral.errors import InvalidInput
 
 PART_LABELS = {

@@ -149,7 +149,7 @@ class Candidate:
         graph: The name of the communication graph.
         steps: The number of local steps between two synchronizations.
         batch: The batch size, as a multiple of the batch size of the all-reduce baseline.
-        asked: The user's ``--algorithms`` entry that selected this candidate, such as ``"diloco:100"``, or the method's name if the
+        asked: The user's entry that selected this candidate, such as ``"diloco:100"``, or the method's name if the
             user selected nothing.
     """
 

@@ -16,8 +16,8 @@ from decentral.apps.planner.candidates import GRAPHS, Candidate, CandidateEstima
 from decentral.apps.planner.question import PROXY_FEWEST_STEPS, Question
 from decentral.apps.planner.race import Finalist, WhatIf, leaders
 from decentral.apps.planner.trials import Trial
+from decentral.cost.methods import on_devices
 from decentral.cost.pricing import Price
-from decentral.cost.report import on_devices
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GREEN, INK, ORANGE, PURPLE, RED
 from decentral.units import format_number
@@ -270,7 +270,8 @@ class Recommendation:
             "- The ranges show the variation between random seeds. Step times and the target may be off by another 10%, and "
             "your model may behave differently.",
             "- Matched to your setup: the workers, their speeds, and the fraction of time spent on communication (for method "
-            f"1, workers wait for {1 - self._price(first).goodput:.0%} of the time). There are no failures unless you "
+            f"1, workers wait for {1 - self._price(first).goodput:.0%} of the time). "
+            "There are no failures unless you "
             "set faults.",
             f"- {'Matched' if 2 / 3 < own / real < 3 / 2 else 'Not matched'}: the gradient noise. The baseline's batch is "
             f"{real:.0%} of the critical batch size, at which twice as much data is needed ({rule}). For the proxy models, "
