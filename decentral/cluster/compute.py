@@ -95,10 +95,6 @@ class ComputeModel:
         """
         return False
 
-    def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Return the quantiles of the compute time at the probabilities ``uniform``, estimated from a sample."""
-        return np.quantile(self.draw(0, 0, 0, 2**16, 1), uniform)
-
     def with_mean(self, mean_s: float) -> ComputeModel:
         """Return a model of the same shape with another mean, by scaling the fields whose names end in ``_s``."""
         names = [field.name for field in fields(self) if field.name.endswith("_s")]  # type: ignore[arg-type]

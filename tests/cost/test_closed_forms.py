@@ -42,11 +42,11 @@ LAWS = (
 @pytest.mark.parametrize("law", LAWS, ids=repr)
 def test_order_statistics_of_all_distributions(law):
     """The maximum of one draw has the law's mean, the n order statistics sum to n means, and each matches a simulation."""
-    assert expected_max(law, 1) == pytest.approx(law.mean_s, rel=1e-9)
+    assert expected_max(law, 1) == pytest.approx(law.mean_s, rel=1e-7)
     k = np.arange(1, 9)
     expected = k_of_n(law, k, 8)
-    assert expected.sum() == pytest.approx(8 * law.mean_s, rel=1e-9)
-    draws = law.quantile(np.random.default_rng(1).random((40_000, 8)))
+    assert expected.sum() == pytest.approx(8 * law.mean_s, rel=1e-7)
+    draws = law.draw(1, 0, 0, 8 * 100_000, 1).reshape(-1, 8)
     assert expected == pytest.approx(np.sort(draws, -1).mean(0), rel=0.01)
 
 

@@ -101,11 +101,14 @@ def test_a_pipeline_runs_at_the_rate_of_its_largest_stage(streams):
         proxy, "path", decentral.PETRA(SGD), {"streams": streams}, cluster=cluster, stop=StopAtGradients(200)
     )
     step = step_on(cluster, "petra")
-    assert 0.9 < result.performance.tokens_per_s * step.step_s / step.tokens <= 1
+    # The last batches count although their backward passes are still under way.
+    assert 0.9 < result.performance.tokens_per_s * step.step_s / step.tokens <= 1.02
     assert result.metrics["bytes"][0, -1] > 200 * step.tokens * 4096 * 2
 
 
-@pytest.mark.parametrize("cluster", ["a40_25gbe", decentral.Cluster(decentral.cluster.DeviceTime("A40"))])
+@pytest.mark.parametrize(
+    "cluster", ["a40_25gbe", decentral.Cluster(decentral.cluster.DeviceTime("A40", efficiency=1e-6))]
+)
 def test_a_run_of_the_users_problem_reports_its_performance(cluster):
     own = problem.mlp(n=2, data="digits", hidden=(4,), batch_size=4, dtype="float32")
     result = decentral.simulate(own, "ring", decentral.SGD(SGD), cluster=cluster, stop=StopAtGradients(8))

@@ -9,7 +9,7 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
-from decentral.cluster.compute import ComputeModel, IndependentTimes, Pareto
+from decentral.cluster.compute import Constant, IndependentTimes, Pareto
 from decentral.cost.step.checks import check_numbers
 from decentral.errors import InvalidInput
 
@@ -20,13 +20,12 @@ The integrands are analytic and decay exponentially, so the trapezoidal rule is 
 """
 
 
-def k_of_n(compute: ComputeModel, k: ArrayLike, n: ArrayLike) -> np.ndarray:
+def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> np.ndarray:
     """Return the expected seconds until the fastest ``k`` of ``n`` workers have finished computing.
 
     This is the duration of a round that does not wait for the n - k slowest workers.
 
     The quantile function is integrated against the density of the k-th order statistic of n uniform variables.
-    For a distribution with a few distinct values, the result is accurate to about 1% of their range.
 
     Args:
         compute: The distribution of each worker's time. Workers are independent.
@@ -43,6 +42,8 @@ def k_of_n(compute: ComputeModel, k: ArrayLike, n: ArrayLike) -> np.ndarray:
     if (k > n).any():
         raise InvalidInput("k", k[k > n].max(), "at most n, the number of workers")
     rest = n - k
+    if isinstance(compute, Constant):
+        return np.full(n.shape, compute.mean_s)
     if isinstance(compute, Pareto):  # Its tail matters beyond the probabilities that float64 can tell from 1.
         power = 1 / compute.alpha
         ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(rest + 1 - power, power)
@@ -57,7 +58,7 @@ def k_of_n(compute: ComputeModel, k: ArrayLike, n: ArrayLike) -> np.ndarray:
     return (compute.quantile(np.minimum(np.exp(log_u), np.nextafter(1, 0))) * weight).sum(-1)
 
 
-def expected_max(compute: ComputeModel, n: ArrayLike) -> np.ndarray:
+def expected_max(compute: IndependentTimes | Constant, n: ArrayLike) -> np.ndarray:
     """Return the expected compute time of the slowest of ``n`` workers in seconds, which is the duration of a synchronous step.
 
     The workers' compute times are drawn independently from the distribution ``compute``.
