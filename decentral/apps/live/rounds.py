@@ -551,7 +551,7 @@ class AllReduceLeader(Leader):
         members = self.prepare("reduce", order)
         if senders := entries(members):
             peers, size, last_ns = dict(self.peers), len(senders), max(took_ns.values(), key=sum)[-1]
-            hidden_ns = self.protocol.overlap * last_ns
+            hidden_ns = self.protocol.overlap_in(self.job.environment) * last_ns
             self.wait_for_collective(self.collective, senders, began_ns, hidden_ns, self.protocol.optimizer_s)
             seconds = [each / 1e9 for worker in members for each in took_ns.get(worker, ())]
             fields = {worker: {"count": self.patterns} for worker in members}

@@ -97,7 +97,8 @@ class AllReduce(ClusterProtocol):
             takes twice as long as the forward pass. A round takes ``C + max(0, A - overlap * C)``, where A is the duration of the
             all-reduce and C is the compute time of the slowest worker that the round waits for. If this worker computes several
             micro-batches, only its last one overlaps with the all-reduce. On real devices, the all-reduce
-            also slows the backward pass down, and its last bucket cannot overlap.
+            also slows the backward pass down, and its last bucket cannot overlap. The default is the share of the
+            backward pass on real devices, and 0 on other clusters.
         batches: With ``"equal"``, all workers compute the same number of gradients. With ``"speed"``, the gradients are
             divided according to the workers' speeds (see :func:`shares`), so that no worker waits long.
         per_round: The total number of gradients per round with ``batches="speed"``. The default is the number of workers. A
@@ -148,7 +149,7 @@ class AllReduce(ClusterProtocol):
     pattern: ClassVar = "gradient"
     waits: ClassVar = True
     first: int | None = None
-    overlap: float = 0.0
+    overlap: float | None = None
     batches: str = "equal"
     per_round: int | None = None
     collective: str = "auto"
@@ -160,7 +161,8 @@ class AllReduce(ClusterProtocol):
     def __post_init__(self) -> None:
         if self.first is not None:
             check_integer("protocol.first", self.first, 1)
-        check_number("protocol.overlap", self.overlap, 0, 1)
+        if self.overlap is not None:
+            check_number("protocol.overlap", self.overlap, 0, 1)
         if self.batches not in BATCHES:
             raise InvalidInput(
                 "protocol.batches",
@@ -236,6 +238,15 @@ class AllReduce(ClusterProtocol):
         n = environment.topology.n
         return (1 + n - (self.first or n)) / ((self.first or self.per_round or n) * self.accumulate)
 
+    def overlap_in(self, environment: Environment) -> float:
+        """Return the fraction of a gradient's compute time during which the all-reduce runs."""
+        costs = environment.costs
+        overlap = costs.backward_share if self.overlap is None else self.overlap
+        if costs.service is None:
+            return overlap
+        # No gradient exists before the OPU has answered.
+        return min(overlap, costs.service.after / costs.service.share)
+
     def steps(self, environment: Environment, seed: int) -> np.ndarray:
         """Return the number of gradients that each worker computes before an all-reduce, shape ``(n,)``."""
         n = environment.topology.n
@@ -268,9 +279,8 @@ class _AllReduceRun(SynchronousRun):
     ) -> None:
         n = environment.topology.n
         self.costs = costs = environment.costs
-        self.quorum, self.overlap = protocol.first or n, protocol.overlap
-        if costs.service is not None:  # No gradient exists before the OPU has answered.
-            self.overlap = min(self.overlap, costs.service.after / costs.service.share)
+        self.quorum = protocol.first or n
+        self.overlap = protocol.overlap_in(environment)
         self.all_reduces_per_step = parts = 1 if protocol.no_sync else protocol.accumulate
         self.step_op = dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
         ops = (WORK, self.step_op) if self.quorum < n else (self.step_op,)

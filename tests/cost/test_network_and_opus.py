@@ -39,7 +39,7 @@ def prepared(algorithm, workers=4, devices=32, links=None, **settings):
 
 def synchronous_step_s(algorithm="sgd", **settings):
     _, environment = prepared(algorithm, **settings)
-    trace = AllReduce(overlap=environment.costs.backward_share).timeline(environment, StopAtTime(30.0), 0)
+    trace = AllReduce().timeline(environment, StopAtTime(30.0), 0)
     return trace.time_s[trace.gradients_of_events > 0][0]
 
 
@@ -50,7 +50,8 @@ def test_a_step_does_not_depend_on_the_grouping_into_workers(links):
     closed_form_s, *simulated_s = [
         synchronous_step_s(workers=workers, links=links) for workers in (1, 2, 4, 8, 32)
     ]
-    np.testing.assert_allclose(simulated_s, closed_form_s, rtol=0.005)
+    # The reduction within a worker slows its backward pass even if the step then waits for the network.
+    np.testing.assert_allclose(simulated_s, closed_form_s, rtol=0.01)
 
 
 def test_a_collective_is_continuous_in_the_latency():
