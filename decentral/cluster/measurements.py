@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import itertools
 import math
 import os
 import re
@@ -338,11 +337,11 @@ def _read_matrix(
         axis=0
     )
     if sites is None and is_unmeasured.any():
-        left_out = ", ".join(itertools.compress(names, is_unmeasured))
+        left_out = ", ".join(names[site] for site in np.flatnonzero(is_unmeasured))
         warnings.warn(
             f"{key}: These sites have only zeros in {file} and are left out: {left_out}.", stacklevel=3
         )
-        names = tuple(itertools.compress(names, ~is_unmeasured))
+        names = tuple(names[site] for site in np.flatnonzero(~is_unmeasured))
         values = values[np.ix_(~is_unmeasured, ~is_unmeasured)]
     return names, values, header
 

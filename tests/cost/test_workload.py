@@ -34,7 +34,9 @@ def mfu_and_bytes(model):
 
 def of_loss(loss, shape, data=None, **options):
     data = np.ones((4, 5, 8), np.float32) if data is None else data
-    return workload_of(Problem.from_loss(loss, np.ones(shape, np.float32), data, **{"n": 1} | options))
+    model = workload_of(Problem.from_loss(loss, np.ones(shape, np.float32), data, **{"n": 1} | options))
+    assert isinstance(model, cost.Measured)
+    return model
 
 
 def test_zero_2_reduces_after_every_micro_batch():
@@ -69,6 +71,7 @@ def test_stages_add_up_to_the_model():
         shares, parameters, output_bytes = zip(*model.stages(3), strict=True)
         assert (sum(shares), sum(parameters)) == pytest.approx((1, model.parameters))
         assert output_bytes[0] > output_bytes[-1] == 0
+        assert model.projection is not None
         assert model.projection.vectors == model.tokens_per_sample
         with raises_invalid("model", "fewer stages"):
             model.stages(33)
@@ -124,6 +127,7 @@ def test_a_module_costs_what_its_configuration_costs(torch, kind):
     expected = cost.model_from(config.to_dict() | {"sequence": 64})
     assert workload_of(Problem.from_torch(module, TOKENS, n=1, batch_size=2)) == expected
     anonymous = Problem.from_torch(module, TOKENS, n=1, batch_size=2)
+    assert isinstance(anonymous, problem.ModelProblem)
     anonymous.model.config = None
     if kind == "mixtral":
         with warns_with(RunWarning, "mixture of experts"):
@@ -149,6 +153,7 @@ def test_frozen_weights_of_a_module_are_held_but_not_trained(torch):
     module = transformers.LlamaForCausalLM(config).requires_grad_(False)
     module.lm_head.requires_grad_(True)
     head_only = workload_of(Problem.from_torch(module, TOKENS, n=1, batch_size=2))
+    assert isinstance(head_only, cost.Measured)
     assert head_only.backward_flops == 2 * 64 * head_only.trainable_parameters
     module.requires_grad_(False)
     for layer in module.model.layers:
