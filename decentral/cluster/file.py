@@ -16,7 +16,7 @@ import numpy as np
 from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
 from decentral import files
-from decentral.cluster.cluster import Cluster, links_from
+from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
 from decentral.cluster.compute import ComputeModel, DeviceTime, LogNormal, MeasuredTime
 from decentral.cluster.devices import HARDWARE, WIRE_FRACTION, storage
 from decentral.cluster.faults import Faults
@@ -140,8 +140,7 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
         raise InvalidInput("cluster", source, allowed)
     top = source if isinstance(source, Mapping) else {"file": source}
     merged, given, paths = _with_bases(read_tables(overridden(top, settings)), ())
-    if merged.get("kind") == "uniform":  # A spec adds the only kind that there is.
-        del merged["kind"]
+    check_choice("cluster.kind", merged.pop("kind", "uniform"), CLUSTERS)
     problems: list[str] = []
     spec = _spec(_check_tables(merged, problems), tuple(dict.fromkeys(given)), paths, problems)
     if spec is not None and any(key.startswith("graph.") for key in given):

@@ -582,17 +582,17 @@ def test_clusters_from_tables():
         "speeds": [1, 2],
         "slow_workers": 1,
     }
-    assert as_cluster(table) == Cluster(
+    assert as_cluster(table, 4) == Cluster(
         LogNormal(0.2),
         NodeLinks(4, jitter="exponential"),
         Faults(loss=0.1, down=((1, 0.0, 5.0),)),
         (1, 2),
         slow_workers=1,
     )
-    assert as_cluster({}) == Cluster()
+    assert as_cluster({}, 4) == Cluster()
     sites = {"links": {"kind": "table", "latency_s": [[0.0, 1.0], [1.0, 0.0]]}}
     assert as_cluster(sites).links == TableLinks(((0.0, 1.0), (1.0, 0.0)))
-    assert as_cluster({"links": {"latency_s": 1.0}}).links == Links(latency_s=1.0)
+    assert as_cluster({"links": {"latency_s": 1.0}}, 4).links == Links(latency_s=1.0)
 
 
 @pytest.mark.parametrize(

@@ -551,8 +551,9 @@ def test_an_interval_needs_three_sources():
     assert "3 measurements from one source (Wang et al.)" in str(
         trust.trust(trust.gossip("alternating_ring"))
     )
+    estimate = cost.estimate(LLAMA, cost.Layout(dp=64, global_batch=64), CLUSTER)
     for kind in ("adpsgd", "a2cid2", "dadao", "acco", "petra", "dfa"):
-        output = [str(one) for one in trust.trust_of(kind, H100.name, "bf16", sparse=False)]
+        output = [str(one) for one in trust.trust_of(kind, estimate, 0.5)]
         assert any("not validated against any measurement" in line for line in output), kind
 
 
@@ -631,13 +632,12 @@ def test_a_search_keeps_the_given_settings_and_is_fastest_without_any(fixed):
 
 def test_the_cost_of_one_job_imports_no_jax():
     code = (
-        "import sys; from decentral.cli.main import main; "
-        "assert main(['cost', 'plain', '--json']) == 0; assert 'jax' not in sys.modules"
+        "import sys; from decentral import cluster, cost; "
+        "machine = cost.of_device(cluster.device('A40'), 4, 4, 1e9); "
+        "assert cost.search(cost.model_from('1b'), machine, 8).memory.fits; assert 'jax' not in sys.modules"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    numbers = json.loads(done.stdout)
-    assert numbers["algorithms"]["ddp"]["memory_fits"] is True
 
 
 def test_models_name_their_source():

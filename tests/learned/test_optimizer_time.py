@@ -11,7 +11,7 @@ import decentral
 from decentral import Cluster, problem, topology
 from decentral.algorithm.optimizer import Optimizer
 from decentral.cluster.compute import Constant, DeviceTime
-from decentral.cost import optimizers as cost
+from decentral.cost.step import optimizers as cost
 from decentral.learned.meta_parameters import initial_meta_parameters
 from decentral.problem.workload import parameters_of, product_flops
 from decentral.protocol import PROTOCOLS, StopAtGradients
