@@ -15,6 +15,8 @@ from decentral.cluster.links import check_rate
 from decentral.config.kinds import function_of
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
+MOST_UNITS = 2**20
+
 
 @dataclasses.dataclass(frozen=True)
 class OpticalUnitNode:
@@ -100,7 +102,7 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
             units.append(entry)
         elif isinstance(entry, Mapping):
             build = function_of("cluster.optical_units", {"optical_units": _several}, "optical_units", entry)
-            units += build(np.repeat(np.arange(len(devices)), devices), len(units), **entry)
+            units += build(np.cumsum(devices), len(units), **entry)
         else:
             allowed = "an OpticalUnitNode, or a table with the key device and optional keys such as count"
             raise InvalidInput("cluster.optical_units", entry, allowed)
@@ -121,7 +123,7 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
 
 
 def _several(
-    owners: np.ndarray,
+    ends: np.ndarray,
     first: int,
     /,
     device: str,
@@ -132,7 +134,7 @@ def _several(
     latency_s: float = 0.0,
     bandwidth_bytes_per_s: float | None = None,
 ) -> list[OpticalUnitNode]:
-    """Create the OPUs of one table, numbered from ``first``, given the worker that owns each device."""
+    """Create the OPUs of one table, numbered from ``first``, given the workers' cumulative numbers of devices."""
     if [serves, count, devices_per_unit].count(None) < 2:
         message = (
             "An entry sets more than one of the keys serves, count and devices_per_unit, which are alternative ways to assign "
@@ -143,14 +145,19 @@ def _several(
         if isinstance(serves, str) or not isinstance(serves, Sequence):
             raise InvalidInput("cluster.optical_units.serves", serves, "a list of worker indices")
         blocks = [serves]
-    elif devices_per_unit is not None:
-        size = check_integer("cluster.optical_units.devices_per_unit", devices_per_unit, 1)
-        blocks = [np.unique(owners[k : k + size]).tolist() for k in range(0, len(owners), size)]
     else:
-        count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, 2**20)
-        if count > len(owners):
-            owners = owners[np.arange(count) * len(owners) // count]
-        blocks = [np.unique(part).tolist() for part in np.array_split(owners, count)]
+        total = int(ends[-1])
+        if devices_per_unit is not None:
+            size = check_integer("cluster.optical_units.devices_per_unit", devices_per_unit, 1)
+            count = math.ceil(total / size)
+        count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, MOST_UNITS)
+        size, larger = (devices_per_unit, 0) if devices_per_unit else divmod(total, count)
+        numbers = np.arange(count + 1)
+        # With more OPUs than devices, consecutive OPUs start at the same device.
+        starts = numbers * size + np.minimum(numbers, larger) if size else numbers * total // count
+        first_workers = np.searchsorted(ends, starts[:-1], side="right")
+        last_workers = np.searchsorted(ends, np.clip(starts[1:], starts[:-1] + 1, total))
+        blocks = [range(low, high + 1) for low, high in zip(first_workers, last_workers, strict=True)]
     if name is None:
         names = [f"unit {first + k}" for k in range(len(blocks))]
     else:

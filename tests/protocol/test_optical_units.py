@@ -61,6 +61,8 @@ def test_workers_are_dealt_out_in_blocks():
     assert two[0].bandwidth_bytes_per_s == optical_unit(GEN_3).link_bytes_per_s
     three = optical_units_from([{"device": GEN_2, "devices_per_unit": 2}], 5)
     assert [unit.serves for unit in three] == [(0, 1), (2, 3), (4,)]
+    many = optical_units_from({"device": GEN_3, "count": 6}, [1, 2])
+    assert [unit.serves for unit in many] == [(0,)] * 2 + [(1,)] * 4
 
 
 @pytest.mark.parametrize(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
 import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
-from decentral.cluster.compute import Constant, IndependentTimes, Pareto
+from decentral.cluster.compute import ComputeModel, Constant, IndependentTimes, Pareto
 from decentral.cost.step.checks import check_numbers
 from decentral.errors import InvalidInput
 
@@ -85,6 +85,10 @@ class SlowestReplica(IndependentTimes):
     def mean_s(self) -> float:  # type: ignore[override]
         """The expected time of the slowest replica."""
         return float(expected_max(self.replica, self.replicas))
+
+    def with_mean(self, mean_s: float) -> ComputeModel:
+        """Return the same distribution, scaled to another mean."""
+        return replace(self, replica=self.replica.with_mean(self.replica.mean_s * mean_s / self.mean_s))
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
         """Return the quantiles of the slowest replica's time at the probabilities ``uniform``."""
