@@ -398,7 +398,8 @@ class RunOutcome:
                 gradients = float(trace.gradients_of_workers.sum()) / len(trace.replicas)
                 achieved = performance(step, environment.cluster_or_default, gradients / seconds)
                 constants["cost"] = dataclasses.asdict(achieved) | achieved.totals(seconds)
-                constants["gradient_s"] = step.step_s
+                compute_s = environment.cluster_or_default.compute.mean_s
+                constants["gradient_s"] = step.step_s if step.stages > 1 else compute_s
         if any(optimizer_costs(self.algorithms[0])):
             costs = StepCosts() if environment is None else environment.costs
             constants["optimizer"] = {  # The values are zero if the optimizer's time is not simulated.

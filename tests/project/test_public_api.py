@@ -29,7 +29,7 @@ STABLE = """
     StopAtSamples StopAtEpochs StopAtTokens
     Algorithm Optimizer Problem Protocol Node NodeProtocol WorkerView Environment pytree static
     DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning
-    algorithm analysis cost errors hardware loggers optical plotting pricing problem protocol testing timing topology
+    algorithm analysis cluster cost errors loggers optical plotting problem protocol testing topology
 """
 """The top-level names other than the algorithm and protocol classes."""
 
@@ -136,9 +136,9 @@ import decentral
 from decentral import Setup
 from decentral.cluster.compute import Gamma
 from decentral.engine.ops import Op
-decentral.cluster.LogNormal(timing.links.JITTERS, decentral.Trace.load)
+decentral.cluster.LogNormal(decentral.cluster.links.JITTERS, decentral.Trace.load)
 """
-    private = {"Setup", "timing.compute.Gamma", "timing.links", "timing.links.JITTERS"}
+    private = {"Setup", "cluster.compute.Gamma", "cluster.links", "cluster.links.JITTERS"}
     assert {name.removeprefix("decentral.") for name in names_used(code) if not is_public(name)} == private
 
 

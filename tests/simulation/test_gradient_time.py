@@ -56,7 +56,9 @@ def test_a_device_takes_the_flops_of_the_problem_on_a_named_network():
     compute = {"kind": "device", "name": "A100-SXM4-80GB", "efficiency": 1e-9}
     found_s = gradient_s(linear_model(), {"file": "wan_five", "compute": compute})
     # Each of 3 micro-batches needs one product of 4 x 16 x 8 in the forward pass, and one in the backward pass.
-    assert found_s == pytest.approx(3 * 2 * (2 * 4 * 16 * 8) / (312e12 * 1e-9))
+    # The exchanges overlap with all of it, which slows it down.
+    slowdown = 1 + decentral.cost.Constants().interference
+    assert found_s == pytest.approx(slowdown * 3 * 2 * (2 * 4 * 16 * 8) / (312e12 * 1e-9))
 
 
 @pytest.mark.parametrize("compute", [MeasuredTime(), DeviceTime("A100-SXM4-80GB")])
