@@ -18,7 +18,7 @@ from decentral.cost.scaling import LAWS
 from decentral.cost.step.search import TooLarge
 from decentral.cost.step.worker import worker_step
 from decentral.cost.trust import trust_of
-from decentral.protocol.service import optical_balance
+from decentral.protocol.optical_balance import optical_balance
 from decentral.protocol.synchronous.collectives import all_reduce_caveat
 from decentral.units import format_number
 

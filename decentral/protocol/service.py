@@ -5,16 +5,13 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cost.step.optical import RandomProjection, frame_requirements
 from decentral.errors import Conflict, check_number
 from decentral.topology import DirectedTopology, Topology
-
-if TYPE_CHECKING:
-    from decentral.protocol.base import Environment
 
 
 @dataclasses.dataclass(frozen=True)
@@ -200,98 +197,3 @@ def gradient_rate(topology: Topology | DirectedTopology, service: Service | None
         for client in clients:
             rates[client] = min(rates[client], alone, service.every / cost.bottleneck_s / len(clients))
     return math.fsum(filter(math.isfinite, rates)) / topology.n
-
-
-class OpticalBalance(NamedTuple):
-    """What limits a method that uses OPUs, and what it would need to be as fast as the GPU alone.
-
-    The break-even values assume that the workers of an OPU send their requests at once, as in synchronous training.
-    Asynchronous workers take turns, and may need less.
-
-    Attributes:
-        bottleneck: The busiest resource: "GPU", "OPU frames" or "OPU link".
-        units: The number of OPUs that receive requests.
-        frames_per_s: The frame rate of the busiest one at the size of the projection.
-        break_even_units: The number of OPUs that breaks even at the present frame rate, or None if none does.
-        break_even_frames_per_s: The frame rate at which the present OPUs break even, or None if none does.
-    """
-
-    bottleneck: str
-    units: int
-    frames_per_s: float
-    break_even_units: int | None
-    break_even_frames_per_s: float | None
-
-    @property
-    def description(self) -> str:
-        """The bottleneck and the break-even values as sentences."""
-        if self.break_even_units is None:
-            units = "No number of OPUs breaks even with the GPU alone."
-        else:
-            units = (
-                f"Breaking even with the GPU alone takes {self.break_even_units:,} OPUs (now {self.units:,})."
-            )
-        if self.break_even_frames_per_s is None:
-            rate = "No frame rate suffices with the present OPUs and their links."
-        else:
-            rate = f"The present OPUs would need {self.break_even_frames_per_s:,.0f} frames/s (now {self.frames_per_s:,.0f})."
-        return f"Bottleneck: {self.bottleneck}. {units} {rate}"
-
-
-def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalance | None:
-    """Compare a method that uses OPUs with training on the GPU alone. Communication between workers is left out.
-
-    Args:
-        environment: The environment of the method.
-        gpu_step_s: The seconds that one worker (or one pipeline) needs for a gradient without OPUs.
-
-    Returns:
-        The bottleneck and the break-even values, or None if the method uses no OPU.
-    """
-    service = environment.costs.service
-    if service is None or service.task is None:
-        return None
-    cluster = environment.cluster_or_default
-    compute_s = service.share / cluster.gradient_rate(environment.topology.n)
-    if service.stages > 1 and environment.worker_step is not None:
-        compute_s = environment.worker_step.step_s
-    loads = optical_loads(service, cluster)
-    busiest = max(range(len(loads)), key=lambda k: len(loads[k].clients) * loads[k].cost.bottleneck_s)
-    sharing = len(loads[busiest].clients)
-    cost = loads[busiest].cost
-    link_s = max(cost.request_s, cost.reply_s)
-    busy_s = {
-        "GPU": compute_s * service.every,
-        "OPU frames": sharing * cost.serve_s,
-        "OPU link": sharing * link_s,
-    }
-
-    # A request may take allowed_s. It takes alone_s without a queue, and its frames may take frames_s with one.
-    if service.stages > 1:  # A pipeline works on other batches while it waits.
-        allowed_s = gpu_step_s if compute_s <= gpu_step_s else 0.0
-        alone_s = cost.bottleneck_s
-        frames_s = allowed_s / sharing if sharing * link_s <= allowed_s else 0.0
-    else:
-        allowed_s = (gpu_step_s - compute_s) * service.every - 2 * cost.latency_s
-        alone_s = cost.request_s + cost.serve_s + cost.reply_s
-        left_s = allowed_s - cost.request_s - cost.reply_s
-        frames_s = min(left_s / sharing, left_s - (sharing - 1) * link_s)
-    vectors_per_unit = math.floor(loads[busiest].task.batch * allowed_s / alone_s)
-    return OpticalBalance(
-        bottleneck=max(busy_s, key=busy_s.__getitem__),
-        units=len(loads),
-        frames_per_s=cost.frames / cost.serve_s,
-        break_even_units=_units_for(
-            environment.topology.n // service.stages, service.task.batch, vectors_per_unit
-        ),
-        break_even_frames_per_s=cost.frames / frames_s if frames_s > 0 else None,
-    )
-
-
-def _units_for(clients: int, batch: int, vectors_per_unit: int) -> int | None:
-    """Return the number of OPUs that can project one batch of each client, or None if no number can."""
-    if vectors_per_unit < 1:
-        return None
-    if vectors_per_unit < batch:
-        return clients * math.ceil(batch / vectors_per_unit)
-    return math.ceil(clients / (vectors_per_unit // batch))

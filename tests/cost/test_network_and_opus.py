@@ -9,7 +9,7 @@ from decentral import load_cluster
 from decentral.algorithm.base import as_algorithm
 from decentral.cluster import Cluster, Links
 from decentral.protocol import AllReduce, Environment, StopAtTime
-from decentral.protocol.service import optical_balance
+from decentral.protocol.optical_balance import optical_balance
 from decentral.protocol.synchronous.collectives import Collective, all_reduce_caveat
 from decentral.simulation.environment import environment_of
 from decentral.simulation.tables import protocol_for

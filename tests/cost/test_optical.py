@@ -14,9 +14,9 @@ from decentral.cluster import (
     cpu,
     device,
     optical_unit,
+    read_cluster,
     storage,
 )
-from decentral.cost.scenario import _storage
 from decentral.cost.step import optical as cost
 from decentral.cost.step.kernels import Constants, product
 from decentral.cost.step.machine import of_device
@@ -115,14 +115,18 @@ def test_unknown_and_ambiguous_names_are_rejected(call, rejected):
 
 def test_bandwidths_of_a_storage():
     """A bandwidth applies per node unless all nodes share the storage. An unknown bandwidth must be specified."""
-    assert _storage("S3, one instance with 100 Gb/s", "failures", 4) == {"node_write_bytes_per_s": 12.5e9}
-    assert _storage("S3, one instance with 100 Gb/s", "data", 4) == {"read_bytes_per_s": 50e9}
-    assert _storage("Jean-Zay WORK (rotating)", "failures", 4) == {"storage_bytes_per_s": 300e9}
-    assert _storage("Jean-Zay WORK (rotating)", "data", 4) == {"read_bytes_per_s": 350e9}
-    with raises_invalid("data.storage", "data.read_bytes_per_s"):
-        _storage("Jean-Zay 2021 (GPFS on NVMe), one job", "data", 4)
-    with raises_invalid("failures.storage"):
-        _storage("Jean-Zay WORK (rotatin9)", "failures", 4)
+
+    def job(name):
+        data = {"storage": name, "sample_bytes": 1.0}
+        failures = {"storage": name, "device_mtbf_s": 1e8}
+        return read_cluster("a40_25gbe", model="7b", data=data, failures=failures).job
+
+    local = job("S3, one instance with 100 Gb/s")
+    assert local.failures.node_write_bytes_per_s == local.data.node_read_bytes_per_s == 12.5e9
+    shared = job("Jean-Zay WORK (rotating)")
+    assert (shared.failures.storage_bytes_per_s, shared.data.read_bytes_per_s) == (300e9, 350e9)
+    with raises_invalid("cluster.data.storage", "cluster.data.read_bytes_per_s"):
+        job("Jean-Zay 2021 (GPFS on NVMe), one job")
 
 
 # -- the OPU -------------------------------------------------------------------------------------------------------------
