@@ -442,7 +442,7 @@ def _message_bytes(op: Op, costs: StepCosts) -> float:
 
 def _overload(protocol: Any, environment: Environment, seed: int, horizon_s: float) -> float:
     """Return the traffic that workers push into the busiest link or NIC, as a multiple of its bandwidth."""
-    if not isinstance(protocol, NodeProtocol) or protocol.pattern != "push":
+    if not isinstance(protocol, NodeProtocol) or protocol.pattern != "push" or environment.costs.stages:
         return 0.0
     # A trace lacks the receivers of queued messages, so the counts come from the simulator's links.
     simulator = Simulator(protocol, environment, seed, horizon_s)
