@@ -28,49 +28,41 @@ import os
 import matplotlib.pyplot as plt
 import numpy as np
 
-import decentral
 from decentral import cost, plotting
-from decentral.cost import SimulatedStrategy
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # Tests use a smaller size.
-points = 3 if smoke else 12
+points = 2 if smoke else 12
 plt.rcParams.update(plotting.STYLE)
 
 # %%
-model = cost.Transformer(layers=24, hidden=2048, heads=16, ffn=8192, vocab=50368, sequence=2048)
-h100 = decentral.cluster.device("H100-SXM5-80GB")
-
-
-def cluster(gigabit_per_s):
-    """Return a cluster of eight nodes with eight GPUs each, whose NICs have the given one-way bandwidth per node."""
-    return cost.of_device(h100, devices=64, node_size=8, node_bytes_per_s=np.asarray(gigabit_per_s) * 1e9 / 8)
-
-
-print(
-    f"{float(model.parameters) / 1e9:.2f} billion parameters, peak per GPU: {h100.peak_flops('bf16') / 1e12:.0f} TFLOP/s in bf16"
-)
+cluster = {
+    "model": {"layers": 24, "hidden": 2048, "heads": 16, "ffn": 8192, "vocab": 50368, "sequence": 2048},
+    "hardware": {"device": "H100-SXM5-80GB"},
+    "devices": 64,
+    "workers": 8,
+    "global_batch": 1024,
+    "links": {"kind": "nodes", "node_size": 8, "nic_bytes_per_s": 10e9 / 8},
+}
 
 # %% [markdown]
 # ## Compare seven methods on eight workers
 #
-# Each site is one worker, whose eight GPUs shard one copy of the model (`sharding="zero_3"`). The method determines what is
+# Each site is one worker, whose eight GPUs use the fastest layout that fits into memory. The method determines what is
 # sent between the sites and when.
 
 # %%
-layout = cost.Layout(dp=64, workers=8, global_batch=1024, micro_batch=8, sharding="zero_3")
 methods = [
-    cost.Strategy("ddp", name="all-reduce every step"),
-    SimulatedStrategy("acco", name="ACCO"),
-    SimulatedStrategy({"kind": "local_sgd", "local_steps": 32}, name="local SGD, 32 steps"),
-    SimulatedStrategy({"kind": "diloco", "local_steps": 100}, name="DiLoCo, 100 steps"),
-    SimulatedStrategy("sparse_loco", name="SparseLoCo"),
-    SimulatedStrategy("a2cid2", name="A2CiD2"),
-    SimulatedStrategy("sgp", name="SGP"),
+    {"kind": "all_reduce"},
+    {"kind": "acco"},
+    {"kind": "local_sgd", "local_steps": 32},
+    {"kind": "diloco", "local_steps": 100},
+    {"kind": "sparse_loco"},
+    {"kind": "a2cid2"},
+    {"kind": "sgp"},
 ]
-slow = {one.label: cost.estimate(model, layout, cluster(10.0), one) for one in methods}
-plotting.breakdown_figure(
-    "Breakdown of the step time at 10 Gb/s", {name: one.parts for name, one in slow.items()}
-)
+spec = {"cluster": cluster, "algorithm": methods}
+slow = cost.compare_methods(spec)
+plotting.breakdown_figure("Breakdown of the step time at 10 Gb/s", slow.parts_s())
 
 # %% [markdown]
 # Each bar is one step on the same 1,024 sequences. From left to right, it shows the time of the arithmetic at peak speed, the
@@ -82,14 +74,7 @@ plotting.breakdown_figure(
 # configured rate.
 
 # %%
-print(f"{'':24s}{'step':>9s}{'MFU':>8s}{'tokens/s':>12s}{'GB per device':>16s}{'GB sent per site':>19s}")
-for name, one in slow.items():
-    sent = float(one.link_bytes["network"]) / 1e9
-    memory = float(one.memory.total_bytes) / 1e9
-    tokens = float(one.tokens_per_s)
-    print(
-        f"{name:24s}{float(one.step_s):7.2f} s{float(one.mfu):8.1%}{tokens:12,.0f}{memory:16.1f}{sent:19.2f}"
-    )
+print(slow.table())
 
 # %% [markdown]
 # **These are costs per step, so they do not show which method trains best.** A method that averages rarely may need more steps,
@@ -98,15 +83,18 @@ for name, one in slow.items():
 #
 # ## Vary the network bandwidth
 #
-# All functions in `cost` broadcast, so an array of bandwidths gives an array of estimates.
+# `overrides` changes keys of the spec, like `--set` on the command line.
 
 # %%
 gigabits = np.geomspace(1, 3200, points)
 figure, axes = plt.subplots(figsize=(7.2, 4.2), layout="constrained")
-styles = plotting.styles([one.label for one in methods])
-for one in methods:
-    mfu = np.broadcast_to(cost.estimate(model, layout, cluster(gigabits), one).mfu, gigabits.shape)
-    axes.plot(gigabits, 100 * mfu, label=one.label, **styles[one.label])
+reports = [
+    cost.compare_methods(spec, overrides=[f"cluster.links.nic_bytes_per_s={rate * 1e9 / 8}"])
+    for rate in gigabits
+]
+for name, style in plotting.styles(list(slow.prices)).items():
+    percent = [100 * report.prices[name].performance.mfu for report in reports]
+    axes.plot(gigabits, percent, label=name, **style)
 for rate, label in ((1, "home fiber"), (25, "cloud"), (400, "one NIC"), (3200, "eight NICs")):
     axes.annotate(label, (rate, 1), ha="center", va="bottom", fontsize=7.5, color="#6b6b6b")
 axes.set(
@@ -131,33 +119,14 @@ plt.show()
 # currency.
 
 # %%
-bill = cost.Conditions(tokens=28e9, price_per_device_hour=2.5, kg_co2_per_kwh=0.1, pue=1.2)
-for one in (methods[0], methods[3]):
-    for rate in (10.0, 400.0):
-        run = cost.estimate(model, layout, cluster(rate), one, bill)
-        print(
-            f"{one.label:24s}{rate:5.0f} Gb/s: {float(run.run_s) / 3600:7.1f} hours, price {float(run.run_money):9,.0f}, "
-            f"{float(run.run_kwh) / 1e3:5.1f} MWh"
-        )
+bill = ["cluster.tokens=28e9", "cluster.prices={device_hour=2.5, kg_co2_per_kwh=0.1, pue=1.2}"]
+print(cost.compare_methods(spec, algorithms=["all_reduce", "diloco"], overrides=bill))
 
 # %% [markdown]
-# ## Sensitivity to the inputs
-#
-# `cost.sensitivity` returns the percentage by which the step time changes when an input changes by 1%. A value of 1 means that
-# the step time is proportional to that input.
-
-# %%
-for label in ("all-reduce every step", "DiLoCo, 100 steps"):
-    effects = cost.sensitivity(slow[label], change=0.1)
-    largest = sorted(effects.items(), key=lambda entry: -abs(float(entry[1])))[:4]
-    print(f"{label:24s}", ", ".join(f"{name} {float(effect):+.2f}" for name, effect in largest))
-
-# %% [markdown]
-# The command line gives the same estimates. It can also search for the best layout, and it reports an uncertainty interval for
-# each value:
+# The command line gives the same estimates. It can also list other layouts, and show which hardware parameter matters most:
 #
 # ```
-# decentral cost slow_network --search --plot bars.png
+# decentral cost slow_network --search --sensitivity --plot bars.png
 # ```
 #
 # Next: [an optical node](05_an_optical_node.py).

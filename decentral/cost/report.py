@@ -239,7 +239,7 @@ def _parts_s(result: Price) -> dict[str, float]:
     # All stages of a pipeline keep the pace of the largest one.
     share = step.estimate.method.stage_flops_share
     parts = {part: float(seconds) / share for part, seconds in step.estimate.parts.items()}
-    parts["bubble"] += step.step_s * (step.stages - 1 / share)
+    parts["bubble"] = parts.get("bubble", 0.0) + step.step_s * (step.stages - 1 / share)
     parts["stragglers"] = parts.get("stragglers", 0.0) + result.compute_s - step.step_s * step.stages
     undisturbed_s = min(result.fault_free_step_s, result.step_s)
     parts["optical" if step.uses_opus else "between workers"] = undisturbed_s - result.compute_s

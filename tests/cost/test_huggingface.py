@@ -5,7 +5,7 @@ import json
 import pytest
 
 from decentral import cost
-from decentral.cost.scenario import load_scenario
+from decentral.cluster import read_cluster
 from decentral.errors import RunWarning
 from tests.helpers.errors import mentions, raises_invalid, warns_with
 
@@ -104,10 +104,10 @@ def test_a_file_its_folder_and_its_contents_are_the_same_model(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(LLAMA))
     model = cost.model_from(LLAMA)
     assert cost.model_from(tmp_path) == cost.model_from(str(tmp_path / "config.json")) == model
-    scenario = load_scenario("plain", overrides=[f"model={{name='{tmp_path}', sequence=512}}"])
-    assert scenario.model == cost.model_from(LLAMA | {"sequence": 512})
-    assert (scenario.model.sequence, scenario.model.parameters) == (512, model.parameters)
-    assert mentions(scenario.notes, 131072, 4096, "model.sequence")
+    job = read_cluster("nvlink_node", model={"name": str(tmp_path), "sequence": 512}).job
+    assert job.model == cost.model_from(LLAMA | {"sequence": 512})
+    assert (job.model.sequence, job.model.parameters) == (512, model.parameters)
+    assert mentions(job.notes, 131072, 4096, "model.sequence")
 
 
 @pytest.mark.parametrize(

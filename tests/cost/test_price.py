@@ -5,22 +5,18 @@ import warnings
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 import decentral
 from decentral import Cluster, Faults, Links, cost
 from decentral.algorithm import ALGORITHMS
-from decentral.cluster import NodeLinks, TableLinks
+from decentral.cluster import Job, NodeLinks, TableLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal
-from decentral.cost import SimulatedStrategy, price
-from decentral.cost.cluster_config import cost_model_cluster
-from decentral.cost.communication import communication_of, with_learning_rate
+from decentral.cost import price
 from decentral.simulation.environment import environment_of
-from tests.helpers.errors import mentions, raises_invalid
+from tests.helpers.errors import raises_invalid
 
 N, PARAMETERS, MODEL_BYTES = 8, 1e9, 2e9
-NOT_ON_CLUSTERS = {"continuized": "cluster", "petra": "algorithm", "dfa": "algorithm"}
+NOT_ON_CLUSTERS = {"continuized": "cluster", "petra": "cluster.hardware", "dfa": "cluster.hardware"}
 KINDS = [kind for kind in ALGORITHMS if kind not in NOT_ON_CLUSTERS]
 NEED_EVERY_WORKER = {"choco", "event_triggered", "msda", "adom", "extra", "d2", "gradient_tracking"}
 TWO_SITES = ((0.0, 0.08), (0.08, 0.0)), ((np.inf, 2e8), (2e8, np.inf))
@@ -41,11 +37,11 @@ def priced(algorithm, cluster=SLOW, protocol=None, workers=N):
 
 def error_of_price(algorithm, protocol, topology, cluster, steps):
     """Compare with the gradients in a plain trace of another seed. Algorithms that have the same events share the work."""
-    problem = decentral.problem.quadratic(N, d=64, structure="diagonal", dtype="float32")
-    environment = environment_of(protocol, topology, algorithm, problem, cluster, (PARAMETERS, 16))
+    sized = dataclasses.replace(cluster, workload=Job(cost.Measured(PARAMETERS, 1.0)))
+    environment = environment_of(protocol, topology, algorithm, None, sized)
     key = protocol, environment.timing_key
     if key not in _ERRORS:
-        found = priced(algorithm, cluster)
+        found = price(algorithm, sized, protocol, topology)
         trace = protocol.timeline(environment, decentral.StopAtTime(steps * found.step_s), 17)
         _ERRORS[key] = found.step_s * trace.gradients_of_workers.sum() / (N * trace.horizon_s) - 1
     return _ERRORS[key]
@@ -54,8 +50,9 @@ def error_of_price(algorithm, protocol, topology, cluster, steps):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_price_is_within_five_percent_of_the_simulation(kind):
-    algorithm, errors = with_learning_rate(ALGORITHMS[kind]()), {}
-    protocol, topology = communication_of(algorithm, None, None, N)
+    algorithm, errors = ALGORITHMS[kind](), {}
+    is_gossip = getattr(algorithm.default_protocol(N), "gossips_asynchronously", False)
+    topology = decentral.topology.named("exponential" if is_gossip else "ring", n=N)
     local_steps = algorithm.requirements(decentral.Environment(topology)).local_steps
     steps = max(1500, 60 * local_steps) * (3 if kind in ("dpsgd", "sgp") else 1)
     for name, calm in CLUSTERS.items():
@@ -81,11 +78,11 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sparse_loco", "acco", "decoupled_diloco", "a2cid2"])
 def test_a_whole_run_has_the_priced_time_and_traffic(kind):
-    cluster = cost_model_cluster(
-        "a40_25gbe", "300m", 8, bandwidth_factor=0.1, faults=Faults(crash_every_s=200, down_s=20)
+    cluster = decentral.load_cluster(
+        "a40_25gbe", model="300m", batch=8, bandwidth_factor=0.1, faults=Faults(crash_every_s=200, down_s=20)
     )
     found = price(kind, cluster)
-    problem = decentral.problem.quadratic(cluster.workers, d=4, dtype="float32")
+    problem = decentral.problem.quadratic(found.workers, d=4, dtype="float32")
     algorithm, stop_s = (
         {"kind": kind, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}},
         2000 * found.step_s,
@@ -93,34 +90,18 @@ def test_a_whole_run_has_the_priced_time_and_traffic(kind):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         result = decentral.simulate(
-            problem, found.topology, algorithm, found.protocol, cluster=cluster, stop=stop_s, seeds=[5]
+            problem,
+            found.environment.nominal_topology or found.environment.topology,
+            algorithm,
+            found.protocol,
+            cluster=cluster,
+            stop=stop_s,
+            seeds=[5],
         )
     gradients = result.metrics["gradients"][0, -1]
-    assert found.step_s == pytest.approx(cluster.workers * stop_s / gradients, rel=0.05)
+    assert found.step_s == pytest.approx(found.workers * stop_s / gradients, rel=0.05)
     assert found.sent_bytes == pytest.approx(result.metrics["bytes"][0, -1] / gradients, rel=0.05)
     assert found.goodput == pytest.approx(result.info["goodput"], rel=0.05)
-
-
-@pytest.mark.slow
-@settings(max_examples=20, deadline=None)
-@given(
-    kind=st.sampled_from(KINDS),
-    nodes=st.integers(2, 9),
-    exponent=st.floats(7, 11),
-    batch=st.sampled_from([1, 8, 64]),
-    cv=st.sampled_from([0.0, 0.3]),
-    mtbf_s=st.sampled_from([None, 1e6]),
-)
-def test_no_estimate_beats_the_wire_or_the_peak(kind, nodes, exponent, batch, cv, mtbf_s):
-    machine = cost.of_device(decentral.cluster.device("H100-SXM5"), 2 * nodes, 2, 10**exponent)
-    model = cost.Transformer(layers=4, hidden=1024, heads=8, ffn=4096, vocab=8000, sequence=1024)
-    layout = cost.Layout(dp=2 * nodes, workers=nodes, global_batch=2 * nodes * batch)
-    conditions = cost.Conditions(cost.Spread("lognormal", cv=cv) if cv else cost.Spread(), mtbf_s)
-    found = cost.estimate(model, layout, machine, SimulatedStrategy(kind), conditions)
-    sent = found.link_bytes["network"]
-    assert found.step_s >= 0.998 * sent / machine.node_bytes_per_s
-    assert found.step_s >= found.step.total_s > found.step.model_flops / machine.peak_flops
-    assert sent > 0
 
 
 @pytest.mark.slow
@@ -156,14 +137,23 @@ def test_slow_links_grow_the_batch_of_acco_and_thin_out_gossip():
     assert acco.gradients_per_update == pytest.approx(
         2 * np.ceil(14 * (MODEL_BYTES / 8 / 2e8 + 0.05)), rel=2e-3
     )
-    assert gossip.messages <= 1 / 10
-    assert mentions(gossip.notes, "rendezvous")
+    assert gossip.exchanges <= 1 / 10
+    assert gossip.misses_exchanges
     assert priced("gossip", protocol={"kind": "rendezvous", "wait": True, "count": "fixed"}).step_s >= 11
 
 
+@dataclasses.dataclass(frozen=True)
+class PushToNext(decentral.NodeProtocol):
+    class Worker(decentral.Node):
+        def on_gradient_done(self):
+            self.ctx.send((self.ctx.rank + 1) % N)
+            self.ctx.compute()
+
+
 @pytest.mark.slow
-def test_senders_that_never_wait_are_priced_at_the_pace_of_their_links():
-    found = priced("sgp", protocol="mailbox")
+@pytest.mark.parametrize("protocol", ["mailbox", PushToNext()])
+def test_senders_that_never_wait_are_priced_at_the_pace_of_their_links(protocol):
+    found = priced("sgp", protocol=protocol)
     assert found.step_s == pytest.approx(MODEL_BYTES / 2e8, rel=0.01)
     assert found.notes
 
@@ -182,7 +172,7 @@ def test_algorithms_without_whole_models_on_a_cluster_are_rejected(kind, name):
 
 
 def test_sizes_are_required():
-    with raises_invalid("parameters"):
+    with raises_invalid("cluster.model"):
         price("diloco", SLOW, workers=N)
     with raises_invalid("workers"):
         price("diloco", SLOW, parameters=PARAMETERS)

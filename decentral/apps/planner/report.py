@@ -308,7 +308,8 @@ class Recommendation:
     def figure(self) -> Any:
         """Return a matplotlib figure with the loss curves of the five fastest methods and their times to the target loss."""
         best = self.ranking[:5]
-        title = f"A {format_number(self.question.model.parameters)} model on {self.question.description.name}: {self._verdict(self.ranking)}"
+        size = format_number(self.question.model.parameters)
+        title = f"A {size} model on {self.question.description.name}: {self._verdict(self.ranking)}"
         note = (
             "Two small proxy models replace the real model. The top panel shows the large one, rescaled to the hours below. "
             "Its learning rate decays to 0, so only the ends of the curves are comparable. The bars show the variation between "

@@ -1,4 +1,4 @@
-"""Translation of a Hugging Face ``config.json`` into the ``[model]`` table of a cost scenario.
+"""Translation of a Hugging Face ``config.json`` into the table ``cluster.model``.
 
 The defaults of omitted keys and the layers of each architecture follow the ``transformers`` library (version 5.27), which
 is not imported.

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from decentral.cost.cluster_config import cost_model_cluster
 
 import decentral as d
 from decentral import problem, topology
@@ -13,18 +12,16 @@ from decentral.algorithm import Annealed
 from decentral.apps.planner.candidates import METHODS, Candidate, candidates, distinct, estimate
 from decentral.apps.planner.question import SMALL, ask
 from decentral.apps.planner.race import Finalist, Race, leaders
-from decentral.apps.planner.trials import Trial, slowdown
+from decentral.apps.planner.trials import Trial, _simulate_events, slowdown
 from decentral.cli.main import main
 from decentral.cluster.compute import Constant
-from decentral.cost.scenario import load_scenario
 from decentral.cost.workload.config import model_from
 from decentral.problem import Quadratic
 from decentral.runner.launchers import launcher_from
-from decentral.runner.run import checked_setups
-from decentral.spec.spec import validate
 from decentral.topology import network_names
 from tests.helpers.errors import raises_invalid
 
+FOUR_NODES = {"file": "a40_25gbe", "model": "300m", "devices": 16}
 ADAM = {"kind": "adam", "learning_rate": 0.01}
 
 
@@ -33,28 +30,18 @@ def test_a_size_names_a_model(name, parameters):
     assert model_from(name).parameters == pytest.approx(parameters, rel=0.04)
 
 
-def test_the_gradient_time_equals_the_cost_estimate_for_one_worker():
-    layout = {"micro_batch": 4, "sharding": "zero_2"}
-    machine = {"hardware": {"device": "A100-SXM4-80GB"}, "devices": 8}
-    tables = {
-        "model": {"name": "1b"},
-        "cluster": machine,
-        "parallelism": layout | {"dp": 8, "global_batch": 64},
-    }
-    cluster = cost_model_cluster("jean_zay_a100", "1b", 64, parallelism=layout)
-    assert (cluster.workers, cluster.devices) == (4, 8)
-    assert cluster.compute.mean_s == pytest.approx(load_scenario(tables).estimates()[0].step_s, rel=1e-3)
-    assert cost_model_cluster("jean_zay_a100", "1b", 64).compute.mean_s <= cluster.compute.mean_s
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("compressor", "bytes_each", "passes"), [(None, 2, 2 * 7 / 8), ("int8", 1, 2 * 7 / 8)]
 )
 def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, bytes_each, passes):
-    cluster = cost_model_cluster("a40_25gbe", "1b", 64, step_sigma=0.0)
-    algorithm, size = d.DiLoCo(ADAM, local_steps=5, compressor=compressor), bytes_each * cluster.parameters
-    round_s = 5 * cluster.compute.mean_s + passes * size / 3.125e9
+    cluster = d.load_cluster("a40_25gbe", model="1b", batch=64, compute={"kind": "constant"})
+    algorithm, size = (
+        d.DiLoCo(ADAM, local_steps=5, compressor=compressor),
+        bytes_each * model_from("1b").parameters,
+    )
+    gradient_s = d.cost.price(algorithm, cluster).compute_s
+    round_s = 5 * gradient_s + passes * size / 3.125e9
     result = d.simulate(
         problem.proxy(8),
         topology.named("ring", n=8),
@@ -67,8 +54,8 @@ def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, byt
     assert result.metrics["bytes"][0, -1] == pytest.approx(10 * 8 * passes * size, rel=1e-4)
     assert result.metrics["loss"][0, -1] < result.metrics["loss"][0, 0] / 2
     cost = result.info["cost"]
-    assert cost["tokens"] == 50 * 8 * 64 * 2048
-    assert cost["waiting"] == pytest.approx(1 - 5 * cluster.compute.mean_s / round_s, abs=1e-3)
+    assert cost["tokens"] == pytest.approx(50 * 8 * 64 * 2048)
+    assert cost["waiting"] == pytest.approx(1 - 5 * gradient_s / round_s, abs=1e-3)
     assert cost["device_hours"] == pytest.approx(32 * 10.001 * round_s / 3600)
     assert 0.3 * 0.366 < cost["kwh"] / cost["device_hours"] < 0.366  # 1.22 x 300 W under load
     with raises_invalid("topology.n", 8, got=4):
@@ -88,13 +75,13 @@ def test_an_annealed_rate_falls_with_the_clock(inner, protocol):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
-def test_the_proxy_has_the_times_of_the_real_run_and_the_closed_form_knows_them(name):
-    question = ask("a40_25gbe", "300m", None, None, None, {"graph.n": 16, "bandwidth_factor": 0.03})
+def test_the_proxy_has_the_times_of_the_real_run_and_the_estimate_knows_them(name):
+    question = ask(FOUR_NODES | {"links": {"nic_bytes_per_s": 1e8}})
     one = Candidate(name, steps=METHODS[name].steps[-1] if METHODS[name].gossips else METHODS[name].steps[0])
     trial = Trial(one, SMALL, estimate(question, one).pass_s, length=1.0, learning_rate=0.01)
     assert question.stride > 5
     for stride in (1.0, question.stride):
-        trace = checked_setups(validate(trial.spec(question, stride)))[0].trace
+        trace = _simulate_events(trial.spec(question, stride), range(1), question)[0]
         tokens = trace.gradients_of_workers.sum() * stride * one.gradient_batch(question) * 2048
         assert tokens == pytest.approx(question.tokens, rel=0.05)
 
@@ -102,7 +89,7 @@ def test_the_proxy_has_the_times_of_the_real_run_and_the_closed_form_knows_them(
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_the_planner_can_simulate_every_method_and_an_unchanged_cluster_is_no_slower(name):
-    question = ask("a40_25gbe", "300m", None, None, None, {"graph.n": 16})
+    question = ask(FOUR_NODES)
     one = Candidate(name, steps=METHODS[name].steps[0])
     trial = Trial(one, SMALL, estimate(question, one).pass_s, length=1.0, learning_rate=0.01)
     assert slowdown(question, None, trial, {}) == pytest.approx(1.0)  # type: ignore[arg-type]  # No loss is needed.
@@ -111,10 +98,14 @@ def test_the_planner_can_simulate_every_method_and_an_unchanged_cluster_is_no_sl
 @pytest.mark.slow
 @pytest.mark.parametrize("name", network_names())
 def test_every_packaged_network_has_candidates_and_a_budget_sets_the_target(name):
-    question = ask(name, "1b", "3h", None, None, {})
+    question = ask({"file": name, "model": "1b"}, "3h")
     assert question.ideal_s == pytest.approx(3 * 3600)
     fit = distinct(
-        question, {one: estimate(question, one) for one in candidates(question.workers, batches=[1.0])}
+        question,
+        {
+            one: estimate(question, one)
+            for one in candidates(question.workers, ["all_reduce", "diloco:100:plain"], batches=[1.0])
+        },
     )
     assert {"all_reduce", "diloco"} <= {one.name for one in fit}
 
@@ -130,7 +121,7 @@ def test_a_finalist_that_is_faster_than_a_leader_is_a_leader():
 
 @pytest.mark.slow
 def test_with_a_slow_worker_a_method_that_dropped_out_overtakes_those_that_wait():
-    question = ask("a40_25gbe", "300m", None, None, 1024, {"graph.n": 16})
+    question = ask(FOUR_NODES, batch=1024)
     both = {
         one: estimate(question, one) for one in candidates(4, ["all_reduce", "gossip:1:ring:plain"], [1.0])
     }
@@ -154,19 +145,20 @@ def test_a_winner_is_significantly_faster_on_both_proxies(small, large, spread, 
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ("a40_25gbe", "--model 1b"),
+        ("a40_25gbe", "--model"),
+        ("a40_25gbe --model 1b --algorithms petra", "cannot rank"),
         ("a40_25gb --model 1b", "a40_25gbe"),
         ("a40_25gbe --model 1x", "k, m, b, t"),
         ("a40_25gbe --model 1t", "cluster.model"),
         ("a40_25gbe --model 1b --target 2.5", "--target"),
         ("a40_25gbe --model 1b --budget 3", "--budget"),
-        ("a40_25gbe --model 1b --only dilco", "diloco"),
-        ("a40_25gbe --model 1b --only diloco:ring", "'diloco:ring'"),
+        ("a40_25gbe --model 1b --algorithms dilco", "diloco"),
+        ("a40_25gbe --model 1b --algorithms diloco:ring", "'diloco:ring'"),
         ("a40_25gbe --model 1b --batch 7", "--batch"),
-        ("a40_25gbe --model 1b --set workers=3", "1, 2, 4, 8, 16, 32"),
-        ("a40_25gbe --model 1b --set workers=1", "workers"),
-        ("a40_25gbe --model 1b --set worker=4", "workers"),
-        ("wan_five --model 1b --only gossip:1", "'gossip:1'"),
+        ("a40_25gbe --model 1b --set cluster.workers=3", "1, 2, 4, 8, 16, 32"),
+        ("a40_25gbe --model 1b --set cluster.workers=1", "workers"),
+        ("a40_25gbe --model 1b --set cluster.worker=4", "workers"),
+        ("wan_five --model 1b --algorithms gossip:1", "'gossip:1'"),
     ],
 )
 def test_bad_input_gets_one_message_and_nothing_is_written(arguments, expected, tmp_path, capsys):
@@ -177,11 +169,11 @@ def test_bad_input_gets_one_message_and_nothing_is_written(arguments, expected, 
 
 @pytest.mark.slow
 def test_on_a_slow_network_diloco_beats_all_reduce_and_its_spec_runs(tmp_path, capsys):
-    arguments = "plan a40_25gbe --model 300m --batch 1024 --price 2 --only diloco:30:plain,all_reduce"
-    arguments += f" --set graph.n=8 bandwidth_factor=0.003 prices.traffic_gb=0.5 --out {tmp_path}"
+    arguments = "plan a40_25gbe --model 300m --batch 1024 --price 2 --algorithms diloco:30:plain,all_reduce"
+    arguments += f" --devices 8 --set cluster.links.nic_bytes_per_s=9.375e6 cluster.prices.traffic_gb=0.5 --out {tmp_path}"
     assert main(arguments.split()) == 0
     printed = capsys.readouterr()
-    assert "A first estimate" in printed.err
+    assert printed.err.index("tokens/s") < printed.err.index("A first estimate")
     assert "Result: method 1 is fastest. Method 1 is DiLoCo every 30 steps" in printed.out
     stored = json.loads((tmp_path / "plan.json").read_text())
     diloco, all_reduce = stored["ranking"]

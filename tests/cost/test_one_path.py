@@ -1,0 +1,80 @@
+"""Runs and cost estimates agree, and neither exceeds what the hardware can deliver."""
+
+import os
+
+import numpy as np
+import pytest
+from run_versus_cost import METHODS, TOLERANCE, run
+
+import decentral
+from decentral import cost
+from decentral.protocol.service import request_cost
+
+DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 1)))
+MODEL = {"layers": 8, "hidden": 1024, "heads": 8, "ffn": 4096, "vocab": 8000, "sequence": 512}
+LAYOUT = {"tp": 1, "pp": 1, "micro_batch": 1, "sharding": "zero_1", "recompute": "none"}
+
+
+def random_cluster(seed, latency=1.0, bandwidth=1.0, peak=1.0):
+    """Return four workers of one or two nodes. The keyword arguments multiply the drawn values."""
+    random = np.random.default_rng(seed)
+    return {
+        "model": MODEL,
+        "devices": int(random.choice([8, 16])),
+        "workers": 4,
+        "batch": int(random.choice([4, 64])),
+        "parallelism": LAYOUT,
+        "hardware": {"device": "H100-SXM5", "peak_flops_per_s": peak * 10 ** random.uniform(13.5, 15)},
+        "links": {
+            "node_size": 2,
+            "nic_bytes_per_s": bandwidth * 10 ** random.uniform(8.5, 11.5),
+            "inter_latency_s": latency * 10 ** random.uniform(-6, -2),
+        },
+        "optical_units": {"device": "LightOn OPU Gen-3", "count": int(random.choice([1, 2, 8]))},
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", DRAWS)
+def test_both_commands_agree_and_no_rate_exceeds_the_hardware(seed):
+    method = METHODS[(3 * seed - 1) % len(METHODS)]
+    cluster = random_cluster(seed)
+    price = cost.price(method, cluster)
+    achieved = run(method, cluster, price)
+    assert achieved.tokens_per_s == pytest.approx(price.performance.tokens_per_s, rel=TOLERANCE)
+    assert achieved.memory_bytes == pytest.approx(price.performance.memory_bytes, rel=1e-3)
+    for performance in (price.performance, achieved):
+        gradients_per_s = performance.samples_per_s / cluster["batch"]
+        passes = 2 if method == "optical_dfa" else 3
+        flops_per_s = performance.tokens_per_s * passes * cost.model_from(MODEL).forward_flops
+        assert flops_per_s < cluster["devices"] * cluster["hardware"]["peak_flops_per_s"]
+        nics = cluster["devices"] / 2
+        assert gradients_per_s * price.sent_bytes < 1.01 * nics * cluster["links"]["nic_bytes_per_s"]
+        if method == "optical_dfa":
+            units = price.environment.optical_units
+            busy_s = request_cost(price.environment.costs.service.task, units[0]).serve_s
+            assert gradients_per_s * busy_s < 1.01 * cluster["optical_units"]["count"]
+
+
+def steps_s(method, cluster):
+    """Return the step time of the estimate and of a run of three rounds."""
+    algorithm = {"kind": method, "optimizer": {"kind": "sgd", "learning_rate": 1e-3}}
+    problem = decentral.problem.quadratic(4, d=2)
+    stop = decentral.StopAtGradients(12)
+    result = decentral.simulate(problem, "ring", algorithm, cluster=cluster, stop=stop, record={"count": 1})
+    run_s = 4 * result.performance.batch / result.performance.samples_per_s
+    return np.array([cost.price(method, cluster).step_s, run_s])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", DRAWS)
+def test_a_synchronous_step_is_continuous_and_independent_of_the_description(seed):
+    method = ("all_reduce", "dpsgd")[seed % 2]
+    cluster = random_cluster(seed)
+    before = steps_s(method, cluster)
+    for parameter in ("latency", "bandwidth", "peak"):
+        assert steps_s(method, random_cluster(seed, **{parameter: 1.01})) == pytest.approx(before, rel=0.02)
+    reworded = random_cluster(seed, latency=0.5) | {"latency_factor": 2.0}
+    reworded["global_batch"] = 4 * reworded.pop("batch")
+    reworded["graph"] = {"n": reworded.pop("devices")}
+    assert steps_s(method, reworded) == pytest.approx(before, rel=1e-6)
