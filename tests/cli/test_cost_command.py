@@ -59,9 +59,10 @@ def test_a_method_that_does_not_fit_says_so(capsys):
 @pytest.mark.slow
 def test_every_option_covers_every_method(answer, tmp_path, capsys):
     arguments = f"{SMALL} --algorithms all_reduce,diloco --set cluster.workers=2 --why --search"
+    arguments += " --set cluster.model.vocab=524288"
     arguments += " --against cluster.links.nic_bytes_per_s=1e8"
     data = answer(
-        f"{arguments} --sensitivity --set cluster.model.vocab=1048576 --most cluster.model.vocab --plot {tmp_path}/bars.png"
+        f"{arguments} --sensitivity --most cluster.model.vocab --plot {tmp_path}/bars.png"
     )
     for option in ("why", "search", "against", "most", "sensitivity"):
         assert list(data[option]) == ["all_reduce", "diloco"]
