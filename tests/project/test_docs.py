@@ -10,8 +10,8 @@ from urllib.parse import unquote
 import numpy as np
 import pytest
 
+from decentral.algorithm.base import NAMED_METHODS
 from decentral.cli.main import main
-from decentral.cost.algorithms import JOB_KINDS
 from decentral.engine.instructions import INSTRUCTIONS
 from decentral.engine.ops import OPS
 from decentral.spec.registry import REGISTRIES
@@ -182,10 +182,12 @@ def runs_page(output):
 
 
 def cost_page(output):
-    assert output.out.count("\n") >= 4
+    """Check that the page shows the table that its command prints, and explains the names of methods."""
+    (table,) = (block.text for block in blocks("docs/cost_model.md") if block.language == "text")
+    assert table in output.out
     text = (ROOT / "docs" / "cost_model.md").read_text()
-    for name in ("`decentral.cost`", *(f"`{kind}`" for kind in JOB_KINDS)):
-        assert name in text, name
+    for name in NAMED_METHODS:
+        assert f"`{name}`" in text, name
 
 
 def formats_page(output):

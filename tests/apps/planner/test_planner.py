@@ -15,10 +15,10 @@ from decentral.apps.planner.race import Finalist, Race, leaders
 from decentral.apps.planner.trials import Trial, _simulate_events, slowdown
 from decentral.cli.main import main
 from decentral.cluster.compute import Constant
+from decentral.config.overrides import packaged
 from decentral.cost.workload.config import model_from
 from decentral.problem import Quadratic
 from decentral.runner.launchers import launcher_from
-from decentral.topology import network_names
 from tests.helpers.errors import raises_invalid
 
 FOUR_NODES = {"file": "a40_25gbe", "model": "300m", "devices": 16}
@@ -96,7 +96,7 @@ def test_the_planner_can_simulate_every_method_and_an_unchanged_cluster_is_no_sl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", network_names())
+@pytest.mark.parametrize("name", packaged("topologies"))
 def test_every_packaged_network_has_candidates_and_a_budget_sets_the_target(name):
     question = ask({"file": name, "model": "1b"}, "3h")
     assert question.ideal_s == pytest.approx(3 * 3600)
