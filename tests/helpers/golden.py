@@ -263,7 +263,8 @@ def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
     if costs.service is not None:
         units = {"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.02, "bandwidth_bytes_per_s": 4e5}
         graph = named("grid", n=N)
-        cluster = dataclasses.replace(cluster or Cluster(), optical_units=optical_units_from(units, N))
+        if cluster is not None or not isinstance(kind, Poisson):  # Ideal clocks have no cluster.
+            cluster = dataclasses.replace(cluster or Cluster(), optical_units=optical_units_from(units, N))
     return kind, kind.environment(graph, requirements, cluster, costs)
 
 
