@@ -30,7 +30,9 @@ The event types are:
 * ``sync`` is an instantaneous round trip between a server and a worker that has its own parameters. A round trip that takes time
   consists of ``upload``, ``answer`` (the server's reply) and ``accept`` with the same ``id``, with an ``upload_again`` or
   ``answer_again`` for each lost message. If the server waits for a quorum, ``collect`` and ``respond`` replace ``answer``.
+  ``download`` is a reply without an upload, and ``discard`` replaces ``accept`` if a reply is not used.
 * ``copy`` replaces the worker's state with that of ``peer``, and ``reset`` replaces it with its initial state.
+* ``leave`` and ``join`` enclose a time in which the worker is down, and ``fetch`` is the arrival of a state from ``peer``.
 * ``request`` and ``serve`` are events at an optical processing unit, whose index is the ``id``.
 
 Events without an ``id`` are matched first in, first out: gradients per worker, exchanges per worker and peer, and messages per
@@ -103,12 +105,13 @@ __all__ = ["export_csv", "import_trace"]
 _ROW_OPS = {
     name: op
     for name, op in OPS.items()
-    if not op.is_group and op not in (LOAD, RELAY, ADOPT, OFFER, MATCH, DELIVER, DOWNLOAD, DISCARD)
+    if not op.is_group and op not in (LOAD, RELAY, ADOPT, OFFER, MATCH, DELIVER)
 }
+_REPLIES = (ANSWER, RESPOND, DOWNLOAD)
 _OPENERS = {
     GRADIENT_COMMIT: (GRADIENT_START,), EVALUATE: (PULL,), PUSH: (PULL,), ABANDON: (GRADIENT_START, PULL),
     EXCHANGE_COMMIT: (EXCHANGE_START,), CANCEL: (EXCHANGE_START,), RECEIVE: (SEND,), DROP: (SEND,),
-    ANSWER: (UPLOAD,), UPLOAD_AGAIN: (UPLOAD,), ACCEPT: (ANSWER, RESPOND), ANSWER_AGAIN: (ANSWER, RESPOND),
+    ANSWER: (UPLOAD,), UPLOAD_AGAIN: (UPLOAD,), ACCEPT: _REPLIES, ANSWER_AGAIN: _REPLIES, DISCARD: _REPLIES,
     COLLECT: (UPLOAD,), RESPOND: (COLLECT,),
 }  # fmt: skip
 """For each event type that continues or ends a gradient or a message, the event types that can have started it."""

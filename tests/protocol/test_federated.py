@@ -152,6 +152,10 @@ def from_the_paper(trace, servers, merge):
             sent[b] = leave(servers[a])
         elif name == "accept":
             come_back(worker, *replies[a])
+        elif name == "download":
+            server = copy.copy(servers[a])
+            server.held = []
+            replies[b] = server.reply(), worker.x
         elif name == "adopt":
             come_back(servers[a], *replies[b], merge)
         elif name == "sync":
@@ -399,7 +403,7 @@ def test_a_log_of_a_federated_run(protocol, cluster, tmp_path):
     done = activity(trace).messages
     lost = trace.counts["upload_again"] + trace.counts["answer_again"]
     assert done.worker.size == trace.messages_of_events.sum()
-    assert (done.outcome == Outcome.LOST).sum() == lost
+    assert (done.outcome == Outcome.LOST).sum() == lost + trace.counts.get("discard", 0)
     assert (lost > 0) == (cluster is not None)
 
 

@@ -52,10 +52,16 @@ def test_results_equal_the_golden_values(cell, monkeypatch):
     algorithm, protocol = cell.split(" | ")
     if algorithm in KEEP_THE_MEAN and protocol != "mailbox":
         still = {"optimizer": golden.MOMENTUM | {"learning_rate": 0.0}}
-        metrics = run_to_end(golden.prepared(cell, golden.SEEDS, trace=False, **still)).metrics
-        # The loss is that of the averaged model.
-        loss, distance = metrics["loss"], metrics["consensus_distance"]
-        np.testing.assert_allclose(loss, loss[:, :1].repeat(10, axis=1), rtol=1e-12)
+        simulation = golden.prepared(cell, golden.SEEDS, trace=False, **still)
+        metrics = run_to_end(simulation).metrics
+        distance = metrics["consensus_distance"]
+        # The loss is that of the averaged model, which changes while a worker is down.
+        whole = golden.prepared(cell, golden.SEEDS, trace=True) if simulation.members is not None else None
+        for seed, loss in enumerate(metrics["loss"]):
+            if whole is not None:
+                loss = loss[[whole.members_after(events)[seed].all() for events in whole.events]]
+            assert len(loss) > 1
+            np.testing.assert_allclose(loss, loss[0], rtol=1e-12)
         assert (distance[:, -1] < 0.5 * distance[:, 0]).all()
 
 

@@ -144,6 +144,7 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
     event, worker = trace.applied
     assert trace.time_s[event[worker == 2]].min() > 0.1
     assert trace.time_s[event[worker == 0]].max() > 0.45
+    assert trace.counts["leave"] == trace.counts["join"] > 0
 
 
 @slow
@@ -172,6 +173,7 @@ def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
 
 @slow
 @pytest.mark.parametrize("way", [*WAYS, "mix"])
+@pytest.mark.filterwarnings("ignore:.*on_return")
 def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
     kind, protocol = (WAYS | MORE_WAYS)[way]
     down = tuple((worker, *span_s) for worker in range(3) for span_s in ((0.4, 0.7), (1.3, float("inf"))))
