@@ -89,6 +89,7 @@ class Coordinator(Process):
                 # Submitting all jobs can take longer than the lease of the first process.
                 while message := self.wire.receive(0):
                     self.handle(*message)
+                self._broadcast("beat")
             self.serve(lambda: len(self.peers) == self.caller.nodes)
             self._broadcast("connect", peers=self._known())
             time.sleep(BEAT_S)  # Let the handshakes finish, so that they do not delay the first messages.
@@ -189,7 +190,7 @@ class Coordinator(Process):
         return lost
 
     def beat(self) -> None:
-        """Replace lost processes, and end the run when its stop condition is met."""
+        """Send heartbeats, replace lost processes, and end the run when its stop condition is met."""
         now_s, stop = time.monotonic(), self.job.stop
         if self._running:
             self._watchdog.tick(now_s)
@@ -199,6 +200,7 @@ class Coordinator(Process):
             self._handle_loss(node, reason)
             if self._is_replaceable(node):
                 self._launch(node)
+        self._broadcast("beat")
         done = (
             self.clock.now_ns() / 1e9 / stop.time_s
             if isinstance(stop, StopAtTime)
@@ -300,9 +302,8 @@ class Coordinator(Process):
         if self._running:
             self.send_to(node, "start", peers=self._known(), late=True)
 
-    def on_beat(self, node: int, gradients: int, sent_s: float) -> None:
-        """Renew the lease of a process, and add its newly applied gradients to the run's total."""
-        self.send_to(node, "lease", sent_s=sent_s)
+    def on_beat(self, node: int, gradients: int) -> None:
+        """Handle a heartbeat, and add the newly applied gradients that it reports to the run's total."""
         self.gradients += gradients
 
     def on_exit(self, node: int) -> None:

@@ -163,9 +163,9 @@ class GossipLeader(Host, Coordinator):
 
     # -- messages from the workers ---------------------------------------------------------------------------
 
-    def on_beat(self, node: int, gradients: int, sent_s: float) -> None:
+    def on_beat(self, node: int, gradients: int) -> None:
         """Handle a heartbeat. Gradients before a ``mix`` event count only once their round is in the log."""
-        super().on_beat(node, gradients if self._is_pairwise else 0, sent_s)
+        super().on_beat(node, gradients if self._is_pairwise else 0)
 
     def on_report(self, worker: int, order: int, value: Any) -> None:
         """Note that a worker has restored its state, computed its gradients or transmitted its messages."""

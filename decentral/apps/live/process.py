@@ -27,7 +27,7 @@ BEAT_S = 0.2
 SILENT_S = 20.0
 """The time in seconds without a message after which the coordinator considers a process lost."""
 LEASE_S = 15.0
-"""The time in seconds for which a process may work after sending a heartbeat that the coordinator answers.
+"""The time in seconds for which a process may work after its latest message from the coordinator.
 
 It is shorter than ``SILENT_S``, so a process that is cut off has stopped by the time that it is replaced. See
 Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency" (1989).

@@ -70,23 +70,26 @@ class Holder(Process):
 
     def stamp(self) -> int:
         """Return the time stamp for an event, or raise ``Disconnected`` if the lease has expired."""
+        self._check_lease()
+        return super().stamp()
+
+    def _check_lease(self) -> None:
         if time.monotonic() > self._lease_end_s:
             raise Disconnected(f"had no contact with the coordinator ({self.job.address}) for {LEASE_S:g} s")
-        return super().stamp()
 
     def send_to(self, to: int, what: str, /, tensors: Tensors | None = None, **fields: Any) -> None:
         """Send a message, and remember to check that its receiver can be reached."""
         if tensors and self._is_remote:
             # A lost host takes its file cache with it, but the replay needs the events behind these tensors.
             os.fsync(self.file.fileno())
-        if to != COORDINATOR and what not in ("ping", "pong"):
+        if to != COORDINATOR and what not in ("ping", "beat"):
             self._recent_receivers.add(to)
         super().send_to(to, what, tensors, **fields)
 
     def beat(self) -> None:
         """Send a heartbeat to the coordinator, and report the peers that do not answer."""
         now_s = time.monotonic()
-        self.send_to(COORDINATOR, "beat", gradients=self.gradients, sent_s=now_s)
+        self.send_to(COORDINATOR, "beat", gradients=self.gradients)
         self.gradients = 0
         if now_s < self._next_ping_s:
             return
@@ -101,11 +104,7 @@ class Holder(Process):
 
     def on_ping(self, sender: int) -> None:
         """Confirm that the messages of ``sender`` arrive."""
-        self.send_to(sender, "pong")
-
-    def on_pong(self, sender: int) -> None:
-        """Note that ``sender`` can be reached."""
-        self._unanswered_since_s.pop(sender, None)
+        self.send_to(sender, "beat")
 
     def on_evict(self, _: int, reason: str) -> None:
         """Leave the run at the coordinator's request."""
@@ -116,14 +115,19 @@ class Holder(Process):
 
         A newly started process may send messages before the coordinator has announced it. Such messages are queued until then.
         """
-        if header["sender"] != COORDINATOR and not self.knows(header):
+        self._check_lease()  # A process that wakes up must not act on the messages that have piled up.
+        # Any message is a sign of life, because heartbeats wait in long queues on an overloaded machine.
+        if header["sender"] == COORDINATOR:
+            self._lease_end_s = time.monotonic() + LEASE_S
+        elif self.knows(header):
+            self._unanswered_since_s.pop(header["sender"], None)
+        else:
             self._early.append((header, tensors))
             return
         super().handle(header, tensors)
 
-    def on_lease(self, _: int, sent_s: float) -> None:
-        """Renew the lease, because the coordinator has received the heartbeat that was sent at ``sent_s``."""
-        self._lease_end_s = sent_s + LEASE_S
+    def on_beat(self, _: int) -> None:
+        """Ignore a heartbeat. Its arrival has already been recorded by :meth:`handle`."""
 
     def on_connect(self, _: int, peers: list) -> None:
         """Open the connections to the neighbors shortly before the run starts."""
