@@ -59,7 +59,7 @@ COUNTS = {  # (graph, workers, simulated seconds, gradients per second) -> (grad
 
 TIMELINES = ((64, 4096.0), (1024, 256.0), (16_384, 16.0))
 """Pairs of a number of workers and simulated seconds, each of which gives about 260,000 gradients."""
-LONGER = {"rounds": 8, "all-reduce": 8}
+LONGER = {"rounds": 8, "rounds, barrier": 8, "all-reduce": 8}
 """Factors that lengthen the runs of synchronous protocols, whose five rounds in 16 s would be dominated by the setup."""
 
 EVENTS = {  # protocol -> {(workers, simulated seconds): events} at seed 0 on a ring
@@ -95,6 +95,13 @@ EVENTS = {  # protocol -> {(workers, simulated seconds): events} at seed 0 on a 
         (64, 128.0): 48_966,
     },
     "rounds": {
+        (64, 32768.0): 1_495_315,
+        (1024, 2048.0): 1_463_688,
+        (16_384, 128.0): 1_409_103,
+        (64, 512.0): 23_397,
+        (64, 128.0): 5_890,
+    },
+    "rounds, barrier": {
         (64, 32768.0): 1_063_666,
         (1024, 2048.0): 805_617,
         (16_384, 128.0): 641_855,
@@ -230,6 +237,7 @@ def protocols() -> dict[str, tuple]:
         "rendezvous, atomic": (decentral.Rendezvous(messages="atomic"), gossip),
         "mailbox": (decentral.Mailbox(), decentral.ADPSGD(sgd)),
         "rounds": (decentral.Rounds(), decentral.DPSGD(sgd)),
+        "rounds, barrier": (decentral.Rounds(barrier=True), decentral.DPSGD(sgd)),
         "all-reduce": (decentral.AllReduce(collective="tree"), server),
         "server": (decentral.Server(), server),
     }
@@ -672,6 +680,14 @@ def contention(table: Table, quick: bool) -> None:
         "mailbox, exponential, n=1,024": (
             decentral.Mailbox(), decentral.ADPSGD(sgd), topology.named("exponential", n=1024), 1 / 8,
             {"NICs at 40% load": (Links(0.01, nic_bytes_per_s=5e3), 40.0)},
+        ),
+        "D-PSGD, ring, n=1,024": (
+            decentral.Rounds(), decentral.DPSGD(sgd), topology.named("ring", n=1024), None,
+            {"NICs": (Links(0.01, nic_bytes_per_s=2e4), 200.0)},
+        ),
+        "D-PSGD with a barrier, ring, n=1,024": (
+            decentral.Rounds(barrier=True), decentral.DPSGD(sgd), topology.named("ring", n=1024), None,
+            {"NICs": (Links(0.01, nic_bytes_per_s=2e4), 200.0)},
         ),
     }  # fmt: skip
     for name, (protocol, algorithm, graph, at_least, cases) in scenarios.items():

@@ -173,13 +173,7 @@ class Link:
     )  # fmt: skip
 
     def __init__(
-        self,
-        table: LinkTable,
-        row: int,
-        cluster: Cluster,
-        seed: int,
-        can_contend: bool = False,
-        first_message: int = 0,
+        self, table: LinkTable, row: int, cluster: Cluster, seed: int, can_contend: bool = False
     ) -> None:
         self.row, self.source, self.target = row, int(table.source[row]), int(table.target[row])
         self.latency_ns, self.empty_latency_ns = int(table.latency_ns[row]), int(table.empty_latency_ns[row])
@@ -189,7 +183,7 @@ class Link:
         )
         self.is_limited, self.can_contend = self.transmission_ns > 0, can_contend
         self.transmissions = self._free_ns = 0
-        self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), first_message, False
+        self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), 0, False
         random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
         self.steady_transmission_ns = round(min(self.transmission_ns, LONGEST_NS))
         self.fixed_draw = None if random else (self.steady_transmission_ns, False)

@@ -155,3 +155,14 @@ def test_a_run_with_another_learning_rate_compiles_nothing(caplog):
 
     assert compiled(0.01)
     assert not compiled(0.02)
+
+
+def test_a_cached_kernel_follows_a_change_in_another_module(tmp_path):
+    header = "from decentral.compiling import kernel, subroutine\n"
+    (tmp_path / "outer.py").write_text(
+        f"{header}import inner\n@kernel\ndef f(): return inner.g()\nprint(f())"
+    )
+    environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path)}
+    for value in (1, 22):
+        (tmp_path / "inner.py").write_text(f"{header}@subroutine\ndef g(): return {value}")
+        assert int(subprocess.check_output([sys.executable, tmp_path / "outer.py"], env=environment)) == value

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from decentral.apps.live.process import Process
-from decentral.cluster.sharing import NEVER
+from decentral.cluster.max_min import NEVER
 from decentral.cluster.transport import Link, Transport
 
 
@@ -46,6 +46,7 @@ class EmulatedLinks:
 
     def __init__(self, process: Process, transport: Transport) -> None:
         self._process, self._table, self._sharing = process, transport.table, transport.sharing
+        self._sharing.warm_up()
         self._incoming: dict[str, _Incoming] = {}
         self._now_ns, self._wakeup_ns = 0, NEVER
 

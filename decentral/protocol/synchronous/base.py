@@ -158,14 +158,14 @@ class ComputeTimeBuffer:
         self._next[workers] += counts
         self._available -= counts if isinstance(counts, int) else int(counts.max())
 
-    def take(self, worker: int) -> int:
-        """Return the duration of one worker's next gradient, and mark that gradient as started."""
-        if self._next.item(worker) == (worker + 1) * self._buffer.shape[1]:
-            self._refill(1)
-        position = self._next.item(worker)
-        self._next[worker] = position + 1
+    def lend(self) -> tuple[np.ndarray, np.ndarray]:
+        """Refill the buffer and return it, shape ``(n, block)``, with the flat index of each worker's next compute time.
+
+        The caller advances these indices in place, and calls the method again when one reaches the end of its row.
+        """
+        self._refill(1)
         self._available = 0
-        return self._buffer.item(position)
+        return self._buffer, self._next
 
     def compute(
         self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray

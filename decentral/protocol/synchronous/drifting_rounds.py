@@ -5,112 +5,43 @@ This is needed if messages of different rounds can compete for a NIC, or if cras
 The workers that can reach each other do a round as one *cohort*, which is formed when the first of them begins that round.
 Cohorts that are cut off from each other advance at their own pace. The trace records round after round, so the events of a
 worker that runs ahead are held back until all earlier rounds are complete.
+
+The compiled loop in ``drifting_events`` moves the workers and messages. This module does what that loop requests: it forms
+cohorts, applies faults, supplies random numbers and memory, and logs finished rounds.
 """
 
 from __future__ import annotations
 
 import heapq
 import itertools
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 import numpy as np
-import scipy.sparse as sp
-from scipy.sparse.csgraph import connected_components
 
 from decentral.cluster.compute import LONGEST_NS
-from decentral.cluster.sharing import FairSharing
-from decentral.cluster.transport import Link, LinkTable
-from decentral.engine.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, GRADIENT_START, MIX, Op
+from decentral.compiling import NONE, enlarged
+from decentral.engine.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, MIX, Op
 from decentral.errors import Conflict
 from decentral.protocol.base import RoundIncomplete
 from decentral.protocol.observer import EndOfEvents
+from decentral.protocol.synchronous import drifting_events as events
 from decentral.protocol.synchronous.base import NEVER
-from decentral.protocol.synchronous.mixing import MixingStep
-from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, SYNC, RoundLog
+from decentral.protocol.synchronous.drifting_events import Request
+from decentral.protocol.synchronous.drifting_traffic import Traffic, Wiring
+from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, RoundLog
 from decentral.protocol.synchronous.rounds_run import RoundsRun
 
 
-class _HeldEvent(NamedTuple):
-    """An event that has happened but is not logged yet."""
-
-    op: Op
-    time_ns: int
-    operands: tuple[int, ...]
-    duration_ns: int = 0
-
-
-@dataclass(eq=False)
-class _Step:
-    """The progress of one cohort through one mixing step. A message is identified by its link.
-
-    Attributes:
-        unfinished: The workers that have yet to end the step.
-        sent_ns: When each worker that has reached the step sent its messages.
-        awaited: The messages whose transmission or arrival each of these workers still waits for.
-        arrived: The messages whose travel is over, including those in ``lost``.
-        canceled: The messages that a crash or a partition has removed from the step.
-        senders: The mask of the workers whose messages have a payload, or None for all.
-    """
-
-    plan: MixingStep
-    unfinished: set[int]
-    senders: np.ndarray | None = None
-    sent_ns: dict[int, int] = field(default_factory=dict)
-    ended_ns: dict[int, int] = field(default_factory=dict)
-    awaited: dict[int, set[Link]] = field(default_factory=dict)
-    arrived: set[Link] = field(default_factory=set)
-    lost: set[Link] = field(default_factory=set)
-    canceled: set[Link] = field(default_factory=set)
-    longest_transit_ns: int = 0
-
-
-@dataclass(eq=False)
-class _Round:
-    """One round of the trace, which holds at most one cohort of each worker.
-
-    Attributes:
-        busy: The workers that have yet to end the round.
-        commits: The gradients that overlapped with the mixing step, and are logged after it.
-    """
-
-    index: int
-    cohorts: list[_Cohort] = field(default_factory=list)
-    busy: set[int] = field(default_factory=set)
-    commits: list[_HeldEvent] = field(default_factory=list)
-    logged_steps: int = 0
-
-
-@dataclass(eq=False)
+@dataclass(frozen=True)
 class _Cohort:
-    """Workers that do a round together. ``number`` counts their rounds, and so selects their mixing matrices."""
+    """Workers that do a round together. ``number`` counts their rounds, and so selects their mixing steps."""
 
-    round: _Round
     number: int
-    members: set[int]
-    steps: list[_Step]
-
-
-@dataclass(eq=False)
-class _Worker:
-    """A worker from the time when it joins until it crashes.
-
-    Attributes:
-        cohorts: Its current or next cohort, followed by the later ones that have been formed.
-        has_begun: Whether it has begun the round of ``cohorts[0]``.
-        step: The mixing step in which it waits, if any.
-        steps_done: The number of mixing steps that it has ended in this round.
-        gradient: The gradient that overlaps with the mixing step, if any, with the time at which it will be computed.
-    """
-
-    rank: int
-    cohorts: deque[_Cohort] = field(default_factory=deque)
-    has_begun: bool = False
-    step: _Step | None = None
-    steps_done: int = 0
-    gradient: _HeldEvent | None = None
+    steps: list[Wiring]
 
 
 class DriftingRoundsRun(RoundsRun):
@@ -120,23 +51,26 @@ class DriftingRoundsRun(RoundsRun):
         super().__init__(*arguments)
         assert self.mixing is not None
         self._steps = self.mixing
-        self._now_ns = 0
-        self._queue: list[tuple[int, int, int, Callable[..., None], tuple]] = []
+        self._mixings = self.requirements.mixings
+        self._traffic = Traffic(self._steps, self.cluster.links, self.n, self.seed)
+        self._state = events.initial_state(self._traffic.port_counts, self._mixings)
+        self._workers = self._state.workers
+        self._status = self._state.status[0]
+        self._status.horizon_ns = self.horizon_ns
+        self._status.overlap = self.overlap
+        self._status.local_steps = self.local_steps if self.round_ns is None else NEVER
+        self._status.round_ns = min(self.round_ns or NEVER, NEVER)
+        self._durations = self.compute_times.lend()
+
+        self._faults: list[tuple[int, int, int, Callable[[], None]]] = []
         self._serial = itertools.count()
-        self._workers: dict[int, _Worker] = {}
         self._components: np.ndarray | None = None
         self._next_number = np.zeros(self.n, np.int64)  # of each worker's next new cohort
-        self._free_from = np.zeros(self.n, np.int64)  # the first round in which each worker can join a cohort
+        self._free_from = self._workers["free_from"]
 
-        self._open_rounds: deque[_Round] = deque()  # The first has the index ``self.number``.
-        self._held: dict[int, list[_HeldEvent]] = defaultdict(list)
+        self._open_rounds: deque[list[_Cohort]] = deque()  # The first has the index ``self.number``.
         self._logged_ns = 0  # No further event is logged before this time.
-        self._can_log = False
         self._last_round = NEVER
-
-        self._sharing = FairSharing(np.empty((0, 3), np.int64), np.empty(0))
-        self._shared_tables: list[LinkTable] = []
-        self._shared_rows: dict[tuple[int, int], int] = {}
 
         # The observer needs each round before its times are known, so it gets a log of its own.
         self.log = RoundLog(self.log.ops, self.n, self.log.piece_size)
@@ -169,145 +103,45 @@ class DriftingRoundsRun(RoundsRun):
         if self.gradients_left == 0 and next_ns < LONGEST_NS:
             raise RoundIncomplete
 
-    def _schedule(self, time_ns: int, phase: int, action: Callable[..., None], *arguments: Any) -> None:
-        heapq.heappush(self._queue, (time_ns, phase, next(self._serial), action, arguments))
+    @property
+    def _now_ns(self) -> int:
+        return int(self._status["now_ns"])
 
     def _advance(self) -> int:
-        """Simulate until a step or a round is complete and return that time, or return the next time after the horizon."""
-        queue = self._queue
-        self._can_log = False
-        while not self._can_log:
-            transmitted_ns = self._sharing.next_finish_ns()
-            now_ns = min(queue[0][0], transmitted_ns)  # The next change of membership is always queued.
-            if now_ns > self.horizon_ns:
-                return now_ns
-            self._now_ns = now_ns
-            if transmitted_ns == now_ns:
-                for (step, link), _ in self._sharing.finish(now_ns):
-                    self._travel(step, link, link.latency_ns)
-                    self._release(step, link.source, link)
-            while queue[0][0] == now_ns:
-                _, _, _, action, arguments = heapq.heappop(queue)
-                action(*arguments)
-        return self._now_ns
+        """Simulate until the oldest round can be logged further and return that time, or the next time after the horizon."""
+        traffic = self._traffic
+        while True:
+            fault_ns, fault_phase, _, _ = self._faults[0]  # The next change of membership is always queued.
+            request, value = events.advance(
+                tuple(self._state),
+                tuple(traffic.network),
+                traffic.links,
+                traffic.messages,
+                *self._durations,
+                self.outages.crash_ns,
+                min(fault_ns, NEVER),
+                fault_phase,
+            )
+            match request:
+                case Request.LOG:
+                    return int(value)
+                case Request.COHORT:
+                    self._form_cohort(value)
+                case Request.FAULT:
+                    _, _, _, action = heapq.heappop(self._faults)
+                    action()
+                case Request.COMPUTE_TIMES:
+                    self._durations = self.compute_times.lend()
+                case Request.LINK_DRAWS:
+                    traffic.draw()
+                case Request.ROOM_FOR_EVENTS:
+                    self._make_room_for_events()
+                case Request.ROOM_FOR_MESSAGES:
+                    self._state = traffic.make_room(self._state)
 
-    # -- one worker's round -----------------------------------------------------------------------------------------------
-
-    def _is_up(self, worker: _Worker) -> bool:
-        return self._workers.get(worker.rank) is worker
-
-    def _begin_round(self, worker: _Worker) -> None:
-        if not self._is_up(worker):
-            return
-        if not worker.cohorts:
-            self._form_cohort(worker.rank)
-        worker.has_begun = True
-        worker.steps_done = 0
-        held = self._held[worker.cohorts[0].round.index]
-        if self.overlap:
-            operands = (worker.rank, self.gradients_started)
-            self.gradients_started += 1
-            duration_ns = self.compute_times.take(worker.rank)
-            held.append(_HeldEvent(GRADIENT_START, self._now_ns, operands))
-            worker.gradient = _HeldEvent(GRADIENT_COMMIT, self._now_ns + duration_ns, operands, duration_ns)
-            self._send(worker)
-        else:
-            self._schedule(self._compute(worker.rank, held), COMPUTE, self._send, worker)
-
-    def _compute(self, rank: int, held: list[_HeldEvent]) -> int:
-        """Hold the local steps that a worker completes in this round, and return when it is ready to send."""
-        deadline_ns = NEVER if self.round_ns is None else self._now_ns + self.round_ns
-        stop_ns = min(int(self.outages.crash_ns[rank]), deadline_ns, self.horizon_ns)
-        clock_ns = self._now_ns
-        for _ in range(self.local_steps if self.round_ns is None else NEVER):
-            if clock_ns >= stop_ns:
-                return deadline_ns
-            duration_ns = self.compute_times.take(rank)
-            clock_ns += duration_ns
-            if clock_ns <= stop_ns:
-                held.append(_HeldEvent(GRADIENT, clock_ns, (rank,), duration_ns))
-        return clock_ns
-
-    def _send(self, worker: _Worker) -> None:
-        """Let a worker reach its next mixing step, send its messages and begin to wait."""
-        if not self._is_up(worker):
-            return
-        rank = worker.rank
-        cohort = worker.cohorts[0]
-        worker.step = step = cohort.steps[worker.steps_done]
-        step.sent_ns[rank] = self._now_ns
-        step.awaited[rank] = awaited = set()
-        for link in step.plan.links_of_worker[rank]:
-            if link.source not in cohort.members or link.target not in cohort.members:
-                step.canceled.add(link)
-            if link in step.canceled or link in step.arrived:
-                continue
-            if link.target == rank or self._transmit(step, link):
-                awaited.add(link)
-        if not awaited:
-            self._end_step(step, rank)
-
-    def _transmit(self, step: _Step, link: Link) -> bool:
-        """Hand a message to its link, and return whether the sender has to wait for the transmission."""
-        transmission_ns, is_lost = link.draw()
-        if is_lost:
-            step.lost.add(link)
-        if step.senders is not None and not step.senders[link.source]:
-            self._travel(step, link, link.empty_latency_ns)
-            return False
-        if link.is_limited:
-            row = self._shared_rows[link.source, link.target]
-            self._sharing.send(row, link.size_bytes(transmission_ns), (step, link), self._now_ns)
-        else:
-            self._travel(step, link, link.latency_ns)
-        return link.is_limited
-
-    def _travel(self, step: _Step, link: Link, latency_ns: int) -> None:
-        if latency_ns:
-            self._schedule(self._now_ns + latency_ns, COMPUTE, self._arrive, step, link)
-        else:
-            self._arrive(step, link)
-
-    def _arrive(self, step: _Step, link: Link) -> None:
-        step.arrived.add(link)
-        step.longest_transit_ns = max(step.longest_transit_ns, self._now_ns - step.sent_ns[link.source])
-        self._release(step, link.target, link)
-
-    def _release(self, step: _Step, rank: int, link: Link) -> None:
-        """Let a worker stop waiting for one message."""
-        awaited = step.awaited.get(rank)
-        if awaited and link in awaited:
-            awaited.remove(link)
-            if not awaited:
-                self._end_step(step, rank)
-
-    def _end_step(self, step: _Step, rank: int) -> None:
-        step.ended_ns[rank] = self._now_ns
-        step.unfinished.remove(rank)
-        self._can_log |= not step.unfinished
-        worker = self._workers.get(rank)
-        if worker is None or worker.step is not step:  # It has crashed since it sent.
-            return
-        worker.step = None
-        worker.steps_done += 1
-        if worker.steps_done < self.requirements.mixings:
-            self._schedule(self._now_ns, COMPUTE, self._send, worker)
-        elif worker.gradient is not None:
-            self._schedule(max(self._now_ns, worker.gradient.time_ns), COMPUTE, self._end_round, worker)
-        else:
-            self._end_round(worker)
-
-    def _end_round(self, worker: _Worker) -> None:
-        if not self._is_up(worker):
-            return
-        ended = worker.cohorts.popleft().round
-        if worker.gradient is not None:
-            ended.commits.append(worker.gradient._replace(time_ns=self._now_ns))
-            worker.gradient = None
-        worker.has_begun = False
-        ended.busy.remove(worker.rank)
-        self._can_log |= not ended.busy
-        self._schedule(self._now_ns, SYNC, self._begin_round, worker)
+    def _make_room_for_events(self) -> None:
+        held = self._state.held
+        self._state = self._state._replace(held=enlarged(held, 2 * held.shape[1], axis=1))
 
     # -- cohorts ----------------------------------------------------------------------------------------------------------
 
@@ -316,81 +150,69 @@ class DriftingRoundsRun(RoundsRun):
         if self._components is None:
             self._components = self._find_components()
         members = np.flatnonzero(self._components == self._components[rank])
-        ranks = members.tolist()
         number = int(self._next_number[members].max())
-        mixings = self.requirements.mixings
-        steps = [_Step(self._steps[number * mixings + k], set(ranks)) for k in range(mixings)]
-        cohort = _Cohort(self._round_from(int(self._free_from[members].max())), number, set(ranks), steps)
-        cohort.round.cohorts.append(cohort)
-        cohort.round.busy.update(ranks)
-        self._next_number[members] = number + 1
-        self._free_from[members] = cohort.round.index + 1
-        for member in ranks:
-            self._workers[member].cohorts.append(cohort)
-        if steps[0].plan.links.table not in self._shared_tables:
-            self._share_new_links()
+        steps = [self._traffic.wiring(number * self._mixings + k) for k in range(self._mixings)]
+        row = self._row_from(int(self._free_from[members].max()) - self.number)
+        self._open_rounds[row].append(_Cohort(number, steps))
+        if steps[0].plan.links not in self._traffic.first_link:
+            cohorts = itertools.chain.from_iterable(self._open_rounds)
+            self._traffic.use_links(
+                [step.plan.links for cohort in cohorts for step in cohort.steps], self._state
+            )
+        self._enroll(members, row, len(self._open_rounds[row]) - 1)
         if self._steps.queries_senders and self._last_round == NEVER:
-            self._query_senders(cohort)
+            self._query_senders(members, row, steps)
 
-    def _round_from(self, first_index: int) -> _Round:
+    def _row_from(self, first_row: int) -> int:
         """Return the newest round if it can take another cohort, which saves the executor a mixing step, or else a new one."""
-        rounds = self._open_rounds
-        if not rounds or rounds[-1].index < first_index or rounds[-1].logged_steps:
-            rounds.append(_Round(self.number + len(rounds)))
-        return rounds[-1]
+        row = len(self._open_rounds) - 1
+        if row >= max(first_row, 0) and self._state.rounds["logged_steps"][row] == 0:
+            return row
+        self._open_rounds.append([])
+        # One more row holds the departures and returns that precede the next round.
+        if len(self._state.rounds) <= len(self._open_rounds):
+            rows = 2 * len(self._open_rounds) + 1
+            self._state = events.map_rounds(partial(enlarged, length=rows), self._state)
+        return row + 1
 
-    def _sides(self) -> np.ndarray:
-        """Return labels, shape ``(n,)``, that are equal for workers that are up and that no partition separates."""
-        ranks = np.fromiter(self._workers, np.int64)
-        sides = -1 - np.arange(self.n)
-        sides[ranks] = np.searchsorted(sorted(self.cuts(self._now_ns)), ranks, side="right")
-        return sides
+    def _enroll(self, ranks: np.ndarray, row: int, position: int) -> None:
+        """Add workers to the cohort ``self._open_rounds[row][position]``."""
+        cohort = self._open_rounds[row][position]
+        self._next_number[ranks] = cohort.number + 1
+        for k, step in enumerate(cohort.steps):
+            first_link = self._traffic.first_link[step.plan.links]
+            events.enroll(
+                tuple(self._state), ranks, row, k, position, step.ports, step.port_counts, first_link
+            )
 
     def _find_components(self) -> np.ndarray:
-        sides = self._sides()
+        """Return labels, shape ``(n,)``, that are equal for workers that are up and connected."""
+        sides = np.where(self._workers["is_up"], self._workers["side"], -1 - np.arange(self.n))
         if self._steps.links is None:  # Any two workers can form a random pair.
             return sides
-        table = self._steps.links.table
-        usable = sides[table.source] == sides[table.target]
-        ends = (table.source[usable], table.target[usable])
-        graph = sp.coo_array((usable[usable], ends), shape=(self.n, self.n))
-        return connected_components(graph, directed=False)[1]
+        labels = np.arange(self.n)
+        events.merge_components(labels, sides, self._steps.links.table.source, self._steps.links.table.target)
+        return labels
 
-    def _open_steps(self) -> Iterator[tuple[_Cohort, _Step]]:
-        for open_round in self._open_rounds:
-            for cohort in open_round.cohorts:
-                yield from ((cohort, step) for step in cohort.steps)
-
-    def _share_new_links(self) -> None:
-        """Move the transmissions to a sharing model of all links in use, which change with every set of random pairs."""
-        transmissions = self._sharing.in_progress(self._now_ns)
-        steps = [step for _, step in self._open_steps()] + [step for (step, _), _ in transmissions]
-        self._shared_tables = list(dict.fromkeys(step.plan.links.table for step in steps))
-        keys = np.concatenate([table.source * self.n + table.target for table in self._shared_tables])
-        source, target = np.divmod(np.unique(keys), self.n)
-        table = LinkTable.between(self.cluster.links, source, target, self._steps.message_bytes, self.seed)
-        self._sharing = FairSharing(table.resources, table.capacity_bytes_per_s)
-        pairs = zip(source.tolist(), target.tolist(), strict=True)
-        self._shared_rows = {pair: row for row, pair in enumerate(pairs)}
-        for (step, link), remaining_bytes in transmissions:
-            row = self._shared_rows[link.source, link.target]
-            self._sharing.send(row, remaining_bytes, (step, link), self._now_ns)
-
-    def _query_senders(self, cohort: _Cohort) -> None:
+    def _query_senders(self, members: np.ndarray, row: int, steps: list[Wiring]) -> None:
         """Execute a round in advance to learn who skips its messages. Such runs have no faults, so its events are certain."""
         assert self.observer is not None
         times_ns = np.full((self.local_steps, self.n), self._now_ns)
         self._preview.add_many(GRADIENT, times_ns, self.outages.up_workers)
-        for step in cohort.steps:
+        for k, step in enumerate(steps):
             try:
-                step.senders = self.observer.will_send(self._preview.take_all(), self._now_ns / 1e9)
+                senders = self.observer.will_send(self._preview.take_all(), self._now_ns / 1e9)
             except EndOfEvents:
-                self._last_round = cohort.round.index
+                self._last_round = self.number + row
                 return
+            self._state.seats["is_silent"][row, k, members] = ~senders[members]
             weights = step.plan.matrix.table(np.ones(len(step.plan.rows), bool), self.outages.up)
             self._preview.add(MIX, self._now_ns, 0, self._preview.add_table(*weights))
 
     # -- faults -----------------------------------------------------------------------------------------------------------
+
+    def _schedule(self, time_ns: int, phase: int, action: Callable[[], None]) -> None:
+        heapq.heappush(self._faults, (time_ns, phase, next(self._serial), action))
 
     def _apply_outages(self) -> None:
         self.outages.advance(self._now_ns, self.on_crash, self.on_recovery)
@@ -398,69 +220,52 @@ class DriftingRoundsRun(RoundsRun):
 
     def _apply_partitions(self) -> None:
         self._components = None
-        for cohort, step in self._open_steps():
-            self._update_messages(cohort, step, sorted(cohort.members))
-
-    def _update_messages(self, cohort: _Cohort, step: _Step, ranks: Iterable[int]) -> None:
-        """Cancel or restore the messages of some workers. Both directions of a link share their fate, which keeps the mean."""
-        cuts = self.cuts(self._now_ns)
-        for rank in ranks:
-            for link in step.plan.links_of_worker[rank]:
-                ends_reached = (link.source in step.sent_ns) + (link.target in step.sent_ns)
-                is_cut = any((link.source < k) != (link.target < k) for k in cuts)
-                is_usable = not is_cut and cohort.members >= {link.source, link.target}
-                if is_usable and ends_reached == 0:
-                    step.canceled.discard(link)
-                elif not is_usable and ends_reached < 2:
-                    step.canceled.add(link)
-                    self._release(step, link.source, link)
-                    self._release(step, link.target, link)
+        self._workers["side"] = np.searchsorted(
+            sorted(self.cuts(self._now_ns)), np.arange(self.n), side="right"
+        )
+        for row, cohorts in enumerate(self._open_rounds):
+            seats = self._state.seats[row, 0]
+            for position in range(len(cohorts)):
+                members = np.flatnonzero(seats["is_member"] & (seats["cohort"] == position))
+                events.disconnect(tuple(self._state), members, row, row + 1)
 
     def on_crash(self, worker: int, time_ns: int) -> None:
         """Remove a worker from its cohorts, so that its neighbors stop waiting for it."""
         super().on_crash(worker, time_ns)
-        crashed = self._workers.pop(worker, None)
         self._components = None
-        if crashed is None or not crashed.cohorts:
+        crashed = self._workers[worker]
+        crashed.is_up = False
+        if crashed.round_index == NONE:
             return
-        index = crashed.cohorts[0].round.index
-        self._free_from[worker] = index + crashed.has_begun
-        self._next_number[worker] = crashed.cohorts[0].number + crashed.has_begun
-        if crashed.gradient is not None:
-            self._held[index].append(_HeldEvent(ABANDON, time_ns, crashed.gradient.operands))
-        for cohort in crashed.cohorts:
-            cohort.members.remove(worker)
-            cohort.round.busy.remove(worker)
-            for step in cohort.steps:
-                if worker not in step.sent_ns:
-                    step.unfinished.remove(worker)
-                self._update_messages(cohort, step, [worker])
-        self._can_log = True
+        row = crashed.round_index - self.number
+        cohort = self._open_rounds[row][self._state.seats["cohort"][row, 0, worker]]
+        self._free_from[worker] = crashed.round_index + crashed.has_begun
+        self._next_number[worker] = cohort.number + crashed.has_begun
+        if self.overlap and crashed.has_begun:
+            self._hold(row, ABANDON, time_ns, (worker, crashed.gradient))
+        crashed.round_index = NONE
+        crashed.has_begun = False
+        events.withdraw(tuple(self._state), worker, row)
+        events.disconnect(tuple(self._state), np.array([worker]), row, len(self._open_rounds))
 
     def on_recovery(self, worker: int, time_ns: int) -> None:
         """Let a worker join once its state is restored."""
         super().on_recovery(worker, time_ns)
-        self._schedule(int(self.joined_ns[worker]), RECOVERY, self._join, worker)
+        self._schedule(int(self.joined_ns[worker]), RECOVERY, partial(self._join, worker))
 
     def _join(self, rank: int) -> None:
         """Add a worker to the rounds that its slowest neighbor has not begun."""
-        self._workers[rank] = worker = _Worker(rank)
+        events.start_worker(tuple(self._state), rank)
         self._components = None
-        self._schedule(self._now_ns, SYNC, self._begin_round, worker)
         if not self._open_rounds:
             return
         slowest = self._workers[min(self._neighbors(rank), key=self._current_round, default=rank)]
-        for cohort in list(slowest.cohorts)[slowest.has_begun :]:
-            if cohort.round.index < self._free_from[rank]:
-                continue
-            worker.cohorts.append(cohort)
-            cohort.members.add(rank)
-            cohort.round.busy.add(rank)
-            self._free_from[rank] = cohort.round.index + 1
-            self._next_number[rank] = cohort.number + 1
-            for step in cohort.steps:
-                step.unfinished.add(rank)
-                self._update_messages(cohort, step, [rank])
+        if slowest.round_index == NONE:
+            return
+        first_row = max(slowest.round_index + slowest.has_begun, self._free_from[rank]) - self.number
+        seats = self._state.seats[first_row:, 0, slowest.rank]
+        for offset in np.flatnonzero(seats["is_member"]):
+            self._enroll(np.array([rank]), first_row + offset, int(seats["cohort"][offset]))
 
     def _neighbors(self, rank: int) -> list[int]:
         """Return the workers that one worker can reach and mixes with in some step."""
@@ -470,71 +275,104 @@ class DriftingRoundsRun(RoundsRun):
             table = self._steps.links.table
             candidates = np.union1d(table.source[table.target == rank], table.target[table.source == rank])
         reachable = self.reachable(rank, candidates, self._now_ns).tolist()
-        return [other for other in reachable if other in self._workers]
+        return [other for other in reachable if self._workers["is_up"][other]]
 
     # -- the trace --------------------------------------------------------------------------------------------------------
 
     def _current_round(self, rank: int) -> int:
         """Return the index of the round to which a worker's present state belongs."""
-        worker = self._workers.get(rank)
-        if worker is not None and worker.cohorts:
-            return worker.cohorts[0].round.index
-        return max(int(self._free_from[rank]), self.number)
+        index = int(self._workers["round_index"][rank])
+        return max(int(self._free_from[rank]), self.number) if index == NONE else index
 
     def log_membership(self, op: Op, time_ns: int, *workers: int, duration_ns: int = 0) -> None:
         """Hold a departure or a return until the earlier rounds of its workers are logged."""
         index = max(map(self._current_round, workers))
         if op == COPY:
             self._free_from[workers[0]] = index
-        self._held[index].append(_HeldEvent(op, time_ns, workers, duration_ns))
+        self._hold(index - self.number, op, time_ns, workers, duration_ns)
+
+    def _hold(self, row: int, op: Op, time_ns: int, operands: tuple[int, ...], duration_ns: int = 0) -> None:
+        counts = self._state.rounds["n_held"]
+        if counts[row] == self._state.held.shape[1]:
+            self._make_room_for_events()
+        self._state.held[row, counts[row]] = (
+            events.OPS.index(op),
+            operands[0],
+            operands[-1],
+            time_ns,
+            duration_ns,
+        )
+        counts[row] += 1
 
     def _log_oldest_round(self) -> bool:
         """Log what has happened so far in the oldest round, and return whether that round has ended."""
-        self._log_events(self._held.pop(self.number, []))
+        state = self._state
+        oldest = state.rounds[0]
+        held = state.held[0, : oldest["n_held"]]
+        if self.overlap:  # Gradients that overlapped with the mixing step are logged after it.
+            is_commit = held["op"] == events.OPS.index(GRADIENT_COMMIT)
+            self._log_events(held[~is_commit])
+            commits = held[is_commit]
+            held[: len(commits)] = commits
+        else:
+            self._log_events(held)
+            commits = held[:0]
+        oldest["n_held"] = len(commits)
         if not self._open_rounds:
             return False
-        oldest = self._open_rounds[0]
-        while oldest.logged_steps < self.requirements.mixings:
-            steps = [cohort.steps[oldest.logged_steps] for cohort in oldest.cohorts]
-            if any(step.unfinished for step in steps):
+        for k in range(oldest["logged_steps"], self._mixings):
+            if state.steps["unfinished"][0, k]:
                 return False
-            self._logged_ns = max(
-                self._now_ns, self._logged_ns + (oldest.logged_steps == 0 and not self.overlap)
-            )
-            self._log_mixing([step for step in steps if step.sent_ns])
-            oldest.logged_steps += 1
-        self._log_events(oldest.commits)
-        oldest.commits.clear()
-        if oldest.busy:
+            self._logged_ns = max(self._now_ns, self._logged_ns + (k == 0 and not self.overlap))
+            self._log_mixing(k)
+            oldest["logged_steps"] += 1
+        self._log_events(commits)
+        oldest["n_held"] = 0
+        if oldest["busy"]:
             return False
         self._logged_ns = max(self._now_ns, self._logged_ns)
         self._open_rounds.popleft()
+        self._state = events.map_rounds(lambda array: array[1:], state)
         self.number += 1
+        self._status["first_round"] = self.number
         return True
 
-    def _log_events(self, events: list[_HeldEvent]) -> None:
-        for op, time_ns, operands, duration_ns in events:
+    def _log_events(self, held: np.ndarray) -> None:
+        if len(held) == 0:
+            return
+        changes = np.flatnonzero(held["op"][1:] != held["op"][:-1]) + 1
+        for start, stop in itertools.pairwise([0, *changes.tolist(), len(held)]):
+            batch = held[start:stop]
+            op = events.OPS[batch["op"][0]]
             is_local_step = op is GRADIENT
-            # As in a vectorized round, late gradients follow the previous mixing step by one nanosecond.
-            earliest_ns = self._logged_ns + is_local_step
-            self.log.add(op, time_ns, *operands, duration_ns=duration_ns, earliest_ns=earliest_ns)
-            self.gradients_left -= is_local_step
+            self.log.add_many(
+                op,
+                batch["time_ns"],
+                batch["worker"],
+                batch["second"] if len(op.operands) > 1 else None,
+                duration_ns=batch["duration_ns"],
+                # As in a vectorized round, late gradients follow the previous mixing step by one nanosecond.
+                earliest_ns=self._logged_ns + is_local_step,
+            )
+            self.gradients_left -= is_local_step * len(batch)
 
-    def _log_mixing(self, steps: list[_Step]) -> None:
-        """Log the simultaneous mixing steps of several cohorts as one."""
-        duration_ns = max((step.longest_transit_ns for step in steps), default=0)
+    def _log_mixing(self, k: int) -> None:
+        """Log the k-th mixing steps of all cohorts of the oldest round as one."""
+        seats = self._state.seats[0, k]
+        ports = self._state.ports[0, k]
+        duration_ns = int(self._state.steps["longest_transit_ns"][0, k])
+        is_delivered = ports["is_open"] & ports["has_arrived"] & ~ports["is_lost"]
+        steps = [cohort.steps[k] for cohort in self._open_rounds[0]]
+        active_cohorts = np.flatnonzero(np.bincount(seats["cohort"][seats["has_sent"]]))
         outcomes = []
-        for plan in dict.fromkeys(step.plan for step in steps):
-            delivered = np.zeros(len(plan.links.table), bool)
-            ends_ns = np.full(self.n, -1)
-            for step in steps:
-                if step.plan is plan:
-                    delivered[[link.row for link in step.arrived - step.lost - step.canceled]] = True
-                    ends_ns[list(step.ended_ns)] = list(step.ended_ns.values())
+        for step in dict.fromkeys(steps[position] for position in active_cohorts):
+            uses_step = np.array([other is step for other in steps])
+            members = seats["has_sent"] & uses_step[seats["cohort"]]
+            arrived = is_delivered[step.sending_ports] & members[step.plan.matrix.source]
             if self._steps.paired:
-                plan.log_exchanges(self.log, delivered[plan.rows], ends_ns, duration_ns, self._logged_ns)
+                step.plan.log_exchanges(self.log, arrived, seats["ended_ns"], duration_ns, self._logged_ns)
             else:
-                outcomes.append((plan, delivered[plan.rows], ends_ns >= 0))
+                outcomes.append((step.plan, arrived, members))
         if not outcomes:
             return
         if len(outcomes) == 1:

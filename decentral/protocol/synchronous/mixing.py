@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections import defaultdict
 from dataclasses import dataclass
-from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -14,7 +12,7 @@ from decentral.cluster import Cluster, Purpose
 from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.random_streams import uniform_runs
 from decentral.cluster.sharing import NO_RESOURCE, FairSharing
-from decentral.cluster.transport import Link, LinkTable, finish_times_ns
+from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.engine.ops import EXCHANGE, MIX
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
@@ -128,15 +126,6 @@ class MixingLinks:
         self._messages = np.full(len(table), first_message)
         self._in_burst = np.zeros(len(table), bool)
         self._last_links, self._last_ns = np.empty(0, np.int64), 0
-        self._first_message = first_message
-
-    @cached_property
-    def single_links(self) -> list[Link]:
-        """The rows of the table as objects that draw one message at a time, from the same random streams."""
-        return [
-            Link(self.table, row, self._cluster, self._seed, first_message=self._first_message)
-            for row in range(len(self.table))
-        ]
 
     @property
     def size_matters(self) -> bool:
@@ -184,6 +173,15 @@ class MixingLinks:
             )
         self._messages[links] += 1
         return ~lost
+
+    def sizes_bytes(self, links: np.ndarray) -> np.ndarray:
+        """Return the size of the next message on each link of finite capacity, scaled by its jitter."""
+        sizes_bytes = self.table.message_bytes[links]
+        if self._jittery:
+            mean_ns = self.table.transmission_ns[links]
+            transmission_ns, _ = self.uncontended_ns(links, None)
+            np.divide(sizes_bytes * transmission_ns, mean_ns, out=sizes_bytes, where=mean_ns > 0)
+        return sizes_bytes
 
     def uncontended_ns(self, links: np.ndarray, senders: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
         """Return how long the next message on each link takes to be transmitted and to arrive without competition."""
@@ -239,16 +237,6 @@ class MixingStep:
     complete_table: int | None = None
     fault_free: tuple[int, np.ndarray] | None = None
 
-    @cached_property
-    def links_of_worker(self) -> dict[int, list[Link]]:
-        """The links on which each worker sends or receives in this step."""
-        links = defaultdict(list)
-        for row in self.rows.tolist():
-            link = self.links.single_links[row]
-            links[link.source].append(link)
-            links[link.target].append(link)
-        return links
-
     def ends_ns(
         self, ready_ns: np.ndarray, transmission_ns: np.ndarray, transit_ns: np.ndarray
     ) -> np.ndarray:
@@ -292,6 +280,7 @@ class MixingSteps:
     Attributes:
         paired: Whether a step is logged as one ``exchange`` event per pair of workers, instead of one ``mix`` event for all.
         links: The links of all matrices of the schedule, or None for random pairs.
+        cycle: The steps of the schedule. It is empty for random pairs.
         queries_senders: Whether the timing depends on which workers skip their messages.
 
     Raises:
@@ -307,7 +296,7 @@ class MixingSteps:
         self._n = n = environment.topology.n
         self.message_bytes = environment.costs.message_bytes
         self._seed = seed
-        self._cycle: list[MixingStep] = []
+        self.cycle: list[MixingStep] = []
         if schedule is None:
             _check_no_bursts(cluster)
             return
@@ -319,14 +308,14 @@ class MixingSteps:
         table = LinkTable.between(cluster.links, unique // n, unique % n, self.message_bytes, seed)
         self.links = MixingLinks(table, cluster, seed)
         for matrix, own_keys in zip(matrices, keys, strict=True):
-            self._cycle.append(MixingStep(matrix, self.links, np.searchsorted(unique, own_keys)))
+            self.cycle.append(MixingStep(matrix, self.links, np.searchsorted(unique, own_keys)))
         self.queries_senders = environment.requirements.may_stay_silent and self.links.size_matters
         if self.queries_senders and environment.observer is None:
             raise ObserverRequired("Rounds")
 
     def __getitem__(self, number: int) -> MixingStep:
-        if self._cycle:
-            return self._cycle[number % len(self._cycle)]
+        if self.cycle:
+            return self.cycle[number % len(self.cycle)]
         pairs = random_pairs(self._seed, self._n, number)
         source = pairs.ravel()
         target = pairs[:, ::-1].ravel()
@@ -351,8 +340,8 @@ class MixingSteps:
         """Whether workers that begin a step together are certain to end it together."""
         if self.queries_senders or self._cluster.links.jitter != "none":
             return False
-        if self._cycle:
-            return all(step.keeps_lockstep for step in self._cycle)
+        if self.cycle:
+            return all(step.keeps_lockstep for step in self.cycle)
         return has_identical_links(self._cluster.links) and self[0].keeps_lockstep
 
     def with_barrier(self, run: SynchronousRun, number: int, members: np.ndarray, start_ns: int) -> int:
@@ -383,9 +372,9 @@ class MixingSteps:
 
     def warn_if_expensive(self, cause: str, remedy: str) -> None:
         """Warn if so many messages share NICs that a step is slow to simulate when they do not all end together."""
-        if not self._cycle:
+        if not self.cycle:
             return
-        step = max(self._cycle, key=lambda step: len(step.rows))
+        step = max(self.cycle, key=lambda step: len(step.rows))
         nics = step.links.table.resources[step.rows, 1:]
         messages = np.bincount(nics[nics != NO_RESOURCE])
         if messages @ messages > max(_MOST_COMPETING_PAIRS, _MOST_RIVALS * len(step.rows)):

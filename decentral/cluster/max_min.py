@@ -1,0 +1,499 @@
+"""The compiled core of the max-min fair sharing of links and NICs. Rates are in bytes per nanosecond.
+
+Each link transmits its messages in order. The messages at the heads of the links, called *flows*, get the max-min fair
+rates: no resource carries more than its capacity, and no flow can be sped up without slowing one that is at most as fast.
+
+Equivalently, every NIC has a *level*, which is the largest rate that it grants to one flow, and the rate of a flow is the
+smallest of its link's capacity and the levels of its NICs. This module maintains these levels incrementally:
+
+* A flow that is alone on its NICs has a constant rate.
+* The flows that compete at exactly one NIC are its *members*. Those that the NIC slows down all have the same rate, so one
+  counter of bytes served per flow (virtual time) tracks them all, and a change of the level does not touch them.
+* A flow that competes at both of its NICs *couples* them. A change of one level is passed on to the other NIC, until no level
+  changes. This takes finitely many steps (Charny et al.; not checked against the paper), each linear in the number of coupled
+  flows at one NIC.
+
+References:
+    Bertsekas, Gallager: Data Networks (1992), section 6.5. Charny, Clark, Jain: Congestion control with explicit rate
+    indication (ICC 1995). Velho et al.: On the validity of flow-level TCP network models for grid and cloud simulations
+    (TOMACS 2013).
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.cluster import heaps
+from decentral.cluster.compute import LONGEST_NS
+from decentral.compiling import NONE, record_type, subroutine
+
+NEVER = 2**63 - 1
+"""A time in nanoseconds that is later than the end of any transmission."""
+TOLERANCE = 1e-12
+"""Rates that differ by less than this fraction count as equal, so that rounding errors do not propagate endlessly."""
+_AFTER_FLOWS = 2**62
+"""The offset in the order of simultaneous ends that puts NICs after single flows."""
+
+_STATUS = record_type(
+    now_ns=int,
+    serial=int,  # breaks ties in the heaps
+    first_outdated=int,  # the queue of the NICs whose levels have to be recomputed
+    last_outdated=int,
+)
+_FLOW = record_type(
+    link=int,
+    limit=float,  # the rate when no other link is in use
+    rank=int,  # the position among all links, sorted by limit
+    nics=(int, 2),  # where it can compete, or NONE
+    message=int,  # the head of the link's queue, or NONE
+    last_message=int,
+    member_of=int,  # the only NIC at which it competes, or NONE
+    is_coupled=bool,
+    follows_level=bool,  # whether that NIC sets its rate and tracks its progress
+    rate=float,
+    remaining=float,  # the bytes left at since_ns, or for a follower the value of `served` at which it ends
+    since_ns=int,
+)
+_NIC = record_type(
+    number=int,
+    start=int,  # where its parts of members, coupled and follower_ends begin
+    capacity=float,
+    level=float,
+    n_flows=int,
+    lone=int,  # the flow that has had the NIC to itself since it started, or NONE
+    n_coupled=int,
+    n_limited=int,  # the first members, which run at their limits
+    n_followers=int,  # the other members, which run at the level
+    limited_rate=float,  # the total rate of the limited members
+    served=float,  # the level integrated over time up to since_ns, in bytes
+    since_ns=int,
+    next_outdated=int,
+    next_balanced=int,
+    is_outdated=bool,
+    is_balanced=bool,  # whether the update in progress has reached it
+)
+_MESSAGE = record_type(
+    size_bytes=float,
+    successor=int,  # the next message on its link, or NONE
+    next_finished=int,  # the next message in the result of finish, or NONE
+)
+
+
+class Network(NamedTuple):
+    """The state of all transmissions.
+
+    Attributes:
+        status: One record of scalars.
+        flows: One record per link.
+        nics: One record per NIC.
+        messages: The queued messages. The caller assigns their indices, and enlarges the array if necessary.
+        members: The members of each NIC, sorted by limit.
+        coupled: The coupled flows of each NIC, in order of arrival.
+        follower_ends: For each NIC, a heap of its followers by the value of ``served`` at which they end.
+        ends: A heap of the end times of all other flows, and of each NIC's first follower.
+        positions: The position in these heaps of each flow, and then of each NIC.
+        limits: Space in which to sort the highest possible rates of one NIC's coupled flows.
+    """
+
+    status: np.ndarray
+    flows: np.ndarray
+    nics: np.ndarray
+    messages: np.ndarray
+    members: np.ndarray
+    coupled: np.ndarray
+    follower_ends: np.ndarray
+    ends: np.ndarray
+    positions: np.ndarray
+    limits: np.ndarray
+
+
+def idle_network(limits: np.ndarray, nics_of_links: np.ndarray, capacities: np.ndarray) -> Network:
+    """Create a network from each link's limit and the indices in ``capacities`` of its two NICs (negative for none)."""
+    flows = np.zeros(len(limits), _FLOW)
+    flows["link"] = np.arange(len(flows))
+    flows["limit"] = limits
+    flows["rank"][np.argsort(limits)] = np.arange(len(flows))
+    flows["message"] = flows["member_of"] = NONE
+    has_nic = nics_of_links >= 0
+    degrees = np.bincount(nics_of_links[has_nic], minlength=len(capacities))
+    is_nic = degrees > 0
+    flows["nics"] = np.append(np.cumsum(is_nic) - 1, NONE)[nics_of_links]
+
+    lengths = degrees[is_nic] + 1
+    nics = np.zeros(len(lengths), _NIC)
+    nics["number"] = np.arange(len(nics))
+    nics["start"] = np.cumsum(lengths) - lengths
+    nics["capacity"] = capacities[is_nic]
+    nics["level"] = inf
+    nics["lone"] = NONE
+
+    status = np.zeros(1, _STATUS)
+    status["first_outdated"] = NONE
+    return Network(
+        status,
+        flows,
+        nics,
+        messages=np.zeros(0, _MESSAGE),
+        members=np.zeros(lengths.sum(), np.int64),
+        coupled=np.zeros(lengths.sum(), np.int64),
+        follower_ends=np.zeros(lengths.sum(), heaps.FLOAT_ENTRY),
+        ends=np.zeros(len(flows) + len(nics) + 1, heaps.INT_ENTRY),
+        positions=np.zeros(len(flows) + len(nics), np.int64),
+        limits=np.zeros(lengths.max(initial=0)),
+    )
+
+
+@subroutine
+def send(network, link, size_bytes, message, now_ns):
+    """Queue a message on a link, and return whether its transmission begins at once."""
+    network.status[0].now_ns = now_ns
+    network.messages[message].size_bytes = size_bytes
+    network.messages[message].successor = NONE
+    flow = network.flows[link]
+    if flow.message != NONE:
+        network.messages[flow.last_message].successor = message
+        flow.last_message = message
+        return False
+    flow.message = flow.last_message = message
+    for number in flow.nics:
+        if number == NONE:
+            continue
+        nic = network.nics[number]
+        nic.n_flows += 1
+        if nic.lone != NONE:
+            other = network.flows[nic.lone]
+            nic.lone = NONE
+            remaining = remaining_bytes(network.nics, other, now_ns)
+            _detach(network, other)
+            _attach(network, other, remaining)
+    _attach(network, flow, size_bytes)
+    return True
+
+
+@subroutine
+def next_finish_ns(network):
+    """Bring the rates up to date, and return the time at which the next transmission ends, or ``NEVER``."""
+    if network.status[0].first_outdated != NONE:
+        _update_rates(network)
+    return network.ends[1].key if heaps.length(network.ends) else NEVER
+
+
+@subroutine
+def finish(network, now_ns):
+    """End the transmissions that are due, and return the first of their messages, which ``next_finished`` chains."""
+    network.status[0].now_ns = now_ns
+    first = last = NONE
+    while heaps.length(network.ends) and network.ends[1].key <= now_ns:
+        owner = network.ends[1].owner
+        if owner < len(network.flows):
+            message = _complete(network, network.flows[owner])
+        else:
+            nic = network.nics[owner - len(network.flows)]
+            _touch(network.status[0], network.nics, nic)
+            followers = network.follower_ends[nic.start :]
+            # The first follower is due by construction. Taking it unconditionally guards against rounding errors.
+            message = _complete(network, network.flows[followers[1].owner])
+            if nic.n_followers == 0 or followers[1].key > nic.served + nic.level * 0.5:
+                heaps.discard(network.ends, network.positions, owner)
+        network.messages[message].next_finished = NONE
+        if first == NONE:
+            first = message
+        else:
+            network.messages[last].next_finished = message
+        last = message
+    return first
+
+
+@subroutine
+def remaining_bytes(nics, flow, now_ns):
+    """Return how much of a flow's current message has yet to be transmitted."""
+    if not flow.follows_level:
+        return flow.remaining - flow.rate * (now_ns - flow.since_ns)
+    nic = nics[flow.member_of]
+    return flow.remaining - nic.served - nic.level * (now_ns - nic.since_ns)
+
+
+# -- flows ----------------------------------------------------------------------------------------------------------------
+
+
+@subroutine
+def _complete(network, flow):
+    """End and return a link's current message, and start the next one at the same rate."""
+    message = flow.message
+    flow.message = network.messages[message].successor
+    if flow.message == NONE:
+        _detach(network, flow)
+        for number in flow.nics:
+            if number != NONE:
+                network.nics[number].n_flows -= 1
+                network.nics[number].lone = NONE
+    elif flow.follows_level:
+        _follow_level(network, flow, network.messages[flow.message].size_bytes)
+    else:
+        _run_at(network, flow, flow.rate, network.messages[flow.message].size_bytes)
+    return message
+
+
+@subroutine
+def _end_ns(now_ns, remaining, rate):
+    duration_ns = remaining / rate if remaining > 0.0 else 0.0
+    rounded_ns = int(duration_ns + 0.5) if duration_ns < LONGEST_NS else LONGEST_NS
+    return now_ns + min(rounded_ns, NEVER - 1 - now_ns)
+
+
+@subroutine
+def _run_at(network, flow, rate, remaining):
+    status = network.status[0]
+    status.serial += 1
+    flow.rate = rate
+    flow.remaining = remaining
+    flow.since_ns = status.now_ns
+    end_ns = _end_ns(status.now_ns, remaining, rate)
+    heaps.put(network.ends, network.positions, flow.link, end_ns, status.serial)
+
+
+@subroutine
+def _follow_level(network, flow, remaining):
+    status = network.status[0]
+    status.serial += 1
+    nic = network.nics[flow.member_of]
+    flow.follows_level = True
+    flow.remaining = nic.served + remaining
+    heaps.put(network.follower_ends[nic.start :], network.positions, flow.link, flow.remaining, status.serial)
+
+
+@subroutine
+def _attach(network, flow, remaining):
+    """Register a flow at the NICs where it has competitors, or let it run at its limit if there are none."""
+    for number in flow.nics:
+        if number == NONE:
+            continue
+        nic = network.nics[number]
+        if nic.n_flows == 1:
+            nic.lone = flow.link
+        else:
+            _touch(network.status[0], network.nics, nic)
+            flow.is_coupled = flow.member_of != NONE
+            flow.member_of = NONE if flow.is_coupled else number
+    if flow.is_coupled:
+        for number in flow.nics:
+            nic = network.nics[number]
+            network.coupled[nic.start + nic.n_coupled] = flow.link
+            nic.n_coupled += 1
+        flow.rate = 0.0
+        flow.remaining = remaining
+        return
+    if flow.member_of != NONE:
+        nic = network.nics[flow.member_of]
+        members = network.members[nic.start :]
+        place = _place_among_members(network.flows, members, nic, flow)
+        _insert(members[place:], nic.n_limited + nic.n_followers - place, flow.link)
+        if place > nic.n_limited or (place == nic.n_limited and flow.limit >= nic.level):
+            nic.n_followers += 1
+            _follow_level(network, flow, remaining)
+            return
+        nic.n_limited += 1
+        nic.limited_rate += flow.limit
+    _run_at(network, flow, flow.limit, remaining)
+
+
+@subroutine
+def _detach(network, flow):
+    """Remove a flow from its heap and from the NICs at which it competes."""
+    if not flow.follows_level:
+        heaps.discard(network.ends, network.positions, flow.link)
+    if flow.is_coupled:
+        for number in flow.nics:
+            nic = network.nics[number]
+            _touch(network.status[0], network.nics, nic)
+            place = 0
+            while network.coupled[nic.start + place] != flow.link:
+                place += 1
+            _remove_first(network.coupled[nic.start + place :], nic.n_coupled - place)
+            nic.n_coupled -= 1
+    elif flow.member_of != NONE:
+        nic = network.nics[flow.member_of]
+        _touch(network.status[0], network.nics, nic)
+        members = network.members[nic.start :]
+        place = _place_among_members(network.flows, members, nic, flow)
+        _remove_first(members[place:], nic.n_limited + nic.n_followers - place)
+        if flow.follows_level:
+            heaps.discard(network.follower_ends[nic.start :], network.positions, flow.link)
+            nic.n_followers -= 1
+        else:
+            nic.n_limited -= 1
+            nic.limited_rate = nic.limited_rate - flow.limit if nic.n_limited else 0.0
+    flow.member_of = NONE
+    flow.is_coupled = flow.follows_level = False
+
+
+# -- levels ---------------------------------------------------------------------------------------------------------------
+
+
+@subroutine
+def _touch(status, nics, nic):
+    """Account for the bytes that a NIC has served at its old level, and queue it for the computation of a new one."""
+    if nic.is_outdated:
+        return
+    nic.is_outdated = True
+    nic.next_outdated = NONE
+    if status.first_outdated == NONE:
+        status.first_outdated = nic.number
+    else:
+        nics[status.last_outdated].next_outdated = nic.number
+    status.last_outdated = nic.number
+    # The virtual time restarts whenever no flow depends on it, which limits rounding errors.
+    nic.served = nic.served + nic.level * (status.now_ns - nic.since_ns) if nic.n_followers else 0.0
+    nic.since_ns = status.now_ns
+
+
+@subroutine
+def _update_rates(network):
+    """Balance NICs until no level changes, and then give their coupled flows the new rates."""
+    status = network.status[0]
+    nics = network.nics
+    first_balanced = last_balanced = status.first_outdated
+    while status.first_outdated != NONE:
+        nic = nics[status.first_outdated]
+        status.first_outdated = nic.next_outdated
+        nic.is_outdated = False
+        _balance(network, nic)
+        if not nic.is_balanced:
+            nic.is_balanced = True
+            nics[last_balanced].next_balanced = nic.number
+            nic.next_balanced = NONE
+            last_balanced = nic.number
+    while first_balanced != NONE:
+        nic = nics[first_balanced]
+        first_balanced = nic.next_balanced
+        nic.is_balanced = False
+        for k in range(nic.n_coupled):
+            flow = network.flows[network.coupled[nic.start + k]]
+            rate = min(flow.limit, nic.level, nics[_other_nic(flow, nic)].level)
+            if rate != flow.rate:
+                _run_at(network, flow, rate, remaining_bytes(nics, flow, status.now_ns))
+
+
+@subroutine
+def _balance(network, nic):
+    """Recompute a NIC's level, queue the other NICs that this affects, and schedule the end of its first follower."""
+    status = network.status[0]
+    for k in range(nic.n_coupled):
+        flow = network.flows[network.coupled[nic.start + k]]
+        network.limits[k] = min(flow.limit, network.nics[_other_nic(flow, nic)].level)
+    _sort(network.limits, nic.n_coupled)
+    level = _divide_members(network, nic)
+
+    if nic.n_coupled == 0 or not nic.level * (1 - TOLERANCE) <= level <= nic.level * (1 + TOLERANCE):
+        lower = min(level, nic.level)
+        nic.level = level
+        for k in range(nic.n_coupled):
+            flow = network.flows[network.coupled[nic.start + k]]
+            other = network.nics[_other_nic(flow, nic)]
+            if lower < other.level and lower < flow.limit:
+                _touch(status, network.nics, other)
+
+    owner = len(network.flows) + nic.number
+    if nic.n_followers:
+        status.serial += 1
+        end_ns = _end_ns(status.now_ns, network.follower_ends[nic.start + 1].key - nic.served, nic.level)
+        heaps.put(network.ends, network.positions, owner, end_ns, _AFTER_FLOWS + status.serial)
+    else:
+        heaps.discard(network.ends, network.positions, owner)
+
+
+@subroutine
+def _divide_members(network, nic):
+    """Move the boundary between a NIC's limited members and its followers to the fair level, and return that level."""
+    level = _fair_level(nic, network.limits)
+    while nic.n_limited:
+        flow = network.flows[network.members[nic.start + nic.n_limited - 1]]
+        if flow.limit <= level:
+            break
+        nic.n_limited -= 1
+        nic.n_followers += 1
+        nic.limited_rate = nic.limited_rate - flow.limit if nic.n_limited else 0.0
+        heaps.discard(network.ends, network.positions, flow.link)
+        _follow_level(network, flow, remaining_bytes(network.nics, flow, network.status[0].now_ns))
+        level = _fair_level(nic, network.limits)
+    while nic.n_followers:
+        flow = network.flows[network.members[nic.start + nic.n_limited]]
+        if flow.limit >= level:
+            break
+        nic.n_limited += 1
+        nic.n_followers -= 1
+        nic.limited_rate += flow.limit
+        heaps.discard(network.follower_ends[nic.start :], network.positions, flow.link)
+        flow.follows_level = False
+        _run_at(network, flow, flow.limit, flow.remaining - nic.served)
+        # If the NIC is exactly full, rounding errors can give a level below the rate that was just granted.
+        level = max(_fair_level(nic, network.limits), flow.limit)
+    return level
+
+
+@subroutine
+def _fair_level(nic, coupled_limits):
+    """Return the level at which a NIC is exactly full, or infinity, given the sorted limits of its coupled flows."""
+    spare = nic.capacity - nic.limited_rate
+    sharers = nic.n_followers + nic.n_coupled
+    for k in range(nic.n_coupled):
+        if coupled_limits[k] * sharers > spare:
+            break
+        spare -= coupled_limits[k]
+        sharers -= 1
+    if sharers:
+        return spare / sharers
+    return inf if spare >= -TOLERANCE * nic.capacity else 0.0
+
+
+@subroutine
+def _other_nic(flow, nic):
+    return flow.nics[0] + flow.nics[1] - nic.number
+
+
+# -- lists in the first `length` elements of an array ---------------------------------------------------------------------
+
+
+@subroutine
+def _place_among_members(flows, members, nic, flow):
+    low = 0
+    high = nic.n_limited + nic.n_followers
+    while low < high:
+        middle = (low + high) // 2
+        if flows[members[middle]].rank < flow.rank:
+            low = middle + 1
+        else:
+            high = middle
+    return low
+
+
+@subroutine
+def _insert(values, length, first):
+    # Unsigned indices need no check for wraparound, so the loop becomes one block move.
+    for k in range(length):
+        values[np.uint64(length - k)] = values[np.uint64(length - k - 1)]
+    values[0] = first
+
+
+@subroutine
+def _remove_first(values, length):
+    for k in range(length - 1):
+        values[k] = values[k + 1]
+
+
+@subroutine
+def _sort(values, length):
+    """Sort with Shell's method, because numba's own sort allocates memory."""
+    gap = length
+    while gap > 1:
+        gap = gap // 4 | 1
+        for k in range(gap, length):
+            value = values[k]
+            place = k
+            while place >= gap and values[place - gap] > value:
+                values[place] = values[place - gap]
+                place -= gap
+            values[place] = value

@@ -1,0 +1,583 @@
+"""The compiled event loop of synchronous gossip without a barrier, which ``drifting_rounds`` drives.
+
+A worker has a *seat* in each mixing step of its rounds, and there a *port* for each message that it sends or receives. It
+ends the step when none of its ports is awaited. The first of two neighbors to reach a step opens its ports if it can reach the
+other, and the second follows that decision. A fault closes ports only between these two times, so both directions of a link
+share their fate, which keeps the mean of the models.
+
+Kernels take the state as a plain tuple, whose type numba recognizes much faster than that of a named tuple.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.cluster import heaps, max_min
+from decentral.cluster.max_min import Network
+from decentral.compiling import NONE, kernel, record_type, subroutine
+from decentral.engine.ops import (
+    ABANDON,
+    COPY,
+    FETCH,
+    GRADIENT,
+    GRADIENT_COMMIT,
+    GRADIENT_START,
+    JOIN,
+    LEAVE,
+    RESET,
+)
+from decentral.protocol.synchronous.round_log import COMPUTE, SYNC
+
+
+class Request(IntEnum):
+    """What the event loop needs from its caller before it can go on."""
+
+    NOTHING = 0
+    LOG = 1
+    COHORT = 2
+    FAULT = 3
+    COMPUTE_TIMES = 4
+    LINK_DRAWS = 5
+    ROOM_FOR_EVENTS = 6
+    ROOM_FOR_MESSAGES = 7
+
+
+OPS = (GRADIENT, GRADIENT_START, GRADIENT_COMMIT, ABANDON, LEAVE, JOIN, RESET, COPY, FETCH)
+"""The types of held events, by their codes."""
+_GRADIENT, _GRADIENT_START, _GRADIENT_COMMIT = range(3)
+_BEGIN_ROUND, _COMPUTE_GRADIENT, _SEND, _END_ROUND = range(4)
+"""The actions that a worker can have in the queue."""
+_PHASE_STRIDE = 2**60
+"""Simultaneous events are ordered by ``phase * _PHASE_STRIDE + serial``."""
+DRAWS_PER_LINK = 4
+"""The number of messages per link whose jitter and loss are drawn in advance."""
+
+_STATUS = record_type(
+    horizon_ns=int,
+    local_steps=int,  # the most gradients in a round
+    round_ns=int,  # the longest time to compute them
+    overlap=bool,
+    now_ns=int,
+    serial=int,
+    first_round=int,  # the index of the oldest round that is not logged completely
+    gradients_started=int,
+    first_free=int,  # the list of unused message records
+    n_free=int,
+    can_log=bool,  # whether the oldest round may have completed a step or ended
+)
+_WORKER = record_type(
+    rank=int,
+    first_port=int,
+    side=int,  # equal for workers that no partition separates
+    is_up=bool,
+    has_begun=bool,  # whether it has begun the round round_index
+    round_index=int,  # its current or next round, or NONE if it has no cohort
+    free_from=int,  # the first round in which it can join another cohort
+    action=int,
+    steps_done=int,  # the mixing steps that it has ended in this round
+    gradients_done=int,
+    computed_ns=int,  # when its latest gradient ends
+    gradient=int,  # the number and the duration of the gradient that overlaps with the mixing step
+    gradient_ns=int,
+)
+_ROUND = record_type(
+    busy=int,  # the workers that have yet to end it
+    n_held=int,
+    logged_steps=int,
+)
+_HELD_EVENT = record_type(op=np.int32, worker=np.int32, second=int, time_ns=int, duration_ns=int)
+_STEP = record_type(
+    unfinished=int,  # the workers that have yet to end it
+    longest_transit_ns=int,
+)
+_SEAT = record_type(
+    ended_ns=int,
+    cohort=np.int32,  # the position among the round's cohorts
+    n_ports=np.int32,
+    n_awaited=np.int32,
+    is_member=bool,  # False after a crash
+    has_sent=bool,
+    is_silent=bool,  # whether its messages have no payload
+)
+PORT = record_type(
+    peer=np.int32,
+    peer_port=np.int32,
+    link=np.int32,
+    is_outgoing=bool,
+    is_open=bool,
+    is_awaited=bool,
+    has_arrived=bool,  # set at the sending port when the travel is over, even if the message is lost
+    is_lost=bool,
+)
+LINK = record_type(
+    flow=int,  # its index in the network
+    latency_ns=int,
+    empty_latency_ns=int,
+    n_sent=int,
+    n_drawn=int,
+    sizes_bytes=(float, DRAWS_PER_LINK),  # ring buffers of the next messages
+    losses=(np.uint8, DRAWS_PER_LINK),
+    is_limited=bool,
+)
+MESSAGE = record_type(
+    round_index=int,
+    step=int,
+    sender=int,
+    port=int,
+    link=int,
+    sent_ns=int,
+    next_free=int,
+    is_transmitting=bool,
+)
+
+
+class State(NamedTuple):
+    """The progress of all workers. The round with the index ``status.first_round + row`` is stored in ``row``.
+
+    Attributes:
+        status: One record of scalars.
+        workers: Shape ``(n,)``.
+        queue: A heap of events. Its owners are the n workers, then the next fault, and then the traveling messages.
+        positions: The position of each owner in the queue.
+        rounds: Shape ``(rows,)``.
+        held: The events that have happened but are not logged yet, shape ``(rows, capacity)``.
+        steps: Shape ``(rows, mixings)``.
+        seats: Shape ``(rows, mixings, n)``.
+        ports: Shape ``(rows, mixings, ports)``.
+    """
+
+    status: np.ndarray
+    workers: np.ndarray
+    queue: np.ndarray
+    positions: np.ndarray
+    rounds: np.ndarray
+    held: np.ndarray
+    steps: np.ndarray
+    seats: np.ndarray
+    ports: np.ndarray
+
+
+def initial_state(port_counts: np.ndarray, mixings: int) -> State:
+    """Return the state before any worker has joined, given the number of ports to reserve for each."""
+    n = len(port_counts)
+    workers = np.zeros(n, _WORKER)
+    workers["rank"] = np.arange(n)
+    workers["first_port"] = np.cumsum(port_counts) - port_counts
+    workers["round_index"] = NONE
+    return State(
+        status=np.zeros(1, _STATUS),
+        workers=workers,
+        queue=np.zeros(n + 2, heaps.INT_ENTRY),
+        positions=np.zeros(n + 1, np.int64),
+        rounds=np.zeros(1, _ROUND),
+        held=np.zeros((1, n + n // 8 + 1), _HELD_EVENT),  # one gradient per worker, and some faults
+        steps=np.zeros((1, mixings), _STEP),
+        seats=np.zeros((1, mixings, n), _SEAT),
+        ports=np.zeros((1, mixings, port_counts.sum()), PORT),
+    )
+
+
+def map_rounds(function: Callable[[np.ndarray], np.ndarray], state: State) -> State:
+    """Apply a function to all arrays that have one row per round."""
+    names = ("rounds", "held", "steps", "seats", "ports")
+    return state._replace(**{name: function(getattr(state, name)) for name in names})
+
+
+@kernel
+def advance(
+    arrays, network_arrays, links, messages, durations_ns, next_duration, crash_ns, fault_ns, fault_phase
+):
+    """Process events until the caller has to act. The event that makes a request stays in the queue.
+
+    Returns:
+        The value of a :class:`Request`, and the rank of the worker that makes it, or the time for ``LOG`` and ``FAULT``.
+        ``LOG`` is also requested, with the time of the next event, when the horizon is reached.
+    """
+    state = State(*arrays)
+    network = Network(*network_arrays)
+    status = state.status[0]
+    n = len(state.workers)
+    heaps.put(state.queue, state.positions, n, fault_ns, fault_phase * _PHASE_STRIDE)
+    while True:
+        owner = state.queue[1].owner
+        if state.queue[1].key > status.now_ns:
+            if status.can_log:
+                status.can_log = False
+                return Request.LOG.value, status.now_ns
+            transmitted_ns = max_min.next_finish_ns(network)
+            next_ns = min(state.queue[1].key, transmitted_ns)
+            if next_ns > status.horizon_ns:
+                return Request.LOG.value, next_ns
+            status.now_ns = next_ns
+            if transmitted_ns == next_ns:
+                index = max_min.finish(network, next_ns)
+                while index != NONE:
+                    _end_transmission(state, links, messages[index], index)
+                    index = network.messages[index].next_finished
+        elif owner == n:
+            return Request.FAULT.value, status.now_ns
+        elif owner > n:
+            heaps.discard(state.queue, state.positions, owner)
+            _arrive(state, messages[owner - n - 1], owner - n - 1)
+        elif not state.workers[owner].is_up:
+            heaps.discard(state.queue, state.positions, owner)
+        else:
+            worker = state.workers[owner]
+            column = next_duration[owner] - owner * durations_ns.shape[1]
+            request = _request(state, links, worker, durations_ns.shape[1] - column)
+            if request != Request.NOTHING:
+                return request.value, owner
+            if worker.action == _BEGIN_ROUND:
+                _begin_round(worker, status.now_ns)
+            elif worker.action == _SEND:
+                heaps.discard(state.queue, state.positions, owner)
+                _send(state, network, links, messages, worker)
+            elif worker.action == _END_ROUND:
+                _hold(state, worker, _GRADIENT_COMMIT, status.now_ns, worker.gradient_ns)
+                _end_round(state, worker)
+            elif _compute_gradient(state, worker, durations_ns[owner, column], crash_ns[owner]):
+                next_duration[owner] += 1
+
+
+@subroutine
+def _request(state, links, worker, durations_left):
+    """Return what is missing for a worker's next action."""
+    if worker.round_index == NONE:
+        return Request.COHORT
+    row = worker.round_index - state.status[0].first_round
+    if state.rounds[row].n_held == state.held.shape[1]:
+        return Request.ROOM_FOR_EVENTS
+    if worker.action == _COMPUTE_GRADIENT and durations_left == 0:
+        return Request.COMPUTE_TIMES
+    if worker.action == _SEND:
+        n_ports = state.seats[row, worker.steps_done, worker.rank].n_ports
+        if state.status[0].n_free < n_ports:
+            return Request.ROOM_FOR_MESSAGES
+        for number in range(worker.first_port, worker.first_port + n_ports):
+            port = state.ports[row, worker.steps_done, number]
+            if port.is_outgoing and links[port.link].n_sent == links[port.link].n_drawn:
+                return Request.LINK_DRAWS
+    return Request.NOTHING
+
+
+@subroutine
+def _schedule(state, owner, time_ns, phase):
+    status = state.status[0]
+    status.serial += 1
+    heaps.put(state.queue, state.positions, owner, time_ns, phase * _PHASE_STRIDE + status.serial)
+
+
+@subroutine
+def _hold(state, worker, op, time_ns, duration_ns):
+    row = worker.round_index - state.status[0].first_round
+    event = state.held[row, state.rounds[row].n_held]
+    state.rounds[row].n_held += 1
+    event.op = op
+    event.worker = worker.rank
+    event.second = worker.gradient
+    event.time_ns = time_ns
+    event.duration_ns = duration_ns
+
+
+# -- one worker's round: an action that is set but not scheduled follows at once ------------------------------------------
+
+
+@subroutine
+def _begin_round(worker, now_ns):
+    worker.has_begun = True
+    worker.steps_done = 0
+    worker.gradients_done = 0
+    worker.computed_ns = now_ns
+    worker.action = _COMPUTE_GRADIENT
+
+
+@subroutine
+def _compute_gradient(state, worker, duration_ns, crash_ns):
+    """Plan the next gradient of a round that begins now, and return whether the worker has time to start it."""
+    status = state.status[0]
+    if status.overlap:
+        worker.gradient = status.gradients_started
+        status.gradients_started += 1
+        worker.gradient_ns = duration_ns
+        worker.computed_ns += duration_ns
+        _hold(state, worker, _GRADIENT_START, status.now_ns, 0)
+        worker.action = _SEND
+        return True
+    deadline_ns = status.now_ns + status.round_ns
+    stop_ns = min(crash_ns, deadline_ns, status.horizon_ns)
+    if worker.computed_ns >= stop_ns:
+        worker.action = _SEND
+        _schedule(state, worker.rank, deadline_ns, COMPUTE)
+        return False
+    worker.computed_ns += duration_ns
+    worker.gradients_done += 1
+    if worker.computed_ns <= stop_ns:
+        _hold(state, worker, _GRADIENT, worker.computed_ns, duration_ns)
+    if worker.gradients_done == status.local_steps:
+        worker.action = _SEND
+        _schedule(state, worker.rank, worker.computed_ns, COMPUTE)
+    return True
+
+
+@subroutine
+def _send(state, network, links, messages, worker):
+    """Let a worker reach its next mixing step, send its messages and begin to wait."""
+    status = state.status[0]
+    row = worker.round_index - status.first_round
+    step = worker.steps_done
+    seat = state.seats[row, step, worker.rank]
+    seat.has_sent = True
+    for number in range(worker.first_port, worker.first_port + seat.n_ports):
+        port = state.ports[row, step, number]
+        peer_port = state.ports[row, step, port.peer_port]
+        peer_seat = state.seats[row, step, port.peer]
+        is_refused = peer_seat.has_sent and not peer_port.is_open
+        if is_refused or not _are_connected(worker, seat, state.workers[port.peer], peer_seat):
+            continue
+        port.is_open = True
+        if port.is_outgoing:
+            link = links[port.link]
+            draw = link.n_sent % DRAWS_PER_LINK
+            link.n_sent += 1
+            port.is_lost = link.losses[draw]
+            index = _new_message(status, messages, worker, number, port.link)
+            if link.is_limited and not seat.is_silent:
+                port.is_awaited = messages[index].is_transmitting = True
+                max_min.send(network, link.flow, link.sizes_bytes[draw], index, status.now_ns)
+            else:
+                _travel(
+                    state,
+                    messages[index],
+                    index,
+                    link.empty_latency_ns if seat.is_silent else link.latency_ns,
+                )
+        else:
+            port.is_awaited = not peer_port.has_arrived
+        seat.n_awaited += port.is_awaited
+    if seat.n_awaited == 0:
+        _end_step(state, row, step, worker)
+
+
+@subroutine
+def _are_connected(worker, seat, peer, peer_seat):
+    return (
+        seat.is_member
+        and peer_seat.is_member
+        and seat.cohort == peer_seat.cohort
+        and worker.side == peer.side
+    )
+
+
+@subroutine
+def _release(state, row, step, worker, port):
+    """Let a worker stop waiting for one message."""
+    if port.is_awaited:
+        port.is_awaited = False
+        seat = state.seats[row, step, worker.rank]
+        seat.n_awaited -= 1
+        if seat.n_awaited == 0:
+            _end_step(state, row, step, worker)
+
+
+@subroutine
+def _end_step(state, row, step, worker):
+    status = state.status[0]
+    seat = state.seats[row, step, worker.rank]
+    seat.ended_ns = status.now_ns
+    state.steps[row, step].unfinished -= 1
+    status.can_log |= row == 0 and state.steps[row, step].unfinished == 0
+    if not seat.is_member:  # It has crashed since it sent.
+        return
+    worker.steps_done += 1
+    if worker.steps_done < state.steps.shape[1]:
+        worker.action = _SEND
+        _schedule(state, worker.rank, status.now_ns, COMPUTE)
+    elif status.overlap:
+        worker.action = _END_ROUND
+        _schedule(state, worker.rank, max(status.now_ns, worker.computed_ns), COMPUTE)
+    else:
+        _end_round(state, worker)
+
+
+@subroutine
+def _end_round(state, worker):
+    status = state.status[0]
+    row = worker.round_index - status.first_round
+    state.rounds[row].busy -= 1
+    status.can_log |= row == 0 and state.rounds[row].busy == 0
+    worker.has_begun = False
+    worker.round_index = NONE
+    for later in range(row + 1, worker.free_from - status.first_round):
+        if state.seats[later, 0, worker.rank].is_member:
+            worker.round_index = status.first_round + later
+            break
+    worker.action = _BEGIN_ROUND
+    _schedule(state, worker.rank, status.now_ns, SYNC)
+
+
+# -- messages: one whose port was closed can outlast its round, whose row is then negative --------------------------------
+
+
+@subroutine
+def _new_message(status, messages, worker, port_number, link):
+    index = status.first_free
+    message = messages[index]
+    status.first_free = message.next_free
+    status.n_free -= 1
+    message.round_index = worker.round_index
+    message.step = worker.steps_done
+    message.sender = worker.rank
+    message.port = port_number
+    message.link = link
+    message.sent_ns = status.now_ns
+    return index
+
+
+@subroutine
+def _end_transmission(state, links, message, index):
+    message.is_transmitting = False
+    _travel(state, message, index, links[message.link].latency_ns)
+    row = message.round_index - state.status[0].first_round
+    if row >= 0:
+        port = state.ports[row, message.step, message.port]
+        _release(state, row, message.step, state.workers[message.sender], port)
+
+
+@subroutine
+def _travel(state, message, index, latency_ns):
+    if latency_ns:
+        _schedule(state, len(state.workers) + 1 + index, state.status[0].now_ns + latency_ns, COMPUTE)
+    else:
+        _arrive(state, message, index)
+
+
+@subroutine
+def _arrive(state, message, index):
+    status = state.status[0]
+    message.next_free = status.first_free
+    status.first_free = index
+    status.n_free += 1
+    row = message.round_index - status.first_round
+    if row < 0:
+        return
+    step = state.steps[row, message.step]
+    step.longest_transit_ns = max(step.longest_transit_ns, status.now_ns - message.sent_ns)
+    port = state.ports[row, message.step, message.port]
+    port.has_arrived = True
+    if port.is_open:
+        peer_port = state.ports[row, message.step, port.peer_port]
+        _release(state, row, message.step, state.workers[port.peer], peer_port)
+
+
+@kernel
+def move_transmissions(old_arrays, new_arrays, links, messages, now_ns):
+    """Send what remains of the messages of one network in another one."""
+    old = Network(*old_arrays)
+    new = Network(*new_arrays)
+    max_min.next_finish_ns(old)  # This brings the rates up to date.
+    for flow in old.flows:
+        index = flow.message
+        while index != NONE:
+            size_bytes = old.messages[index].size_bytes
+            if index == flow.message:
+                size_bytes = max_min.remaining_bytes(old.nics, flow, now_ns)
+            max_min.send(new, links[messages[index].link].flow, size_bytes, index, now_ns)
+            index = old.messages[index].successor
+
+
+# -- membership -----------------------------------------------------------------------------------------------------------
+
+
+@kernel
+def start_worker(arrays, rank):
+    """Let a worker that has joined begin a round at this instant."""
+    state = State(*arrays)
+    state.workers[rank].is_up = True
+    state.workers[rank].action = _BEGIN_ROUND
+    _schedule(state, rank, state.status[0].now_ns, SYNC)
+
+
+@kernel
+def enroll(arrays, ranks, row, step, cohort, ports, port_counts, first_link):
+    """Give workers their seats and ports in one mixing step of a cohort."""
+    state = State(*arrays)
+    round_index = state.status[0].first_round + row
+    state.steps[row, step].unfinished += len(ranks)
+    if step == 0:
+        state.rounds[row].busy += len(ranks)
+    for rank in ranks:
+        worker = state.workers[rank]
+        worker.free_from = round_index + 1
+        if worker.round_index == NONE:
+            worker.round_index = round_index
+        seat = state.seats[row, step, rank]
+        seat.is_member = True
+        seat.cohort = cohort
+        seat.n_ports = port_counts[rank]
+        for number in range(worker.first_port, worker.first_port + seat.n_ports):
+            state.ports[row, step, number] = ports[number]
+            state.ports[row, step, number].link += first_link
+
+
+@kernel
+def withdraw(arrays, rank, first_row):
+    """Remove a crashed worker from the rounds that it has not ended. Steps still wait for the messages that it has sent."""
+    state = State(*arrays)
+    state.status[0].can_log |= first_row == 0
+    for row in range(first_row, len(state.rounds)):
+        if state.seats[row, 0, rank].is_member:
+            state.rounds[row].busy -= 1
+            for step in range(state.steps.shape[1]):
+                seat = state.seats[row, step, rank]
+                seat.is_member = False
+                if not seat.has_sent:
+                    state.steps[row, step].unfinished -= 1
+
+
+@kernel
+def disconnect(arrays, ranks, first_row, stop_row):
+    """Cancel the messages that a fault has cut off from or to some workers, in a range of rounds."""
+    state = State(*arrays)
+    for row in range(first_row, stop_row):
+        for step in range(state.steps.shape[1]):
+            for rank in ranks:
+                _close_ports(state, row, step, state.workers[rank])
+
+
+@subroutine
+def _close_ports(state, row, step, worker):
+    """Close the ports between a worker and its unreachable neighbors, where just one of the two has reached the step."""
+    seat = state.seats[row, step, worker.rank]
+    for number in range(worker.first_port, worker.first_port + seat.n_ports):
+        port = state.ports[row, step, number]
+        peer = state.workers[port.peer]
+        peer_seat = state.seats[row, step, port.peer]
+        is_pending = seat.cohort == peer_seat.cohort and seat.has_sent != peer_seat.has_sent
+        if is_pending and not _are_connected(worker, seat, peer, peer_seat):
+            opened = port if seat.has_sent else state.ports[row, step, port.peer_port]
+            opened.is_open = False
+            _release(state, row, step, worker if seat.has_sent else peer, opened)
+
+
+@kernel
+def merge_components(labels, sides, source, target):
+    """Turn ``labels`` from each worker's rank into the lowest rank that it is linked to within its side (union-find)."""
+    for link in range(len(source)):
+        if sides[source[link]] == sides[target[link]]:
+            first = _root(labels, source[link])
+            second = _root(labels, target[link])
+            labels[max(first, second)] = min(first, second)
+    for rank in range(len(labels)):
+        labels[rank] = _root(labels, rank)
+
+
+@subroutine
+def _root(labels, rank):
+    while labels[rank] != rank:
+        labels[rank] = labels[labels[rank]]
+        rank = labels[rank]
+    return rank
