@@ -805,7 +805,7 @@ def _before_failure(build: Callable[[float], S], horizon_s: float, gradients: in
         return taken, found
 
 
-def until(stop: Stop, environment: Environment, build: Callable[[float], S]) -> S:
+def until(stop: Stop, environment: Environment, build: Callable[[float], S], headroom: float = 1.0) -> S:
     """Generate the events of a run up to its stopping condition, by calling ``build`` with a sufficiently long time horizon.
 
     If the run stops at a given time, ``build`` is called once with that time. If the run stops after a number of gradients, its
@@ -817,6 +817,7 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S]) -> 
         environment: The run's topology and rates. The expected gradient rate determines the initial horizon.
         build: A function ``build(horizon_s)`` that returns the events up to a time in seconds, as a trace or as another object
             that can be truncated with a method ``up_to(gradients)``. A longer horizon may only append events.
+        headroom: The factor by which to lengthen the initial horizon.
 
     Returns:
         The events up to the stop, of the type that ``build`` returns.
@@ -837,7 +838,7 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S]) -> 
         )
     all_down_s = faults.all_down_s(n).tolist()
     # The search doubles the time in which some worker is up, so that a long outage of all workers costs nothing.
-    working_s = 1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate
+    working_s = headroom * 1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate
     before, progress_s = -1, 0.0
     while True:
         horizon_s = working_s

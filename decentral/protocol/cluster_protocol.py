@@ -161,7 +161,9 @@ class ClusterProtocol:
                 )
             return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
 
-        return until(stop, environment, up_to)
+        # Waiting makes a run longer than estimated. If it ends by itself, a distant horizon is cheaper than a second attempt.
+        headroom = 4.0 if self.waits and self.completes_rounds else 1.0
+        return until(stop, environment, up_to, headroom)
 
 
 @dataclass(frozen=True)
