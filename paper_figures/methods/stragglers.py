@@ -22,6 +22,15 @@ CASES = {
     name: {partition: Experiment(name, (f"problem.partition={partition}",)) for partition in PARTITIONS}
     for name in TITLES
 }
+# Tuning on the IID data selects another learning rate for these methods.
+IID_RATES = tuple(
+    f"algorithm.{name}.optimizer.learning_rate=2.0" for name in ("local-sgd", "gossip", "a2cid2")
+)
+CASES["stragglers"]["iid"] = Experiment("stragglers", ("problem.partition=iid", *IID_RATES))
+TUNING = {
+    "stragglers": "Learning rates are tuned for each row.",
+    "geant": "Each method uses the same learning rate in both rows.",
+}
 EXPERIMENTS = tuple(experiment for cases in CASES.values() for experiment in cases.values())
 SMOKE_EXPERIMENTS = tuple(cases["label"] for cases in CASES.values())
 
@@ -56,8 +65,7 @@ def compare(runs, name: str):
     }
     note = (
         f"Suboptimality of the averaged model, as the mean of {seeds(cases['label'])} seeds. Error bars are 95 % intervals. "
-        "Each method uses the same learning rate in both rows. All methods run on the same cluster and see the same compute "
-        "time for each gradient."
+        f"{TUNING[name]} All methods run on the same cluster and see the same compute time for each gradient."
     )
     with canvas("", rows=len(cases), columns=2, panel=(4.7, 3.4), note=note) as (figure, grid):
         for (left, right), (partition, run) in zip(grid, cases.items(), strict=True):

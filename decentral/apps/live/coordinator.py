@@ -185,7 +185,7 @@ class Coordinator(Process):
             is_suspect = silent_s > PROBE_AFTER_S and node not in self._exiting
             if silent_s > SILENT_S:
                 lost[node] = f"sent no message for {SILENT_S:g} s"
-            elif is_suspect and self.wire.is_refused(self.peers[node].address):
+            elif is_suspect and self.wire.is_closed(self.peers[node].address):
                 lost[node] = "died"
         return lost
 

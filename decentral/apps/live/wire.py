@@ -112,7 +112,7 @@ class Wire:
             outbox.connect(f"tcp://{address}")
         return self._outboxes[address]
 
-    def is_refused(self, address: str) -> bool:
+    def is_closed(self, address: str) -> bool:
         """Return whether the host of ``address`` reports that its inbox no longer exists.
 
         This does not block: each call starts a connection attempt, and returns the outcome of the previous one.

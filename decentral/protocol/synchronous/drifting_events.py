@@ -8,6 +8,9 @@ share their fate, which keeps the mean of the models.
 Kernels take the state as a plain tuple, whose type numba recognizes much faster than that of a named tuple.
 """
 
+# The type stubs of NumPy do not know the fields of records.
+# pyright: reportAttributeAccessIssue=false
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -335,8 +338,8 @@ def _send(state, network, links, messages, worker):
         port = state.ports[row, step, number]
         peer_port = state.ports[row, step, port.peer_port]
         peer_seat = state.seats[row, step, port.peer]
-        is_refused = peer_seat.has_sent and not peer_port.is_open
-        if is_refused or not _are_connected(worker, seat, state.workers[port.peer], peer_seat):
+        is_closed = peer_seat.has_sent and not peer_port.is_open
+        if is_closed or not _are_connected(worker, seat, state.workers[port.peer], peer_seat):
             continue
         port.is_open = True
         if port.is_outgoing:

@@ -351,7 +351,7 @@ class DriftingRoundsRun(RoundsRun):
                 batch["worker"],
                 batch["second"] if len(op.operands) > 1 else None,
                 duration_ns=batch["duration_ns"],
-                # As in a vectorized round, late gradients follow the previous mixing step by one nanosecond.
+                # As in a vectorized round, gradients with a lag follow the previous mixing step by one nanosecond.
                 earliest_ns=self._logged_ns + is_local_step,
             )
             self.gradients_left -= is_local_step * len(batch)

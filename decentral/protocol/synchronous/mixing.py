@@ -31,7 +31,7 @@ _MOST_COMPETING_PAIRS = 50_000
 
 If the messages start or end at different times, simulating one such mixing step takes more than about a second.
 """
-_MOST_RIVALS = 16
+_MOST_COMPETITORS = 16
 """The number of competitors per message up to which a graph counts as sparse, so that its size alone gives no warning."""
 
 
@@ -377,7 +377,7 @@ class MixingSteps:
         step = max(self.cycle, key=lambda step: len(step.rows))
         nics = step.links.table.resources[step.rows, 1:]
         messages = np.bincount(nics[nics != NO_RESOURCE])
-        if messages @ messages > max(_MOST_COMPETING_PAIRS, _MOST_RIVALS * len(step.rows)):
+        if messages @ messages > max(_MOST_COMPETING_PAIRS, _MOST_COMPETITORS * len(step.rows)):
             warnings.warn(
                 f"rounds: each mixing step has {len(step.rows):,} messages that share NICs, and {cause} every one of them "
                 "changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "

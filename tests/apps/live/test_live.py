@@ -467,8 +467,8 @@ def test_a_closed_inbox_is_detected_without_the_launcher():
     key = new_key()
     with contextlib.closing(Wire(key, "127.0.0.1")) as wire:
         with contextlib.closing(Wire(key, "127.0.0.1")) as other:
-            assert not any(wire.is_refused(other.address) for _ in range(3))
-        assert any(wire.is_refused(other.address) for _ in range(100))
+            assert not any(wire.is_closed(other.address) for _ in range(3))
+        assert any(wire.is_closed(other.address) for _ in range(100))
 
 
 def test_a_clock_advances_past_received_time_stamps():
