@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import warnings
 from dataclasses import dataclass
 
 from decentral.algorithm import Algorithm
@@ -145,8 +146,11 @@ def price(
     if graph.n != workers:
         message = f"The topology has {graph.n} workers, but there are {workers}. Make the two equal."
         raise Conflict("topology.n", message, got=graph.n)
-    environment = environment_of(protocol, graph, algorithm, problem, cluster, stages=stages)
-    return _measured_price(protocol, environment.for_seed(seed), algorithm.events_per_update)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        environment = environment_of(protocol, graph, algorithm, problem, cluster, stages=stages)
+    result = _measured_price(protocol, environment.for_seed(seed), algorithm.events_per_update)
+    notes = dict.fromkeys([*(str(warning.message) for warning in caught), *result.notes])
+    return dataclasses.replace(result, notes=tuple(notes))
 
 
 def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: float | None) -> Cluster:

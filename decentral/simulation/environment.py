@@ -6,8 +6,10 @@ learned optimizers.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
+import warnings
 from functools import lru_cache
 
 from decentral.algorithm import Algorithm, Optimizer
@@ -149,7 +151,9 @@ def environment_of(
             _check_optical_units(protocol, topology, cluster)
     # The links limit the rates of the edge clocks.
     if has_hardware or (environment.exchanges_overlap and environment.worst is None):
-        environment = protocol.environment(topology, requirements, cluster, costs)
+        # On real devices, these rates are provisional, and the final ones below issue the warnings.
+        with warnings.catch_warnings(action="ignore") if has_hardware else contextlib.nullcontext():
+            environment = protocol.environment(topology, requirements, cluster, costs)
     if cluster is not None and isinstance(protocol, ClusterProtocol):
         sketch = optical_sketch(algorithm)
         if sketch and (has_hardware or cluster.optical_units):
@@ -169,7 +173,8 @@ def environment_of(
             cluster = dataclasses.replace(
                 cluster, compute=cluster.compute.with_mean(factor * cluster.compute.mean_s)
             )
-            environment = protocol.environment(topology, requirements, cluster, costs)
+    if has_hardware:
+        environment = protocol.environment(topology, requirements, cluster, costs)
     if environment.topology.labels != topology.labels:  # The graph of a schedule has no labels.
         named = dataclasses.replace(environment.topology, labels=topology.labels)
         environment = dataclasses.replace(environment, topology=named)
