@@ -199,7 +199,7 @@ class Candidate:
         fraction of them on communication.
         """
         n, steps = question.workers, self.proxy_steps(stride)
-        cluster = question.table | {"batch": self.gradient_batch(question)}
+        cluster: dict[str, Any] = question.table | {"batch": self.gradient_batch(question)}
         algorithm: dict[str, Any] = {"kind": self.method.kind} | ({"compressor": "int8"} if self.int8 else {})
         protocol: dict[str, Any] = {"kind": self.method.protocol}
         if self.method.protocol == "poisson":
