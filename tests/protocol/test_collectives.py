@@ -147,13 +147,13 @@ def test_the_closed_form_of_a_step_equals_max_min_sharing():
 def test_messages_with_jitter_share_a_nic():
     """The hub's NIC is busy until it has sent, and received, all 8 messages, so a step takes the larger of two sums."""
     links = Links(nic_bytes_per_s=(1e3, *[math.inf] * 8), jitter="log_normal", jitter_sigma=0.3)
-    environment = Rounds().environment(
+    environment = Rounds(barrier=True).environment(
         named("star", n=9),
         Requirements(patterns=("mix",)),
         Cluster(links=links),
         StepCosts(message_bytes=SIZE),
     )
-    trace = Rounds().timeline(environment, StopAtTime(100.0), 0)
+    trace = Rounds(barrier=True).timeline(environment, StopAtTime(100.0), 0)
 
     def total_s(pairs, step):
         return sum(

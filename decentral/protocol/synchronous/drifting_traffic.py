@@ -36,7 +36,7 @@ def _port_owners(plan: MixingStep) -> np.ndarray:
 
 
 class Traffic:
-    """The links that the open rounds use, and the messages that are under way.
+    """The links that the open rounds use, and the messages that are in flight.
 
     Attributes:
         port_counts: The largest number of ports that each worker needs in any step, shape ``(n,)``.
@@ -96,7 +96,7 @@ class Traffic:
             links["n_drawn"][rows] += 1
 
     def make_room(self, state: events.State) -> events.State:
-        """Double the number of messages that can be under way, and return the state with room for their arrivals."""
+        """Double the number of messages that can be in flight, and return the state with room for their arrivals."""
         before = len(self.messages)
         added = max(before, self._n)
         self.messages = enlarged(self.messages, before + added)
