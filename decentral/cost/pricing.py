@@ -78,7 +78,10 @@ class Price:
     @property
     def goodput(self) -> float:
         """The achieved throughput, divided by that of workers that never wait or fail."""
-        return self.compute_s / self.step_s
+        busy_s = self.compute_s
+        if self.performance is not None:  # As in a run, the slowdown by overlapped messages is not waiting.
+            busy_s = max(busy_s, 1 / self.environment.cluster_or_default.gradient_rate(self.workers))
+        return busy_s / self.step_s
 
     @property
     def misses_exchanges(self) -> bool:

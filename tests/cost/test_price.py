@@ -48,6 +48,8 @@ def error_of_price(algorithm, protocol, topology, cluster, steps):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Identical clients stay in lockstep")
+@pytest.mark.filterwarnings("ignore:protocol.exchanges_per_time_unit is")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_price_is_within_five_percent_of_the_simulation(kind):
     algorithm, errors = ALGORITHMS[kind](), {}
@@ -83,9 +85,10 @@ def test_a_whole_run_has_the_priced_time_and_traffic(kind):
     )
     found = price(kind, cluster)
     problem = decentral.problem.quadratic(found.workers, d=4, dtype="float32")
+    steps = 20_000 if kind == "a2cid2" else 2000  # Its exchanges are random and ten steps apart.
     algorithm, stop_s = (
         {"kind": kind, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}},
-        2000 * found.step_s,
+        steps * found.step_s,
     )
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
