@@ -68,9 +68,10 @@ def _entries(category: str) -> dict[str, str]:
         trained = "{by} {name}: {outer_steps} outer steps, meta-loss {meta_loss:.3g}"
         return {name: one.get("source") or trained.format(**one) for name, one in origins.items()}
     if category == "topologies":
+        from decentral.cluster.file import network_graph
         from decentral.topology import DIRECTED, TOPOLOGIES
 
-        registry = TOPOLOGIES | DIRECTED
+        registry = TOPOLOGIES | DIRECTED | {"network": network_graph}
     elif category == "optimizers":
         from decentral.algorithm.optimizer import optimizers
 

@@ -157,8 +157,8 @@ def device(name: str) -> Device:
 def _find(setting: str, name: str, known: Mapping[str, _T], allowed: str) -> _T:
     """Look up ``name`` in the hardware catalog ``known``, ignoring case. A unique prefix of a key is accepted too."""
     wanted = str(name).lower()
-    # "H20" and "L40" are other products than "H200" and "L40S", so a prefix must end with a word or before a unit.
-    prefix = re.compile(re.escape(wanted) + r"(gb)?\b")
+    # "H20" and "L40" are other products than "H200" and "L40S", so the first word must be whole.
+    prefix = re.compile(re.escape(wanted) + (r"\b" if wanted.isalnum() else ""))
     matches = [key for key in known if key.lower() == wanted]
     matches = matches or [key for key in known if wanted and prefix.match(key.lower())]
     if len(matches) == 1:

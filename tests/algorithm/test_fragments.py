@@ -222,7 +222,9 @@ def test_messages_and_replies_of_decoupled_diloco_are_one_fragment():
     whole, parts = (
         price(DecoupledDiLoCo(fragments=count), Cluster(), workers=N, parameters=1e9) for count in (1, 4)
     )
-    assert parts.message_bytes == pytest.approx(whole.message_bytes / 4, rel=1e-3)
+    assert parts.environment.costs.message_bytes == pytest.approx(
+        whole.environment.costs.message_bytes / 4, rel=1e-3
+    )
     assert parts.sent_bytes == pytest.approx(whole.sent_bytes, rel=0.01)
 
 

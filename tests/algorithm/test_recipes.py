@@ -334,7 +334,7 @@ def test_a_client_does_not_keep_what_its_compressor_dropped(protocol):
 def test_16_bit_messages_of_fedavg_and_of_asynchronous_clients_are_priced(kind):
     algorithm = kind(ADAM, compressor="bf16")
     found = price(algorithm, Cluster(), workers=4, parameters=1e9, message_bits=32)
-    assert found.message_bytes == pytest.approx(2e9, rel=1e-3)
+    assert found.environment.costs.message_bytes == pytest.approx(2e9, rel=1e-3)
 
 
 @pytest.mark.slow

@@ -125,8 +125,15 @@ OFFERED = trace_of(
     (2.1, 1.0, "exchange_commit", 0, 0),
     horizon_s=3.0,
 )
+REJOINED = trace_of(
+    (0.5, 0, "leave", 1),
+    (1.0, 1.0, "gradient", 0),
+    (2.0, 0.5, "fetch", 1, 0),
+    (2.0, 0, "join", 1),
+    horizon_s=3.0,
+)
 EVERY = {
-    "offered": OFFERED, "sampled": SAMPLED,
+    "rejoined": REJOINED, "offered": OFFERED, "sampled": SAMPLED,
     "paired": PAIRED, "one_sided": ONE_SIDED, "served": SERVED, "grouped": GROUPED, "back": COME_BACK, "ideal": IDEAL,
     "submitted": SUBMITTED, "overlapped": OVERLAPPED, "asked": ASKED, "answered": ANSWERED, "held": HELD, "gathered": GATHERED,
 }  # fmt: skip

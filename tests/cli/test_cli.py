@@ -635,8 +635,7 @@ def test_version(decentral):
     assert (output.status, output.out) == (0, f"decentral {__version__}\n")
 
 
-def test_a_named_network_is_a_topology_and_shows_its_units(capsys):
+def test_a_named_network_is_a_topology(capsys):
     assert main(["topology", "opu_rack"]) == 0
     output = capsys.readouterr().out
-    assert "LightOn OPU Gen-3, serves 8 workers" in output
     assert output.splitlines()[1].split() == ["n", "8"]

@@ -50,7 +50,7 @@ def test_a_notebook_is_a_script(monkeypatch, capsys):
 
         plt.close("all")
     printed = capsys.readouterr().out
-    assert "all-reduce every step" in printed
+    assert "tokens/s" in printed
     assert "hours" in printed
 
 

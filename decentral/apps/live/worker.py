@@ -116,7 +116,7 @@ class Holder(Process):
         A newly started process may send messages before the coordinator has announced it. Such messages are queued until then.
         """
         self._check_lease()  # A process that wakes up must not act on the messages that have piled up.
-        # Any message is a sign of life, because heartbeats wait in long queues on an overloaded machine.
+        # Any message counts as a heartbeat, because heartbeats wait in long queues on an overloaded machine.
         if header["sender"] == COORDINATOR:
             self._lease_end_s = time.monotonic() + LEASE_S
         elif self.knows(header):

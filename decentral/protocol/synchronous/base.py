@@ -283,7 +283,7 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         def begin(owner: int) -> None:
             if remaining[owner] > 0 and clock_ns[owner] < until_ns[owner]:
                 remaining[owner] -= 1
-                before_ns, after_ns = self._service.phases_ns(self.take(workers.item(owner)))
+                before_ns, after_ns = self._service.phases_ns(self._draw_ns(workers.item(owner)))
                 heapq.heappush(pending, (clock_ns.item(owner) + before_ns, owner, before_ns, after_ns))
 
         for owner in range(len(workers)):
@@ -298,6 +298,13 @@ class OpticalComputeTimes(ComputeTimeBuffer):
             rows.append((owner, self._recorded_ns(before_ns, after_ns), clock_ns[owner]))
             begin(owner)
         return StartedGradients(*np.array(rows, np.int64).reshape(-1, 3).T)
+
+    def _draw_ns(self, worker: int) -> int:
+        """Use up a worker's next compute time, which does not include the OPU."""
+        ranks = np.array([worker])
+        durations_ns, _ = super().peek(ranks, 0, 1)
+        super().consume(ranks, 1)
+        return durations_ns.item()
 
     def _recorded_ns(self, before_ns: int, after_ns: int) -> int:
         """Return a gradient's duration in the trace, without its first phase if a start event delimits that."""
