@@ -188,7 +188,9 @@ class InvalidInputs(InvalidInput):
     def __init__(self, where: str, problems: Iterable[str]) -> None:
         self.name, self.problems = where, tuple(problems)
         if len(self.problems) == 1:
-            message = f"{where}: {self.problems[0]}"
+            (message,) = self.problems
+            if not message.startswith(f"{where}."):
+                message = f"{where}: {message}"
         else:
             message = "\n- ".join([f"{where}: {len(self.problems)} problems", *self.problems])
         DecentralError.__init__(self, message)

@@ -23,11 +23,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from decentral.cluster.job import OPTIMIZER_BYTES
 from decentral.cost.step.kernels import Constants
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.memory import LOGIT_BYTES, Memory, memory
-from decentral.cost.step.method import MethodCosts
+from decentral.cost.step.method import OPTIMIZER_BYTES, MethodCosts
 from decentral.cost.step.model import CONSTANTS
 from decentral.cost.workload.models import Transformer
 

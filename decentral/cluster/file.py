@@ -263,6 +263,12 @@ def _links(
 ) -> LinkModel:
     if isinstance(table, LinkModel):
         return table
+    if table["kind"] == "nodes" and "latency_s" in table:
+        message = (
+            "The cluster consists of nodes, whose links have inter_latency_s and intra_latency_s instead. To "
+            'replace a spec\'s whole cluster, use --set \'cluster={file="NAME", model="1b"}\'.'
+        )
+        raise Conflict("cluster.links.latency_s", message)
     links = links_from(_known_keys("links", table, LINKS.get(table["kind"], TableLinks), problems, "km"))
     if any(site.workers for site in sites):
         counts = [site.workers or 1 for site in sites]

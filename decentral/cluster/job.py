@@ -12,8 +12,6 @@ TOKENS_PER_DEVICE = 16384
 """The default number of tokens that one device contributes to a gradient."""
 SAMPLES_PER_DEVICE = 32
 """The default number of samples that one device contributes to a gradient of a model without tokens."""
-OPTIMIZER_BYTES = 12
-"""The optimizer's bytes per parameter: Adam's two moments and a master copy, all in float32."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,7 +58,7 @@ class Job:
             searched for each algorithm.
         message_bits: The bits of an uncompressed value in a message. The default is 16 with ``model``, and
             otherwise the precision of the problem.
-        optimizer_bytes: The optimizer's memory per trainable parameter.
+        optimizer_bytes: The optimizer's memory per trainable parameter, or None to derive it from the optimizer.
         tokens: The tokens or samples of the whole training, for which ``decentral cost`` gives totals.
         failures: The failures that restart the job, or None.
         data: The speed of reading data, or None if it is unlimited.
@@ -76,7 +74,7 @@ class Job:
     global_batch: int | None = None
     parallelism: tuple[tuple[str, float | str], ...] = ()
     message_bits: float | None = None
-    optimizer_bytes: float = OPTIMIZER_BYTES
+    optimizer_bytes: float | None = None
     tokens: float | None = None
     failures: Failures | None = None
     data: Data | None = None

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from decentral.cluster import ClusterSpec, Faults, read_cluster
+from decentral.cluster import ClusterSpec, Faults, Links, read_cluster
 from decentral.config.overrides import algorithm_names, algorithm_tables, changed, packaged, read_tables
 from decentral.cost.pricing import Price, price
 from decentral.cost.step.search import TooLarge
@@ -96,6 +96,14 @@ class Methods:
             return len(self.cluster.cluster().hardware)
         return self.cluster.workers
 
+    @property
+    def keys_between_workers(self) -> list[str]:
+        """The given settings of messages that the layout within a worker does not model."""
+        links = self.cluster.base.links
+        names = ("tcp_window_bytes", "host_s_per_byte", "host_s_per_message", "duplex", "jitter", "handshake")
+        keys = [f"cluster.links.{name}" for name in names if getattr(links, name) != getattr(Links, name)]
+        return keys if self.cluster.job.message_bits in (None, 16) else [*keys, "cluster.message_bits"]
+
     def price_with(self, name: str, workers: int) -> Price:
         """Price the algorithm ``name`` with a given number of workers."""
         spec = self.spec
@@ -127,7 +135,7 @@ class Methods:
         base = self.cluster.base
         is_uniform = base.faults == Faults() and self.cluster.outage_trace is None and not base.unequal
         is_plain = self.spec.protocol_of(name, preferred, None) == AllReduce()
-        alone = [1] if 1 in counts and is_uniform and is_plain else []
+        alone = [1] if 1 in counts and is_uniform and is_plain and not self.keys_between_workers else []
         return [*fewer, *alone, *more] or counts
 
     def best_price(self, name: str) -> Price | TooLarge:

@@ -137,6 +137,7 @@ class CostReport:
                 "A worker is a group of GPUs, and the method runs between workers. In one step, all workers "
                 "together process one batch. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
                 "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
+                "The memory includes Adam's state, unless a method has an optimizer other than plain SGD. "
                 "A method that exchanges rarely may need more data; compare losses with decentral run or "
                 "decentral plan."
             )
@@ -195,6 +196,9 @@ class CostReport:
             return
         step, _ = on_devices(result)
         yield from (*step.warnings, *result.notes)
+        spans_nodes = result.environment.cluster_or_default.nodes > result.workers
+        if spans_nodes and (keys := self.methods.keys_between_workers):
+            yield f"Messages between the nodes of one worker ignore {', '.join(keys)}."
         if result.misses_exchanges:
             yield (
                 f"Workers achieve {result.exchanges:.2g} of the {result.requested_exchanges:.2g} exchanges per "

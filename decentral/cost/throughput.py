@@ -133,7 +133,11 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
             f"{gradient_s:.3g} s. Increase cluster.faults.crash_every_s."
         )
         raise Conflict("cluster.faults.crash_every_s", message, got=faults.crash_every_s)
-    worker_rounds = WORKER_ROUNDS if _is_noisy(environment, seed) else WORKER_ROUNDS / 8
+    worker_rounds = WORKER_ROUNDS
+    if not _is_noisy(environment, seed):
+        # Each of a worker's OPUs adds events to a round.
+        opus = len(environment.optical_units) if environment.costs.service else 0
+        worker_rounds /= 8 * max(opus / n, 1)
     rounds = float(np.clip(worker_rounds / n, FEWEST_ROUNDS, MOST_ROUNDS))
     if environment.costs.stages:
         rounds = FEWEST_ROUNDS

@@ -69,9 +69,10 @@ def workload_of(problem: Problem) -> Workload:
         RunWarning: The model has an operation whose cost is unknown.
     """
     if "_workload" not in vars(problem):
-        measured = _measured(problem)
+        mean, largest = _sample_operations(problem)
+        measured = _measured(problem, mean, largest)
         transformer = _as_transformer(problem, measured)
-        if transformer is None and isinstance(problem, ModelProblem) and problem.operations.has_routing:
+        if transformer is None and mean.has_routing:
             warnings.warn(
                 "The model seems to be a mixture of experts. Its experts are priced, but sending tokens to them is not, so the "
                 "throughput may be too high. Describe its shape in cluster.model, with a moe table.",
@@ -105,9 +106,8 @@ def product_flops(problem: Problem) -> float:
     return operations.flops or 6.0 * parameters_of(problem) * computed_samples(problem)
 
 
-def _measured(problem: Problem) -> Measured:
-    """Describe a model by the operations of its gradient on an average sample."""
-    mean, largest = _sample_operations(problem)
+def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measured:
+    """Describe a model by the operations of its gradient on the average and on the largest sample."""
     gradient_flops = product_flops(problem) / computed_samples(problem) - mean.redundant_flops
     calls: dict[tuple[float, float, float], float] = defaultdict(float)
     for product in mean.products:

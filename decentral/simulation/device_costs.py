@@ -6,7 +6,7 @@ import dataclasses
 import math
 from collections.abc import Callable
 
-from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm import SGD, Algorithm, Optimizer
 from decentral.algorithm.base import innermost
 from decentral.algorithm.compression import Sketch
 from decentral.algorithm.optimizer import as_optimizer
@@ -14,7 +14,7 @@ from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster, Job
 from decentral.cluster.compute import IndependentTimes
 from decentral.cost.step.estimate import PASSES, Estimate, optimizer_step_s
-from decentral.cost.step.method import MethodCosts
+from decentral.cost.step.method import OPTIMIZER_BYTES, MethodCosts
 from decentral.cost.step.network import Communicator, communicator
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.step.stragglers import SlowestReplica
@@ -112,7 +112,7 @@ def on_devices(
     own_cost, outer_cost = optimizer_costs(algorithm)
     has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
     method = MethodCosts(
-        optimizer_bytes=job.optimizer_bytes + (LEARNED_STATE_BYTES if own_cost else 0),
+        optimizer_bytes=_optimizer_bytes(job, algorithm, resolved, problem),
         state_shards=workers if getattr(protocol, "shards_state", False) else 1,
         optimizer=own_cost,
         optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
@@ -130,7 +130,8 @@ def on_devices(
         buffers = _message_buffers(protocol, environment)
         method = dataclasses.replace(
             method,
-            state_bytes=STATE_BYTES * _state_copies(resolved, None if job.model else problem),
+            state_bytes=STATE_BYTES
+            * _state_copies(_with_plain_sgd(resolved), None if job.model else problem),
             buffer_bytes=round(buffers * costs.message_bytes / float(model.trainable_parameters), 3),
         )
         compute_times = 1.0
@@ -216,13 +217,35 @@ def _feedback(
     return feedback.service(task), None if task else size
 
 
-def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
-    """Return the size of a worker's state besides its parameters and its optimizer, in copies of the model."""
+def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, problem: Problem) -> float:
+    """Return the bytes per parameter of the optimizer's state and of its float32 master copy of the model."""
+    if job.optimizer_bytes is not None:
+        return job.optimizer_bytes
+    optimizer = as_optimizer(getattr(innermost(algorithm), "optimizer", None) or Optimizer())
+    if optimizer.cost:
+        return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
+    # Plain SGD is the default of every algorithm, but real models are trained with Adam.
+    if optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None:
+        return OPTIMIZER_BYTES
+    if job.model is None:
+        copies = _state_copies(resolved, problem) - _state_copies(_with_plain_sgd(resolved), problem)
+    else:
+        if optimizer.needs_learning_rate:
+            optimizer = optimizer.with_learning_rate(1.0)
+        copies = _state_copies(SGD(optimizer), None)
+    return STATE_BYTES * (1 + round(copies, 2))
+
+
+def _with_plain_sgd(algorithm: Algorithm) -> Algorithm:
     sgd = Optimizer("sgd", learning_rate=1.0)
-    plain = with_optimizers(resolved, lambda name, optimizer: sgd if name == "optimizer" else optimizer)
+    return with_optimizers(algorithm, lambda name, optimizer: sgd if name == "optimizer" else optimizer)
+
+
+def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
+    """Return the size of a worker's state besides its parameters, in copies of the model."""
     if problem is None:
-        return max(state_vectors(for_any_model(plain)) - 1, 0.0)
-    shapes = shapes_of(problem, plain)
+        return max(state_vectors(for_any_model(resolved)) - 1, 0.0)
+    shapes = shapes_of(problem, resolved)
     return max(size_of(shapes.state) / size_of(shapes.params) - 1, 0.0)
 
 

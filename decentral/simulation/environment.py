@@ -18,7 +18,6 @@ from decentral.algorithm.compression import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
-from decentral.cost.step.machine import MEMORY_FRACTION
 from decentral.cost.step.optical import RandomProjection
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.engine.ops import StageShape
@@ -121,6 +120,9 @@ def environment_of(
         costs = _stage_costs(algorithm, problem) if is_pipeline else StepCosts()
         sized = algorithm
     if not isinstance(protocol, Recorded):
+        # Without a cluster, only the accuracy of optical methods is simulated.
+        if cluster is not None and cluster != Cluster() and _needs_opus(protocol, algorithm, cluster):
+            _check_optical_units(protocol, topology, cluster)
         cluster = linked(cluster, topology)
     if not has_hardware:
         costs, cluster = with_compute_costs(
@@ -147,8 +149,6 @@ def environment_of(
     environment = dataclasses.replace(environment, costs=costs)
     if has_hardware:
         costs, cluster = on_devices(protocol, algorithm, sized, problem, environment)
-        if costs.service is not None:
-            _check_optical_units(protocol, topology, cluster)
     # The links limit the rates of the edge clocks.
     if has_hardware or (environment.exchanges_overlap and environment.worst is None):
         # On real devices, these rates are provisional, and the final ones below issue the warnings.
@@ -156,8 +156,7 @@ def environment_of(
             environment = protocol.environment(topology, requirements, cluster, costs)
     if cluster is not None and isinstance(protocol, ClusterProtocol):
         sketch = optical_sketch(algorithm)
-        if sketch and (has_hardware or cluster.optical_units):
-            _check_optical_units(protocol, topology, cluster)
+        if sketch and cluster.optical_units:
             if algorithm.feedback is not None:
                 raise Conflict(
                     "algorithm.compressor",
@@ -298,9 +297,6 @@ def with_compute_costs(
 
     Returns:
         Updated versions of the arguments ``costs`` and ``cluster``, which together specify the adjusted times.
-
-    Raises:
-        InvalidInput: The algorithm uses OPUs, but the protocol has no queue for them or some worker has no OPU.
     """
     if isinstance(protocol, Recorded):
         return costs, cluster
@@ -312,9 +308,7 @@ def with_compute_costs(
     machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
     # `own` is added to each gradient, or in a pipeline to each backward pass of a stage. `outer` is added at the end of each
     # synchronization. It covers an outer optimizer and the optimizer of a single global model.
-    own, outer = (
-        share_of_gradient(cost, problem, machines, of_model=staged) for cost in optimizer_costs(algorithm)
-    )
+    own, outer = (_share_of_gradient(cost, problem) for cost in optimizer_costs(algorithm))
     if {"gradient", "batches"} & set(requirements.patterns):
         own, outer = 0.0, own * algorithm.optimizer_steps
         if "batches" in requirements.patterns:
@@ -323,12 +317,20 @@ def with_compute_costs(
     optimizer_s = outer / machines.gradient_rate(topology.n)
     costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
-        _check_optical_units(protocol, topology, machines)
         service = dataclasses.replace(service, after=service.after + own, stages=len(costs.stages) or 1)
         return dataclasses.replace(costs, service=service), machines
     # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
     share = own + (1.0 if service is None else service.share)
     return costs, cluster if staged or share == 1.0 else machines.faster(1 / share)
+
+
+def _needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bool:
+    """Return whether an algorithm sends requests to the optical processing units of a cluster."""
+    if getattr(protocol, "feedback_s", 0.0) and not (cluster.hardware or cluster.optical_units):
+        return False  # The pipeline states the time of its own OPU.
+    feedback = as_feedback(algorithm.feedback)
+    has_optical_feedback = feedback is not None and feedback.is_random and feedback.matrix == "optical"
+    return has_optical_feedback or optical_sketch(algorithm) is not None
 
 
 def _check_optical_units(protocol: Protocol, topology: Topology | DirectedTopology, cluster: Cluster) -> None:
@@ -345,28 +347,6 @@ def _check_optical_units(protocol: Protocol, topology: Topology | DirectedTopolo
     require_served(topology, cluster)
 
 
-def share_of_gradient(
-    cost: OptimizerCost | None, problem: Problem, cluster: Cluster, *, of_model: bool = False
-) -> float:
-    """Estimate how long an optimizer step takes, as a fraction of the time of one gradient computation.
-
-    If the cluster names its hardware, such as a GPU model, the estimate accounts for both arithmetic and memory bandwidth.
-    Otherwise it is the ratio of the two FLOP counts, which is too low for a step that is limited by memory bandwidth.
-
-    Args:
-        cost: The cost of one optimizer step. With None, the step counts as part of the gradient, and the result is 0.
-        problem: The problem whose parameters the optimizer updates.
-        cluster: The cluster with the compute times.
-        of_model: Whether to compare the step with a gradient of the whole model. Set it for pipeline parallelism, where the
-            cluster's compute time is that of a single stage. It has an effect only if the cluster names its hardware.
-    """
-    if cost is None:
-        return 0.0
-    parameters, compute = parameters_of(problem), cluster.compute
-    if not isinstance(compute, DeviceTime):
-        return parameters * cost.flops / product_flops(problem)
-    hardware = device(compute.name)
-    flops_per_s = hardware.peak_flops(compute.dtype) * compute.efficiency
-    # The step takes the longer of its arithmetic time, at the same FLOP/s as the gradient, and its memory access time.
-    step_s = cost.seconds(parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION)
-    return step_s / (product_flops(problem) / flops_per_s if of_model else compute.mean_s)
+def _share_of_gradient(cost: OptimizerCost | None, problem: Problem) -> float:
+    """Return the FLOPs of a learned optimizer's step relative to a gradient, or 0 for an ordinary optimizer."""
+    return 0.0 if cost is None else parameters_of(problem) * cost.flops / product_flops(problem)

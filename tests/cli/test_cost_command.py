@@ -61,9 +61,7 @@ def test_every_option_covers_every_method(answer, tmp_path, capsys):
     arguments = f"{SMALL} --algorithms all_reduce,diloco --set cluster.workers=2 --why --search"
     arguments += " --set cluster.model.vocab=524288"
     arguments += " --against cluster.links.nic_bytes_per_s=1e8"
-    data = answer(
-        f"{arguments} --sensitivity --most cluster.model.vocab --plot {tmp_path}/bars.png"
-    )
+    data = answer(f"{arguments} --sensitivity --most cluster.model.vocab --plot {tmp_path}/bars.png")
     for option in ("why", "search", "against", "most", "sensitivity"):
         assert list(data[option]) == ["all_reduce", "diloco"]
     assert data["against"]["all_reduce"]["speedup"] < data["against"]["diloco"]["speedup"] < 1
@@ -135,6 +133,8 @@ def test_the_answers_to_questions_are_current(answer):
         ("quickstart", "cluster.hardware"),
         (f"{SMALL} --algorithms allreduce", "'all_reduce'"),
         (f"{SMALL} --algorithms optical_dfa", "cluster.optical_units"),
+        ("a40_25gbe --model 7b --algorithms optical_dfa", "cluster.optical_units"),
+        ("quickstart --set cluster.file=a40_25gbe", "whole cluster"),
         (f"{SMALL} --algorithms diloco --set algorithm.local_steps=-3", "local_steps"),
         (f"{SMALL} --set topology.kind=rung", "'ring'"),
         (f"{SMALL} --set topology=3", "topology"),
@@ -149,3 +149,13 @@ def test_the_answers_to_questions_are_current(answer):
 def test_invalid_commands_are_rejected(capsys, arguments, expected):
     assert main(["cost", *arguments.split()]) == 2
     assert expected in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("setting", ["message_bits=32", "links.host_s_per_byte=1e-8"])
+def test_all_reduce_does_not_escape_the_settings_of_messages(answer, setting):
+    command = f"{SMALL} --algorithms all_reduce"
+    plain = answer(command)["algorithms"]["all_reduce"]
+    slower = answer(f"{command} --set cluster.{setting}")["algorithms"]["all_reduce"]
+    assert slower["step_s"] > 1.02 * plain["step_s"]
+    alone = answer(f"{command} --set cluster.{setting} cluster.workers=1")["algorithms"]["all_reduce"]
+    assert setting.split("=")[0] in " ".join(alone["notes"])

@@ -186,3 +186,8 @@ def test_recurrent_layers_are_counted_and_other_costly_operators_warn(torch):
         assert model.forward_flops == 2 * 5 * gates * 16 * (8 + 16)
     with warns_with(RunWarning, "aten._trilinear"):
         workload(torch.nn.Bilinear(8, 8, 2), lambda module, batch: module(batch, batch).sum())
+
+
+def test_the_built_in_mixture_of_experts_warns_about_its_routing():
+    with pytest.warns(RunWarning, match="mixture of experts"):
+        workload_of(problem.moe(1, width=8, experts=3, sequences=64))

@@ -47,24 +47,21 @@ def test_flops_of_a_step_are_those_that_xla_counts():
     """For a matrix, the FLOPs agree within 2 % for learned optimizers and within 10 % for the others."""
     weights = jnp.ones((64, 48))
     metas = [initial_meta_parameters(jax.random.key(0), hidden) for hidden in (4, 32)]
-    for optimizer, known, tolerance in (
-        *((Optimizer("learned", meta_parameters=meta), cost.learned(meta.hidden), 0.02) for meta in metas),
-        (SGD, cost.SGD, 0.1),
-        (Optimizer("sgd", learning_rate=0.1, momentum=0.9), cost.MOMENTUM, 0.1),
-        (Optimizer("adam", learning_rate=0.1), cost.ADAM, 0.1),
-    ):
+    for meta in metas:
+        optimizer = Optimizer("learned", meta_parameters=meta)
         state = optimizer.transformation().init(weights)
         analysis = jax.jit(optimizer.descend).lower(weights, weights, state).cost_analysis()
         counted = analysis["flops"] + analysis.get("transcendentals", 0.0)
-        assert counted == pytest.approx(known.flops * weights.size, rel=tolerance)
+        assert counted == pytest.approx(cost.learned(meta.hidden).flops * weights.size, rel=0.02)
 
 
 def test_a_step_takes_the_longer_of_its_arithmetic_and_its_bytes():
-    assert cost.ADAM.seconds(1e6, 14e6, 1e12) == pytest.approx(1.0)
-    assert cost.ADAM.seconds(1e6, 1e15, 28e6) == pytest.approx(1.0)
+    adam = cost.OptimizerCost(flops=14, bytes=28)
+    assert adam.seconds(1e6, 14e6, 1e12) == pytest.approx(1.0)
+    assert adam.seconds(1e6, 1e15, 28e6) == pytest.approx(1.0)
     assert cost.learned(32, fused=True).bytes == 72  # These are 18 values of 4 bytes.
     with raises_invalid("flops_per_s", got=0):
-        cost.ADAM.seconds(1e6, 0, 1.0)
+        adam.seconds(1e6, 0, 1.0)
     with raises_invalid("hidden", got=0):
         cost.learned(0)
 

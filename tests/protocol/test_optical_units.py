@@ -314,9 +314,9 @@ def test_workers_have_the_matrix_of_their_unit(layered):
     def keys(units, algorithm=optical):
         rack = rack_of(4, units)
         environment = environment_of(
-            Mailbox(), named("ring", n=4), algorithm, layered, with_units(cluster, rack)
+            Mailbox(), named("ring", n=4), algorithm, layered, with_units(cluster, rack) if units else None
         )
-        trace = Mailbox().timeline(environment, StopAtTime(0.5), 7)
+        trace = Mailbox().timeline(environment, StopAtTime(1.5), 7)
         return jax.random.key_data(
             Simulation(replay_setup(trace, layered, algorithm)).context.feedback_keys
         ).tolist()

@@ -115,3 +115,18 @@ def test_a_run_of_the_users_problem_reports_its_performance(cluster):
     assert result.performance.samples_per_s == pytest.approx(8 * 4 / result.metrics["time_s"][0, -1])
     assert 0 < result.performance.mfu < 0.5
     assert mentions(table([result]), "samples/s", "MFU", "memory")
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "expected"), [("sgd", 12), (SGD | {"momentum": 0.9}, 8), ("adamw", 12), ("amsgrad", 16)]
+)
+@pytest.mark.parametrize("kind", ["sgd", "petra"])
+def test_the_memory_is_that_of_the_chosen_optimizer(kind, optimizer, expected):
+    step = step_on(TWO_NODES, {"kind": kind, "optimizer": optimizer}, parallelism={"dp": 8})
+    assert step.estimate.method.optimizer_bytes == expected
+
+
+def test_a_cluster_with_explicit_times_needs_an_opu_too():
+    own = problem.mlp(n=2, data="digits", hidden=(4,), batch_size=4, dtype="float32")
+    with raises_invalid("cluster.optical_units"):
+        decentral.simulate(own, "ring", OPTICAL, cluster={"compute": 0.1}, stop=1.0)

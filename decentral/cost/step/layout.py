@@ -190,9 +190,7 @@ def rules(model: Workload | None, layout: Layout, devices: Any = None) -> list[t
     degrees = f"tp {_shown(lay.tp)} x pp {_shown(lay.pp)} x cp {_shown(lay.cp)} x dp {_shown(lay.dp)}"
     each = np.asarray(lay.dp, float) * lay.micro_batch
     if devices is not None:
-        message = (
-            f"parallelism: {degrees} = {_shown(lay.devices)} devices, but the cluster has {_shown(devices)}"
-        )
+        message = f"parallelism: {degrees} = {_shown(lay.devices)} devices, but the layout must use {_shown(devices)}"
         found.append((message, lay.devices == devices))
     found += [
         (

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 
-from decentral.cluster.job import OPTIMIZER_BYTES
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.workload.models import ProjectionSize
+
+OPTIMIZER_BYTES = 12
+"""The optimizer's bytes per parameter: Adam's two moments and a master copy, all in float32."""
 
 
 @dataclasses.dataclass(frozen=True)

@@ -50,18 +50,6 @@ class OptimizerCost:
         return parameters * max(self.flops / flops_per_s, self.bytes / bytes_per_s)
 
 
-SGD = OptimizerCost(2, 3 * NUMBER_BYTES)
-"""The cost of the SGD update x - lr g, which reads x and g and writes x."""
-MOMENTUM = OptimizerCost(4, 5 * NUMBER_BYTES)
-"""The cost of the momentum update m = b m + g, x - lr m, which also reads and writes m."""
-ADAM = OptimizerCost(14, 7 * NUMBER_BYTES)
-"""The cost of an Adam update, which reads and writes both moments.
-
-The 14 operations are 3 for the first moment, 4 for the second, 2 bias corrections, the square root, adding eps, the division,
-the learning rate and the final sum.
-"""
-
-
 def learned(hidden: int, *, fused: bool = False) -> OptimizerCost:
     """Return the FLOPs and memory traffic per parameter of one step of a learned optimizer.
 
