@@ -15,6 +15,7 @@ from decentral.cluster import Job
 from decentral.cost.methods import Methods, Source, on_devices, spec_tables
 from decentral.cost.pricing import Price
 from decentral.cost.scaling import LAWS
+from decentral.cost.step.memory import MARGINAL
 from decentral.cost.step.search import TooLarge
 from decentral.cost.step.worker import worker_step
 from decentral.cost.trust import trust_of
@@ -196,6 +197,8 @@ class CostReport:
             return
         step, _ = on_devices(result)
         yield from (*step.warnings, *result.notes)
+        if step.memory.total_bytes > MARGINAL[0] * step.memory.available_bytes:
+            yield "The spare memory is smaller than the error of the estimate, so a real job may run out of memory."
         spans_nodes = result.environment.cluster_or_default.nodes > result.workers
         if spans_nodes and (keys := self.methods.keys_between_workers):
             yield f"Messages between the nodes of one worker ignore {', '.join(keys)}."

@@ -118,7 +118,10 @@ def check_memory(
             unchecked = states / (n if is_one_model else 1) + COPIES * size_of(params)
         # The problem's own arrays, and the run's.
         parts["data"] = 2 * data_sets * size_of(problem.shards)
-    advice = "Use fewer workers, seeds or events, or smaller parameters. With record.trace = false, events are not kept."
+    advice = (
+        "Use fewer workers, seeds or events (an earlier stop), or smaller parameters. "
+        "With record.trace = false, events are not kept."
+    )
     needed = require_memory(parts, advice)
     check_integer("topology.n * seeds", workers, maximum=MOST_EVENTS)
     if events > MOST_EVENTS:

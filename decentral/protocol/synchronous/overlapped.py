@@ -212,8 +212,8 @@ class _OverlappedRun(SynchronousRun):
                 posted_ns[members] = post_ns[passed]
             duration_ns = self.collective.ns_among(members) + self.optimizer_ns
             reduced_ns = self.connected_ns(members, now_ns) + duration_ns
-            if reduced_ns > self.horizon_ns:
-                return
+            # Downloads and requests to OPUs go on during a collective that outlasts the run, but only up to the horizon.
+            reduced_ns = min(reduced_ns, self.horizon_ns + 1)
             order = gradients.owner.argsort(kind="stable")  # the table lists the gradients worker by worker
             order = order[passed[gradients.owner[order]]]
             table = self.log.add_table(workers[gradients.owner[order]], gradients.duration_ns[order])
