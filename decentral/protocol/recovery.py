@@ -45,6 +45,13 @@ class StateDownloads:
             self._links, np.asarray(sources), np.asarray(workers), self.wire_bytes, self._seed
         )
 
+    def uncontended_ns(self, source: int, worker: int) -> int:
+        """Return the duration of one download on an idle network."""
+        if not self.wire_bytes:
+            return 0
+        table = self.links([source], [worker])
+        return round(min(table.transmission_ns[0] + table.latency_ns[0], LONGEST_NS))
+
     def arrivals_ns(self, sources: list[int], workers: list[int], start_ns: int) -> list[int]:
         """Return when downloads arrive that start together and share the network only with each other."""
         if not self.wire_bytes or not workers:

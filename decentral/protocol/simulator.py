@@ -121,7 +121,7 @@ class Simulator(SharedContext):
         self.saturation = SaturationMonitor(
             self.transport, self.n_workers, self.horizon_ns, protocol.pattern == "push"
         )
-        self.lockstep = LockstepMonitor(self.transport, self.n_workers)
+        self.lockstep = LockstepMonitor(self.transport, self.cluster, self.n_workers)
 
         service = environment.costs.service
         self.ops = (*protocol.ops(environment), *((REQUEST, SERVE) if service else ()))
@@ -397,8 +397,7 @@ class Simulator(SharedContext):
             if type(message) is _Download:
                 self._deliver_state(message, number, now_ns)
             else:
-                if len(finished) > 1:
-                    self.lockstep.record(link, now_ns - message.sent_ns)
+                self.lockstep.record(link, now_ns - message.sent_ns, is_tied=len(finished) > 1)
                 on_arrival = self.nodes[link.target].on_arrival
                 heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
             if successor is not None and successor[3] is not None:

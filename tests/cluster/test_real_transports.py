@@ -41,6 +41,12 @@ def test_clients_in_lockstep_are_reported_and_the_remedy_works(protocol, stop):
     assert rates[1] > 1.2 * rates[0]
 
 
+@pytest.mark.parametrize("sigma", [0.01, 0.02])
+def test_a_little_noise_does_not_hide_lockstep(sigma):
+    with pytest.warns(UserWarning, match="lockstep"):
+        events(Server(), Cluster(LogNormal(sigma=sigma), links=Links(nic_bytes_per_s=100.0)))
+
+
 @pytest.mark.parametrize(
     "cluster",
     [
@@ -48,8 +54,9 @@ def test_clients_in_lockstep_are_reported_and_the_remedy_works(protocol, stop):
         Cluster(links=Links(nic_bytes_per_s=50.0, duplex="half")),
         Cluster(links=Links(nic_bytes_per_s=100.0), server_nic_bytes_per_s=400.0),
         Cluster(LogNormal(), links=Links(nic_bytes_per_s=100.0)),
+        Cluster(LogNormal(sigma=0.09), links=Links(nic_bytes_per_s=300.0)),
     ],
-    ids=["fast network", "always busy", "fast server", "random compute"],
+    ids=["fast network", "always busy", "fast server", "random compute", "enough noise"],
 )
 def test_lockstep_is_not_reported_if_it_costs_little(cluster, recwarn):
     events(Server(), cluster, 300)

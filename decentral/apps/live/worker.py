@@ -22,6 +22,7 @@ from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.random_streams import four_uniforms
 from decentral.engine.ops import ABANDON, COPY, EVALUATE, FETCH, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
 from decentral.protocol.context import COORDINATOR
+from decentral.protocol.recovery import StateDownloads
 
 PING_S = 2.0
 """The interval in seconds at which a process checks that its messages reach the other workers."""
@@ -255,6 +256,7 @@ class Worker(Holder):
             itertools.chain([next(durations_ns)], durations_ns) if job.paced else itertools.repeat(0)
         )
         self._outages_ns = job.outages_ns()[number]
+        self._downloads = StateDownloads(job.environment, job.seed)
         self._sources: list[int] = []
         self._then: Callable[[bool], None] = lambda copied: None
 
@@ -405,8 +407,14 @@ class Worker(Holder):
             return None
         return self.kernels(COPY, self.number, 0, self.state, elapsed=self.elapsed(time_ns))[0]
 
-    def on_state(
-        self, source: int, request: str, written_ns: int, time_ns: int, tensors: Tensors | None = None
+    def on_state(self, source: int, time_ns: int, tensors: Tensors | None = None, **asked: Any) -> None:
+        """Hold back a state that was sent at ``time_ns`` until it has crossed an idle emulated link."""
+        duration_ns = 0 if tensors is None else self._downloads.uncontended_ns(source, self.number)
+        arrival_ns = max(time_ns + duration_ns, self.cause_ns)
+        self.at(arrival_ns, self._receive_state, source, time_ns=time_ns, tensors=tensors, **asked)
+
+    def _receive_state(
+        self, source: int, request: str, written_ns: int, time_ns: int, tensors: Tensors | None
     ) -> None:
         """Receive the state that this worker has requested from another worker in order to recover from an outage.
 

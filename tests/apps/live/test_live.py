@@ -183,6 +183,17 @@ def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
 
 
 @slow
+@pytest.mark.parametrize("algorithm", [d.DPSGD(ADAM), d.LocalSGD(ADAM, local_steps=1)])
+def test_a_download_takes_the_time_of_the_emulated_link(pool, algorithm):
+    """With Adam's two moments, the state has 96 bytes and takes 0.75 s."""
+    faults = d.Faults(down=((1, 0.0, 0.3),), on_return="copy")
+    cluster = d.Cluster(Constant(0.01), d.Links(bandwidth_bytes_per_s=128.0), faults)
+    trace = checked(pool, algorithm, d.Rounds(), cluster, stop=d.StopAtGradients(24)).trace
+    event, worker = trace.applied
+    assert trace.actual_time_s[event[worker == 1]].min() > 0.3 + 0.75
+
+
+@slow
 def test_a_reply_that_arrives_in_an_outage_crosses_the_link_again(pool):
     cluster = d.Cluster(Constant(0.01), d.Links(latency_s=1.0), d.Faults(down=((1, 1.9, 4.5),)))
     trace = checked(pool, d.AsyncLocalSGD(MOMENTUM), d.Federated(local_steps=1), cluster, stop=7.0).trace
