@@ -50,10 +50,14 @@ def test_constructors_build_what_the_spec_builds(name):
     for category in {"cluster", "stop", "record", "devices"} & tables.keys():
         table = tables[category]
         # A cluster file has keys beyond the arguments of Cluster, so load_cluster is its constructor.
-        is_file = category == "cluster" and (isinstance(table, str) or "file" in table)
-        assert (decentral.load_cluster(table) if is_file else construct(category, table)) == getattr(
-            spec, f"{category}_object"
-        )()
+        is_file = category == "cluster" and (
+            isinstance(table, str) or table.keys() & {"file", "optical_units"}
+        )
+        if is_file:
+            built = decentral.load_cluster(table, default_workers=tables["topology"]["n"])
+        else:
+            built = construct(category, table)
+        assert built == getattr(spec, f"{category}_object")()
 
 
 def test_nested_tables_become_objects():

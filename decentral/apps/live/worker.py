@@ -246,7 +246,6 @@ class Worker(Holder):
 
     def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
         super().__init__(job, number, wire, state)
-        self.neighbors = list(self.shared.neighbors_of(number))
         self.up, self.in_outage, self.stateless = False, False, False
         self.gradient: str | None = None
         self._thread, self._future = ThreadPoolExecutor(1), Future()
@@ -257,6 +256,7 @@ class Worker(Holder):
         )
         self._outages_ns = job.outages_ns()[number]
         self._downloads = StateDownloads(job.environment, job.seed)
+        self.neighbors = self._downloads.neighbors_of(number).tolist()  # the sources of a copied state
         self._sources: list[int] = []
         self._then: Callable[[bool], None] = lambda copied: None
 
