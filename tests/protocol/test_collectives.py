@@ -1,5 +1,6 @@
 """Synchronous steps and collectives share links and NICs like every other message."""
 
+import dataclasses
 import math
 from collections import Counter
 
@@ -91,10 +92,16 @@ PROTOCOLS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", PROTOCOLS)
-def test_no_link_or_nic_carries_more_than_its_rate(name):
-    """Every synchronization lasts at least as long as its busiest resource needs, and no two of them overlap."""
+@pytest.mark.parametrize(
+    ("name", "has_barrier"),
+    [(name, True) for name in PROTOCOLS]
+    + [(name, False) for name in PROTOCOLS if PROTOCOLS[name][2] is None],
+)
+def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
+    """The busiest resource bounds each synchronization, or all of them together if they can overlap."""
     protocol, pattern, collective = PROTOCOLS[name]
+    if collective is None:
+        protocol = dataclasses.replace(protocol, barrier=has_barrier)
     requirements = Requirements(patterns=(pattern,), gathered=collective == "gather")
     costs = StepCosts(message_bytes=SIZE, model_bytes=SIZE)
     for seed in range(30):
@@ -103,7 +110,9 @@ def test_no_link_or_nic_carries_more_than_its_rate(name):
         random = RandomNetwork(rng, n)
         crashes = seed % 2 and "participants" not in name
         cluster = Cluster(
-            links=random.links, faults=Faults(crash_every_s=15.0, down_s=2.0) if crashes else Faults()
+            compute=1.0 if has_barrier else 0.2,  # Short gradients keep the bound on the total tight.
+            links=random.links,
+            faults=Faults(crash_every_s=15.0, down_s=2.0) if crashes else Faults(),
         )
         graph = named(("star", "ring", "complete", "path", "lollipop")[seed % 5], n=n)
         graph = named_directed("random_digraph", n=n, seed=seed) if pattern == "push_sum" else graph
@@ -128,6 +137,10 @@ def test_no_link_or_nic_carries_more_than_its_rate(name):
                 )
         assert len(steps) > 1
         free_s = 0.0
+        if not has_barrier:
+            delivered = [message for messages in steps.values() for message in messages]
+            assert max(steps)[0] >= random.busiest_s(delivered) - 1e-6, seed
+            continue
         for (end_s, duration_s), messages in steps.items():
             assert duration_s >= random.busiest_s(messages) - 1e-7, seed
             assert end_s - duration_s >= free_s - 1e-7, seed
@@ -199,7 +212,7 @@ def test_the_messages_of_a_step_share_a_nic():
     assert collective_s(NodeLinks(3, nic_bytes_per_s=1e3), 6, "tree") == pytest.approx(2 * 2.0)
 
 
-def diloco(compressor, links, collective="ring", n=16):
+def diloco(compressor, links, collective="auto", n=16):
     """Return the duration of one mean of 4,096 float32 parameters, and the bytes that each worker sends for it."""
     problem = decentral.Problem.from_sample_loss(
         lambda w, sample: 0.5 * ((w - sample) ** 2).sum(),

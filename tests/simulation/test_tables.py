@@ -53,10 +53,10 @@ def test_constructors_build_what_the_spec_builds(name):
         is_file = category == "cluster" and (
             isinstance(table, str) or table.keys() & {"file", "optical_units"}
         )
-        if is_file:
-            built = decentral.load_cluster(table, default_workers=tables["topology"]["n"])
-        else:
-            built = construct(category, table)
+        workers = tables["topology"]["n"]
+        built = (
+            decentral.load_cluster(table, default_workers=workers) if is_file else construct(category, table)
+        )
         assert built == getattr(spec, f"{category}_object")()
 
 
