@@ -42,7 +42,7 @@ class Price:
         between_sites_bytes: The part of ``sent_bytes`` that goes to another site or node.
         traffic_money: The price of that traffic in one step of all workers, or None if it is not known.
         exchanges: The pairwise exchanges, pushes or synchronizations of a worker per step. It is None for a
-            single pipeline or a lone worker. Asynchronous gossip on slow links has fewer exchanges, not longer steps.
+            single pipeline or device. Asynchronous gossip on slow links has fewer exchanges, not longer steps.
         requested_exchanges: The pairwise exchanges per step that the protocol asks for, or 0.
         gradients_per_update: The gradients that each worker contributes to one update of the global model, or 1
             if there is no global model. In ACCO, slow links increase this number.
@@ -206,7 +206,9 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
     step_s = max(1 / rates.gradients, compute_s) / _share_without_failures(environment)
     sent_bytes = rates.sent_bytes / rates.gradients
     step = environment.worker_step
-    is_one_copy = workers in (1, len(environment.costs.stages)) and not rates.updates
+    # A lone worker of a synchronous method still all-reduces among its own devices.
+    reduces_within = rates.updates and any(worker.devices > 1 for worker in cluster.hardware)
+    is_one_copy = workers in (1, len(environment.costs.stages)) and not reduces_within
     return Price(
         step_s=step_s,
         fault_free_step_s=max(1 / fault_free.gradients, compute_s),

@@ -181,3 +181,8 @@ def test_sizes_are_required():
         price("diloco", SLOW, parameters=PARAMETERS)
     with raises_invalid("topology.n", got=4):
         price("dpsgd", SLOW, topology={"kind": "ring", "n": 4}, workers=N, parameters=PARAMETERS)
+
+
+def test_one_device_makes_no_exchanges():
+    cluster = {"file": "a40_25gbe", "model": "100m", "devices": 1}
+    assert price("all_reduce", cluster).exchanges is None
