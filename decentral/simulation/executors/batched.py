@@ -249,10 +249,10 @@ class BatchedExecutor(Executor):
     def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
         there = elapsed if self.mesh is None else placed(elapsed, self.mesh, BLOCKS)
         targets = self.layout.targets.among(self.layout.among_models(members))
-        found = self.recorder(self.banks, there, self.context, targets)
+        recorded = self.recorder(self.banks, there, self.context, targets)
         if self.program.model_state is None:
-            return found.as_dict()
-        metrics, models = found[0].as_dict(), fetched(found[1])
+            return recorded.as_dict()
+        metrics, models = recorded[0].as_dict(), fetched(recorded[1])
 
         def of_replica(replica: int) -> Iterable[tuple[int | None, Any]]:
             if models is not None:
