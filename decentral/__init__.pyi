@@ -1,5 +1,6 @@
 from . import algorithm as algorithm
 from . import analysis as analysis
+from . import cluster as cluster
 from . import cost as cost
 from . import errors as errors
 from . import loggers as loggers
@@ -8,7 +9,6 @@ from . import plotting as plotting
 from . import problem as problem
 from . import protocol as protocol
 from . import testing as testing
-from . import cluster as cluster
 from . import topology as topology
 from .algorithm import ACCO as ACCO
 from .algorithm import ADOM as ADOM
@@ -51,6 +51,9 @@ from .algorithm import StreamingDiLoCo as StreamingDiLoCo
 from .algorithm import pytree as pytree
 from .algorithm import static as static
 from .cache import enable_compilation_cache as enable_compilation_cache
+from .cluster import Cluster as Cluster
+from .cluster import Faults as Faults
+from .cluster import Links as Links
 from .cluster.file import load_cluster as load_cluster
 from .engine.trace import Trace as Trace
 from .errors import DecentralError as DecentralError
@@ -95,9 +98,6 @@ from .simulation.observer import WorkerView as WorkerView
 from .simulation.record import Record as Record
 from .simulation.sharding import Devices as Devices
 from .spec.registry import register as register
-from .cluster import Cluster as Cluster
-from .cluster import Faults as Faults
-from .cluster import Links as Links
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology
 

@@ -25,7 +25,9 @@ def tiny_problem(method: str, workers: int) -> decentral.Problem:
     if method == "petra":
         return decentral.problem.mlp(workers, blocks=workers - 2, reversible=True, pipeline=True, **network)
     if method in ("mulo", "optical_dfa"):
-        return decentral.problem.mlp(workers, parametrization="mup" if method == "mulo" else "standard", **network)
+        return decentral.problem.mlp(
+            workers, parametrization="mup" if method == "mulo" else "standard", **network
+        )
     return decentral.problem.quadratic(workers, d=2, dtype="float32")
 
 
@@ -63,7 +65,10 @@ def main(names: list[str]) -> int:
             estimated = price.performance.tokens_per_s
             error = run(method, cluster, price).tokens_per_s / estimated - 1
             worst = max(worst, abs(error))
-            print(f"{name:16}{method:12}{price.workers:3} workers{estimated:12,.0f} tokens/s, run {error:+.1%}", flush=True)
+            print(
+                f"{name:16}{method:12}{price.workers:3} workers{estimated:12,.0f} tokens/s, run {error:+.1%}",
+                flush=True,
+            )
     print(f"largest difference: {worst:.1%}")
     return int(worst > TOLERANCE)
 

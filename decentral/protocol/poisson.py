@@ -459,7 +459,7 @@ class _Ticks:
 class _TimeVaryingClocks:
     """The Poisson clocks that trigger gossip exchanges on the edges of a time-varying graph.
 
-    The ticks are drawn in advance and read in order of time with :meth:`until`, as with :class:`~decentral.cluster.PoissonClocks`.
+    The ticks are drawn in advance and read in order of time with :meth:`until`, as in :class:`~decentral.cluster.PoissonClocks`.
 
     Args:
         draw: A function that takes a time in seconds, and returns the times and the edges of all ticks from 0 up to it.

@@ -66,8 +66,8 @@ class Topology(Workers):
             :class:`~decentral.Poisson` then optimizes them again within the bandwidth limits.
 
     Raises:
-        InvalidInput: The edges do not have the format above, a rate is negative or not finite, or the edges of positive rate do not
-            connect all workers.
+        InvalidInput: The edges do not have the format above, a rate is negative or not finite, or the edges of positive rate
+            do not connect all workers.
 
     Example:
         This is a path of three workers whose second edge is used twice as often as the first:

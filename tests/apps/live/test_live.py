@@ -195,7 +195,9 @@ def test_a_download_takes_the_time_of_the_emulated_link(pool, algorithm):
 
 @slow
 def test_a_reply_that_arrives_in_an_outage_crosses_the_link_again(pool):
-    cluster = d.Cluster(Constant(0.01), d.Links(latency_s=1.0), d.Faults(down=((1, 1.9, 4.5),)))
+    cluster = d.Cluster(
+        Constant(0.01), d.Links(latency_s=1.0), d.Faults(down=((1, 1.9, 4.5),), on_return="keep")
+    )
     trace = checked(pool, d.AsyncLocalSGD(MOMENTUM), d.Federated(local_steps=1), cluster, stop=7.0).trace
     names, of_worker = np.array([op.name for op in trace.ops])[trace.op], trace.operands[:, 0] == 1
     assert np.count_nonzero(of_worker & (names == "answer_again")) == 1
