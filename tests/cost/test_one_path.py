@@ -78,3 +78,17 @@ def test_a_synchronous_step_is_continuous_and_independent_of_the_description(see
     reworded["global_batch"] = 4 * reworded.pop("batch")
     reworded["graph"] = {"n": reworded.pop("devices")}
     assert steps_s(method, reworded) == pytest.approx(before, rel=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["a2cid2", "all_reduce"])
+def test_both_commands_agree_with_unequal_speeds_and_links_and_with_faults(method):
+    cluster = random_cluster(1) | {"speeds": [1.0, 0.5, 0.8, 1.0]}
+    cluster["links"]["latency_sigma"] = 0.5
+    step_s = cost.price(method, cluster).step_s
+    outages = [[2, 30 * step_s, 80 * step_s], [0, 110 * step_s, 115 * step_s]]
+    cluster["faults"] = {"loss": 0.05, "down": outages}
+    price = cost.price(method, cluster)
+    assert price.useful_share < 0.9
+    achieved = run(method, cluster, price)
+    assert achieved.tokens_per_s == pytest.approx(price.performance.tokens_per_s, rel=TOLERANCE)
