@@ -241,8 +241,12 @@ def _check_needs_no_problem(algorithm: Algorithm, job: Job, has_hardware: bool) 
 
 
 def _stage_shapes(count: int) -> tuple[StageShape, ...]:
+    if count < 2:
+        raise Conflict(
+            "stages", "A pipeline needs at least 2 stages, each on its own worker. Add workers or devices."
+        )
     middle = [StageShape("middle", "hidden", "hidden")] * (count - 2)
-    return (StageShape("first", "", "hidden"), *middle, StageShape("last", "hidden", ""))[:count]
+    return (StageShape("first", "", "hidden"), *middle, StageShape("last", "hidden", ""))
 
 
 @lru_cache(maxsize=8)
