@@ -92,8 +92,17 @@ class CostReport:
         return {name: result for name, result in self.results.items() if isinstance(result, Price)}
 
     def parts_s(self) -> dict[str, dict[str, float]]:
-        """Return the seconds of each method's step by cause. They add up to its step time."""
-        return {name: _parts_s(result) for name, result in self.prices.items()}
+        """Return the seconds of each method's step by cause, for the same batch.
+
+        The parts add up to the step time. If a method's batch is smaller than the largest one, as for the half-steps
+        of ACCO, they add up to the time that it needs for the largest batch.
+        """
+        batches = {name: on_devices(result)[0].batch * result.workers for name, result in self.prices.items()}
+        parts_s = {}
+        for name, result in self.prices.items():
+            steps = max(batches.values()) / batches[name]
+            parts_s[name] = {part: steps * seconds for part, seconds in _parts_s(result).items()}
+        return parts_s
 
     def data(self) -> dict[str, Any]:
         """Return all results as plain data for JSON. Unknown values are None."""

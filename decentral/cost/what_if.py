@@ -62,7 +62,7 @@ class Analysis(NamedTuple):
 def why(report: CostReport) -> Analysis:
     """Break the step time of every method down by cause."""
     shares = {
-        name: {part: seconds / report.prices[name].step_s for part, seconds in parts.items()}
+        name: {part: seconds / sum(parts.values()) for part, seconds in parts.items()}
         for name, parts in report.parts_s().items()
     }
     rows = {

@@ -9,7 +9,7 @@ from decentral import cost
 from decentral.cli.main import main
 from decentral.cluster import device
 from decentral.config.overrides import packaged
-from decentral.cost.what_if import PART_LABELS
+from decentral.cost.what_if import PART_LABELS, why
 from decentral.plotting.cost import COLORS
 from tests.helpers.errors import mentions
 from tests.helpers.paths import ROOT
@@ -159,3 +159,11 @@ def test_all_reduce_does_not_escape_the_settings_of_messages(answer, setting):
     assert slower["step_s"] > 1.02 * plain["step_s"]
     alone = answer(f"{command} --set cluster.{setting} cluster.workers=1")["algorithms"]["all_reduce"]
     assert setting.split("=")[0] in " ".join(alone["notes"])
+
+
+def test_the_breakdown_compares_methods_on_the_same_batch():
+    overrides = ["cluster.model=300m", "cluster.devices=8", "cluster.global_batch=64"]
+    report = cost.compare_methods("a40_25gbe", algorithms=["all_reduce", "acco"], overrides=overrides)
+    assert why(report).values["acco"]["peak"] == pytest.approx(report.prices["acco"].performance.mfu)
+    parts_s = report.parts_s()
+    assert parts_s["acco"]["peak"] == pytest.approx(parts_s["all_reduce"]["peak"])
