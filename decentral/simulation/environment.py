@@ -18,6 +18,7 @@ from decentral.algorithm.compression import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
+from decentral.cost.step.machine import MEMORY_FRACTION
 from decentral.cost.step.optical import RandomProjection
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.engine.ops import StageShape
@@ -312,7 +313,7 @@ def with_compute_costs(
     machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
     # `own` is added to each gradient, or in a pipeline to each backward pass of a stage. `outer` is added at the end of each
     # synchronization. It covers an outer optimizer and the optimizer of a single global model.
-    own, outer = (_share_of_gradient(cost, problem) for cost in optimizer_costs(algorithm))
+    own, outer = (_share_of_gradient(cost, problem, machines, staged) for cost in optimizer_costs(algorithm))
     if {"gradient", "batches"} & set(requirements.patterns):
         own, outer = 0.0, own * algorithm.optimizer_steps
         if "batches" in requirements.patterns:
@@ -321,6 +322,7 @@ def with_compute_costs(
     optimizer_s = outer / machines.gradient_rate(topology.n)
     costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
+        _check_optical_units(protocol, topology, machines)
         service = dataclasses.replace(service, after=service.after + own, stages=len(costs.stages) or 1)
         return dataclasses.replace(costs, service=service), machines
     # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
@@ -351,6 +353,19 @@ def _check_optical_units(protocol: Protocol, topology: Topology | DirectedTopolo
     require_served(topology, cluster)
 
 
-def _share_of_gradient(cost: OptimizerCost | None, problem: Problem) -> float:
-    """Return the FLOPs of a learned optimizer's step relative to a gradient, or 0 for an ordinary optimizer."""
-    return 0.0 if cost is None else parameters_of(problem) * cost.flops / product_flops(problem)
+def _share_of_gradient(
+    cost: OptimizerCost | None, problem: Problem, cluster: Cluster, is_pipeline: bool
+) -> float:
+    """Return the time of a learned optimizer's step relative to a gradient, or 0 for an ordinary optimizer."""
+    if cost is None:
+        return 0.0
+    parameters = parameters_of(problem)
+    compute = cluster.compute
+    if not isinstance(compute, DeviceTime):
+        return parameters * cost.flops / product_flops(problem)
+    # A DeviceTime with given FLOPs describes no model, but its device still limits the memory bandwidth.
+    hardware = device(compute.name)
+    flops_per_s = hardware.peak_flops(compute.dtype) * compute.efficiency
+    step_s = cost.seconds(parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION)
+    gradient_s = product_flops(problem) / flops_per_s if is_pipeline else compute.mean_s
+    return step_s / gradient_s

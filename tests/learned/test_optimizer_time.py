@@ -44,7 +44,7 @@ def rounds_of(algorithm, digits, protocol, cluster=None, **options):
 
 
 def test_flops_of_a_step_are_those_that_xla_counts():
-    """For a matrix, the FLOPs agree within 2 % for learned optimizers and within 10 % for the others."""
+    """For a matrix, the FLOPs agree within 2 %."""
     weights = jnp.ones((64, 48))
     metas = [initial_meta_parameters(jax.random.key(0), hidden) for hidden in (4, 32)]
     for meta in metas:

@@ -23,7 +23,6 @@ from decentral.protocol import (
     Poisson,
     Rendezvous,
     Requirements,
-    Rounds,
     StepCosts,
     StopAtGradients,
     StopAtTime,
@@ -286,8 +285,6 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
     assert math.isclose(asked.gradients_per_s, 1 / (2.0 + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
     assert environment(units, Optical(), Poisson(), None).costs.service == asked.costs.service
-    with raises_invalid("protocol", "poisson", "rendezvous", "mailbox", got="rounds"):
-        environment(units, Optical(), Rounds(), None)
     some = rack_of(4, {"device": GEN_2, "serves": [0, 2]})
     with raises_invalid("cluster.optical_units", 1):
         environment(some, Optical())
