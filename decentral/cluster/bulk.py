@@ -5,7 +5,6 @@ The results equal those of the discrete-event simulator, which uses the same ran
 
 from __future__ import annotations
 
-import itertools
 from typing import NamedTuple
 
 import numpy as np
@@ -121,10 +120,9 @@ class Transfers:
 
     def _share(self, links: dict[int, Link], messages: np.ndarray, until_ns: int) -> list[int]:
         """Send messages that compete for NICs, and return the ends up to ``until_ns``."""
-        sent_ns, rows, numbers = messages.tolist()
+        sent_ns, rows, numbers = messages
         if self._has_jitter:
-            sizes_bytes = [links[row].size_bytes(links[row].draw()[0]) for row in rows]
+            sizes_bytes = np.array([links[row].size_bytes(links[row].draw()[0]) for row in rows.tolist()])
         else:
-            sizes_bytes = self._transport.table.message_bytes[messages[1]].tolist()
-        sends = zip(rows, sizes_bytes, numbers, sent_ns, strict=True)
-        return list(itertools.chain.from_iterable(self._transport.sharing.advance(sends, until_ns)))
+            sizes_bytes = self._transport.table.message_bytes[rows]
+        return self._transport.sharing.advance(rows, sizes_bytes, numbers, sent_ns, until_ns).ravel().tolist()

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from math import inf
 from typing import Any
 
@@ -93,6 +92,30 @@ def _finish(arrays, now_ns):
     return max_min.finish(Network(*arrays), now_ns)
 
 
+@kernel
+def _advance(arrays, links, sizes_bytes, messages, sent_ns, until_ns, ends):
+    """Fill ``ends`` as :meth:`FairSharing.advance` does, with message indices as items, and return its used length."""
+    n_sent = n_ended = substep = 0
+    previous_ns = -1
+    while True:
+        finish_ns = _next_finish_ns(arrays)
+        now_ns = min(finish_ns, sent_ns[n_sent])  # The last send time is NEVER.
+        if now_ns > until_ns:
+            return n_ended
+        substep = substep + 1 if now_ns == previous_ns else 0
+        previous_ns = now_ns
+        message = _finish(arrays, now_ns) if finish_ns == now_ns else NONE
+        while message != NONE:
+            ends[n_ended, 0] = message
+            ends[n_ended, 1] = now_ns
+            ends[n_ended, 2] = substep
+            n_ended += 1
+            message = Network(*arrays).messages[message].next_finished
+        while sent_ns[n_sent] == now_ns:
+            _send(arrays, links[n_sent], sizes_bytes[n_sent], messages[n_sent], now_ns)
+            n_sent += 1
+
+
 class FairSharing:
     """A simulator of messages that share the bandwidth of links and NICs max-min fairly, for use in an event loop.
 
@@ -124,7 +147,8 @@ class FairSharing:
         """Compile now if any link can contend, so that the first message is not delayed in real time."""
         if self.can_contend.any():
             trial = FairSharing(self._resources, self._capacity_bytes_per_s)
-            list(trial.advance([(0, 1.0, "trial", 0)]))
+            trial.send(0, 1.0, "trial", 0)
+            trial.finish(trial.next_finish_ns())
 
     def send(self, link: int, size_bytes: float, item: Any, now_ns: int) -> bool:
         """Queue a message on a link, and return whether its transmission begins at once.
@@ -135,12 +159,7 @@ class FairSharing:
             item: Any object except None that identifies the message. :meth:`finish` returns it when the transmission ends.
             now_ns: The current time.
         """
-        if not self._free_messages:
-            self._make_room()
-        message = self._free_messages.pop()
-        self._items[message] = item
-        self.unfinished += 1
-        self._finish_ns = None
+        message = self._store(item)
         return _send(self._arrays, link, float(size_bytes), message, now_ns)
 
     def next_finish_ns(self) -> int:
@@ -159,50 +178,65 @@ class FairSharing:
             A pair ``(finished, started)`` for each transmission that ended. Both are objects that were passed to :meth:`send` as
             ``item``. ``started`` is None if no message was waiting on the link.
         """
-        items = self._items
         finished = []
         message = _finish(self._arrays, now_ns)
         while message != NONE:
             successor = self._successors[message]
-            finished.append((items[message], None if successor == NONE else items[successor]))
-            items[message] = None
-            self._free_messages.append(message)
+            finished.append((self._release(message), None if successor == NONE else self._items[successor]))
             message = self._next_finished[message]
-        self.unfinished -= len(finished)
         self._finish_ns = None
         return finished
 
     def advance(
-        self, messages: Iterable[tuple[int, float, Any, int]], until_ns: int = NEVER - 1
-    ) -> Iterator[tuple[Any, int, int]]:
-        """Send messages whose send times are known in advance, and yield the transmissions that end.
+        self,
+        links: np.ndarray,
+        sizes_bytes: np.ndarray,
+        numbers: np.ndarray,
+        sent_ns: np.ndarray,
+        until_ns: int = NEVER - 1,
+    ) -> np.ndarray:
+        """Send messages whose send times are known in advance, and return the transmissions that end.
 
         Args:
-            messages: The arguments of :meth:`send` for each message, in order of time and not after ``until_ns``.
+            links: The index of each message's link, shape ``(messages,)``.
+            sizes_bytes: The size of each message.
+            numbers: An integer that identifies each message.
+            sent_ns: The ascending send times, none after ``until_ns``.
             until_ns: The time up to which to advance, inclusive. By default, all transmissions are completed.
 
-        Yields:
-            Tuples ``(item, finish_ns, substep)`` in order of time. Times are rounded, so an update of the rates can end
+        Returns:
+            Rows ``(number, finish_ns, substep)`` in order of time. Times are rounded, so an update of the rates can end
             further transmissions at the same instant. ``substep`` counts the earlier updates at that instant.
         """
-        messages = iter(messages)
-        end_marker = (-1, 0.0, None, NEVER)
-        link, size_bytes, item, send_ns = next(messages, end_marker)
-        previous_ns = -1
-        substep = 0
-        while True:
-            finish_ns = self.next_finish_ns()
-            now_ns = finish_ns if finish_ns < send_ns else send_ns
-            if now_ns > until_ns:
-                return
-            substep = substep + 1 if now_ns == previous_ns else 0
-            previous_ns = now_ns
-            if finish_ns == now_ns:
-                for finished, _ in self.finish(now_ns):
-                    yield finished, now_ns, substep
-            while send_ns == now_ns:
-                self.send(link, size_bytes, item, now_ns)
-                link, size_bytes, item, send_ns = next(messages, end_marker)
+        messages = np.array([self._store(number) for number in numbers.tolist()], np.int64)
+        ends = np.empty((self.unfinished, 3), np.int64)
+        if self.unfinished:
+            sends = (
+                np.array(links, np.int64),
+                np.array(sizes_bytes, float),
+                messages,
+                np.append(sent_ns, NEVER),
+            )
+            ends = ends[: _advance(self._arrays, *sends, until_ns, ends)]
+            ends[:, 0] = [self._release(message) for message in ends[:, 0].tolist()]
+            self._finish_ns = None
+        return ends
+
+    def _store(self, item: Any) -> int:
+        """Return the index of a new message."""
+        if not self._free_messages:
+            self._make_room()
+        message = self._free_messages.pop()
+        self._items[message] = item
+        self.unfinished += 1
+        self._finish_ns = None
+        return message
+
+    def _release(self, message: int) -> Any:
+        """Free the index of a finished message, and return its item."""
+        self._free_messages.append(message)
+        self.unfinished -= 1
+        return self._items[message]
 
     def queue_length(self, link: int) -> int:
         """Return the number of messages that a link has not transmitted completely."""

@@ -316,7 +316,6 @@ def finish_times_ns(
     sharing = FairSharing(resources, capacities)
     interacting = np.flatnonzero((sharing.can_contend | (repeats > 1))[flows])
     order = interacting[np.argsort(start_ns[interacting], kind="stable")]
-    columns = (flows[order], sizes[order], order, start_ns[order])
-    for message, end_ns, _ in sharing.advance(zip(*(column.tolist() for column in columns), strict=True)):
-        finish_ns[message] = min(end_ns, LONGEST_NS)
+    finished, ends_ns, _ = sharing.advance(flows[order], sizes[order], order, start_ns[order]).T
+    finish_ns[finished] = ends_ns
     return np.minimum(finish_ns, LONGEST_NS)
