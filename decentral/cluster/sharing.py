@@ -110,7 +110,7 @@ def _advance(arrays, links, sizes_bytes, messages, sent_ns, until_ns, ends):
             ends[n_ended, 1] = now_ns
             ends[n_ended, 2] = substep
             n_ended += 1
-            message = Network(*arrays).messages[message].next_finished
+            message = Network(*arrays).messages[message]["next_finished"]
         while sent_ns[n_sent] == now_ns:
             _send(arrays, links[n_sent], sizes_bytes[n_sent], messages[n_sent], now_ns)
             n_sent += 1
