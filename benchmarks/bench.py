@@ -843,8 +843,8 @@ def network_loop(trace, problem, algorithm, keys) -> Callable[[], tuple[float, n
     import jax.numpy as jnp
     import optax
 
+    from decentral.data.sampling import batch_rows
     from decentral.engine.instructions import Draw
-    from decentral.problem.sampling import batch_rows
 
     n, decay = trace.n_workers, -2.0 * algorithm.eta
     steps = algorithm.optimizer.transformation()
@@ -963,8 +963,8 @@ def learned(table: Table, quick: bool) -> None:
     import optax
     from by_hand import learned_optimizer
 
-    from decentral.learned.meta_parameters import initial_meta_parameters
-    from decentral.learned.optimizer import learned
+    from decentral.optimizer.learned import learned
+    from decentral.optimizer.meta_parameters import initial_meta_parameters
 
     side = 256 if quick else 1024
     table.section(

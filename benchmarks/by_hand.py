@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from decentral.engine.instructions import Draw
-from decentral.learned.optimizer import TIMES, factored_axes
+from decentral.optimizer.learned import TIMES, factored_axes
 
 
 def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) -> Callable[[Any], Any]:

@@ -31,7 +31,6 @@ from decentral.algorithm.momentum_look_ahead import MomentumLookAhead
 from decentral.algorithm.monitored import Monitored
 from decentral.algorithm.msda import MSDA, MSDAState
 from decentral.algorithm.noloco import NoLoCo, NoLoCoState
-from decentral.algorithm.optimizer import Optimizer
 from decentral.algorithm.petra import PETRA
 from decentral.algorithm.pipeline import StageAlgorithm, StageState
 from decentral.algorithm.ringleader import Ringleader
@@ -41,6 +40,7 @@ from decentral.algorithm.sgp import SGP, SGPState
 from decentral.algorithm.sparse_loco import SparseLoCo
 from decentral.algorithm.streaming_diloco import StreamingDiLoCo, StreamingState
 from decentral.algorithm.wp import WP, WPState
+from decentral.optimizer.base import Optimizer
 
 ALGORITHMS |= {
     "gossip": Gossip,

@@ -12,8 +12,8 @@ import optax
 from decentral.algorithm.averaging import RESCALES, theory_learning_rate
 from decentral.algorithm.base import STEP_SIZES, WithOptimizer, fill, known, leafwise, nearer, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress, is_coarse
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import Conflict, check_choice
+from decentral.optimizer.base import as_optimizer
 from decentral.protocol.base import Environment
 from decentral.protocol.delays import DelayedGossip
 

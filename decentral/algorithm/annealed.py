@@ -9,9 +9,9 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.base import Algorithm, known, pytree
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.algorithm.wrapper import Wrapper, WrapperState
 from decentral.errors import InvalidInput, check_number
+from decentral.optimizer.base import as_optimizer
 from decentral.protocol.base import Environment
 
 

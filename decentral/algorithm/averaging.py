@@ -15,8 +15,8 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.base import State, WithOptimizer, choose, known, pytree, static
-from decentral.algorithm.optimizer import Optimizer, as_optimizer
 from decentral.errors import Needs, check_choice
+from decentral.optimizer.base import Optimizer, as_optimizer
 
 ACCUMULATORS = ("local", "average", "reset")
 RESCALES = ("none", "realized_rate")

@@ -13,15 +13,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.algorithm.optimizer import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
 from decentral.cluster import Cluster
 from decentral.config.kinds import function_of, made, split_table
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice
 from decentral.optical.feedback import as_feedback
-from decentral.problem.pytrees import pytree as pytree
-from decentral.problem.pytrees import static as static
+from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
 from decentral.protocol.base import Environment, Protocol, Requirements
 from decentral.protocol.defaults import USUAL_PROTOCOLS
+from decentral.pytrees import pytree as pytree
+from decentral.pytrees import static as static
 from decentral.topology import named
 
 Own = TypeVar("Own", bound="Algorithm")

@@ -7,8 +7,8 @@ from typing import Any
 
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.compression import BlockTopK
-from decentral.algorithm.optimizer import Optimizer
 from decentral.algorithm.sparse_loco import SparseLoCo
+from decentral.optimizer.base import Optimizer
 
 
 @pytree

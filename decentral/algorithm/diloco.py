@@ -12,8 +12,8 @@ import jax.numpy as jnp
 from decentral.algorithm.averaging import Averaging
 from decentral.algorithm.base import fill, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
-from decentral.algorithm.optimizer import Optimizer, given_optimizer
 from decentral.errors import Conflict, check_integer, check_number
+from decentral.optimizer.base import Optimizer, given_optimizer
 from decentral.protocol.base import Environment, Requirements
 
 

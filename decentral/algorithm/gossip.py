@@ -11,8 +11,8 @@ from decentral.algorithm.averaging import (
 )
 from decentral.algorithm.base import STEP_SIZES, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.errors import Conflict, check_choice, check_number
+from decentral.optimizer.base import as_optimizer
 from decentral.protocol.base import Environment
 
 

@@ -15,10 +15,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.algorithm.optimizer import Optimizer
 from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.optimizer.base import Optimizer
 from decentral.plotting.coordinate_check import CoordinateCheck
-from decentral.problem.base import Problem, PyTree, take
+from decentral.problem.base import Problem, take
+from decentral.pytrees import PyTree
 
 __all__ = ["CoordinateCheck", "coordinate_check"]
 

@@ -62,7 +62,7 @@ def _entries(category: str) -> dict[str, str]:
             )
         return lines
     if category == "meta_parameters":
-        from decentral.learned.meta_parameters import SHIPPED, provenance
+        from decentral.optimizer.meta_parameters import SHIPPED, provenance
 
         origins = {name: provenance(name) for name in SHIPPED}
         trained = "{by} {name}: {outer_steps} outer steps, meta-loss {meta_loss:.3g}"
@@ -73,7 +73,7 @@ def _entries(category: str) -> dict[str, str]:
 
         registry = TOPOLOGIES | DIRECTED | {"network": network_graph}
     elif category == "optimizers":
-        from decentral.algorithm.optimizer import optimizers
+        from decentral.optimizer.base import optimizers
 
         registry = optimizers()
     else:

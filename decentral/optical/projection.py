@@ -18,7 +18,7 @@ import numpy as np
 from scipy.linalg import hadamard
 
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_choice, check_integer
-from decentral.problem.pytrees import pytree, static
+from decentral.pytrees import pytree, static
 
 TILE = 2**20
 """The number of matrix entries that are generated at a time."""

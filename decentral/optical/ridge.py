@@ -14,12 +14,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.data.builtin import digits
+from decentral.data.checks import check_dtype
 from decentral.errors import check_choice, check_number
-from decentral.problem.base import PyTree
-from decentral.problem.checks import check_dtype
-from decentral.problem.data import digits
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
 from decentral.problem.linear import gram_eigenvalues, softmax_accuracy, with_intercept
+from decentral.pytrees import PyTree
 
 __all__ = ["random_features"]
 

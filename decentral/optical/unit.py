@@ -25,7 +25,7 @@ from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 from decentral.optical.camera import Camera
 from decentral.optical.encoders import BitPlanes
 from decentral.optical.projection import Tiled, counters, fold, normals, product, vectors
-from decentral.problem.pytrees import pytree, static
+from decentral.pytrees import pytree, static
 
 WEAK = 0.02
 """The fraction of the mean intensity below which a camera pixel is too dark to be used for a linear projection.

@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
+from decentral.data.datasets import Dataset
+from decentral.data.partitions import partition
+from decentral.data.tokens import Tokens
+from decentral.model.base import Model
+from decentral.model.flops import Operations
+from decentral.model.mup import Role
+from decentral.problem.adapters import from_equinox, from_flax, from_torch
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
 from decentral.problem.drift import Drifting, drifting
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
-from decentral.problem.flops import Operations
+from decentral.problem.language import CausalTransformer, language_model
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity
-from decentral.problem.models.adapters import from_equinox, from_flax, from_torch
-from decentral.problem.models.datasets import Dataset
-from decentral.problem.models.language import CausalTransformer, language_model
-from decentral.problem.models.model import Model
-from decentral.problem.models.problem import ModelProblem, from_loss
-from decentral.problem.models.tokens import Tokens
-from decentral.problem.models.vision import ConvNet, image_classifier
-from decentral.problem.neural.networks import cnn, mlp, moe, revnet, transformer
-from decentral.problem.neural.other_networks import coordinates, gcn, recommender
-from decentral.problem.neural.parametrization import Role
-from decentral.problem.neural.stages import Stage, StagedProblem, Stages, from_stages, residual
-from decentral.problem.partitions import partition
+from decentral.problem.networks import cnn, mlp, moe, revnet, transformer
+from decentral.problem.other_networks import coordinates, gcn, recommender
 from decentral.problem.proxies import proxy
 from decentral.problem.quadratics import Quadratic, quadratic
+from decentral.problem.stages import Stage, StagedProblem, Stages, from_stages, residual
 from decentral.problem.synthetic import least_squares, logistic
+from decentral.problem.training import ModelProblem, from_loss
+from decentral.problem.vision import ConvNet, image_classifier
 
 PROBLEMS |= {
     "quadratic": quadratic,

@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.errors import Conflict, InvalidInput, check_choice
+from decentral.pytrees import PyTree
 
-PyTree = Any
 INITIAL = ("zeros", "common", "per_worker")
 WEIGHTS = ("workers", "samples")
 """The ways to weight the objective: all workers equally, or all samples equally (each worker by its number of samples)."""

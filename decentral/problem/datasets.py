@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
+from decentral.data import builtin as sets
+from decentral.data.checks import scikit_table
+from decentral.data.partitions import PARTITIONS
 from decentral.errors import check_choice
-from decentral.problem import data as sets
-from decentral.problem.checks import scikit_table
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.linear import logistic_from_arrays, softmax_from_arrays, with_intercept
-from decentral.problem.partitions import PARTITIONS
 
 
 def breast_cancer(

@@ -12,10 +12,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.config.kinds import made
+from decentral.data.checks import random_generator
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
-from decentral.problem.base import PROBLEMS, Problem, PyTree, pad, take
-from decentral.problem.checks import random_generator
+from decentral.problem.base import PROBLEMS, Problem, pad, take
 from decentral.problem.finite_sum import FiniteSum, check_samples
+from decentral.pytrees import PyTree
 
 CHANGES = ("labels", "features", "noise")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
@@ -11,13 +11,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.data.checks import check_dtype, check_workers
+from decentral.data.conversion import as_columns, is_list_of_workers, listed_by_worker, with_common_dtypes
+from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
-from decentral.problem.base import WEIGHTS, Problem, PyTree, pad, take
-from decentral.problem.checks import check_dtype
-from decentral.problem.conversion import as_columns, is_list_of_workers, listed_by_worker, with_common_dtypes
-from decentral.problem.neural.parametrization import Role
+from decentral.model.mup import Role
+from decentral.problem.base import WEIGHTS, Problem, pad, take
 from decentral.problem.optimum import LARGEST, Minimizer
-from decentral.problem.sampling import SAMPLINGS, batch_rows
+from decentral.pytrees import PyTree
 
 AT_ONCE = 256
 """The number of samples per chunk when a deep model is evaluated on a whole data set, so that the activations fit in cache.
@@ -584,22 +585,6 @@ def make_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
             lambda *leaves: np.stack([pad(leaf, counts.max()) for leaf in leaves]), *workers
         )
     return {"samples": jax.tree.map(jnp.asarray, samples), "count": jnp.asarray(counts, jnp.int32)}
-
-
-def check_workers(counts: Sequence[int] | np.ndarray, advice: str) -> None:
-    """Raise ``InvalidInput`` if there are no workers, or if a worker has no samples.
-
-    ``counts`` holds each worker's number of samples. The message lists the empty workers and ends with the sentence ``advice``.
-    """
-    empty = [worker for worker, count in enumerate(counts) if count == 0]
-    if empty or not len(counts):
-        shown = ", ".join(map(str, empty[:10])) + (", ..." if len(empty) > 10 else "")
-        found = (
-            f"{len(empty)} of the {len(counts)} workers have none (worker {shown})"
-            if empty
-            else "the list of workers is empty"
-        )
-        raise Conflict("problem data", f"Every worker needs at least one sample, but {found}. {advice}")
 
 
 def _n_samples(tree: PyTree) -> int:

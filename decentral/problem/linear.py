@@ -11,13 +11,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.data.checks import check_dtype
+from decentral.data.conversion import as_array, leading_shape
 from decentral.errors import Conflict, InvalidInput, check_number
-from decentral.problem.base import PyTree, starting_point
-from decentral.problem.checks import check_dtype
-from decentral.problem.conversion import as_array, leading_shape
+from decentral.model.zoo.layers import accuracy as classification_accuracy
+from decentral.model.zoo.layers import cross_entropy
+from decentral.problem.base import starting_point
 from decentral.problem.finite_sum import FiniteSum, data_fields, named_scores, present
-from decentral.problem.neural.layers import accuracy as classification_accuracy
-from decentral.problem.neural.layers import cross_entropy
+from decentral.pytrees import PyTree
 
 Arrays = np.ndarray | list
 

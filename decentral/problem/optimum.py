@@ -14,7 +14,8 @@ import numpy as np
 from jax.flatten_util import ravel_pytree
 
 from decentral.cache import kept
-from decentral.problem.base import PyTree, to_float64
+from decentral.problem.base import to_float64
+from decentral.pytrees import PyTree
 
 LARGEST = (
     2000  # The largest number of parameters for which the optimum is computed, because the Hessian is dense.

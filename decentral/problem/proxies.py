@@ -9,9 +9,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.data.checks import check_dtype
 from decentral.errors import check_integer, check_number
-from decentral.problem.base import Problem, PyTree, take
-from decentral.problem.checks import check_dtype
+from decentral.problem.base import Problem, take
+from decentral.pytrees import PyTree
 
 OUTPUTS, TEACHER_WIDTH = 4, 64
 SMALLEST_SCALE = 0.03

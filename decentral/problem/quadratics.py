@@ -12,9 +12,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.data.checks import check_dtype, check_memory, random_generator
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
-from decentral.problem.base import Problem, PyTree, starting_point, take
-from decentral.problem.checks import check_dtype, check_memory, random_generator
+from decentral.problem.base import Problem, starting_point, take
+from decentral.pytrees import PyTree
 
 
 @dataclass(frozen=True, eq=False)

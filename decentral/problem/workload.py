@@ -27,11 +27,11 @@ from decentral.cost.workload.models import (
     Workload,
 )
 from decentral.errors import InvalidInput, RunWarning
+from decentral.model.flops import Operations, count_operations, gradient_operations
 from decentral.problem.base import Problem
 from decentral.problem.finite_sum import AT_ONCE, FiniteSum
-from decentral.problem.flops import Operations, count_operations, gradient_operations
-from decentral.problem.models.problem import ModelProblem
-from decentral.problem.neural.stages import StagedProblem, Stages
+from decentral.problem.stages import StagedProblem, Stages
+from decentral.problem.training import ModelProblem
 
 TIMING_REPEATS = (3, 50)
 """The minimum and the maximum number of timed gradients. Between the two, timing ends after ``TIMING_S`` seconds."""

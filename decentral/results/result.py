@@ -408,7 +408,7 @@ class Result:
                 ones. The model is then left unchanged.
             NotHeld: The result has no final model, see :meth:`model`.
         """
-        from decentral.problem.models.adapters import load_into
+        from decentral.problem.adapters import load_into
 
         return load_into(model, self.model(worker, seed=seed), self.model_state(worker, seed=seed))
 

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from decentral.algorithm import SGD, Algorithm, Optimizer
 from decentral.algorithm.base import innermost
 from decentral.algorithm.compression import Sketch
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster, Job
 from decentral.cluster.compute import IndependentTimes
@@ -22,6 +21,7 @@ from decentral.cost.step.worker import worker_step
 from decentral.cost.workload.models import ProjectionSize, Transformer, Workload
 from decentral.errors import Conflict, InvalidInput
 from decentral.optical.feedback import as_feedback
+from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
 from decentral.problem.workload import computed_samples, workload_of
 from decentral.protocol import Environment, Pipeline, Protocol, StepCosts

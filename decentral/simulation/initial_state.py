@@ -14,11 +14,11 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import name_in_messages
-from decentral.algorithm.optimizer import bound_to, own_noise
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
 from decentral.cluster import Purpose, uniforms
+from decentral.data.conversion import as_array
 from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.engine.edge_weights import EdgeWeights
 from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, ExecutionContext, Program
@@ -27,8 +27,8 @@ from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_o
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
 from decentral.optical.feedback import as_feedback, check_feedback
+from decentral.optimizer.base import bound_to, own_noise
 from decentral.problem import ModelProblem, Problem
-from decentral.problem.conversion import as_array
 from decentral.protocol import Environment
 from decentral.simulation.shapes import Shapes, check_trains_model, shapes_of
 from decentral.simulation.sharding import compiled

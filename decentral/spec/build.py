@@ -13,10 +13,10 @@ import numpy as np
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import OPTIMIZERS
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.cluster import MeasuredTime
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
+from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts, Stop
 from decentral.results.writer import NOT_RUNNABLE

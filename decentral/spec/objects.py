@@ -10,9 +10,9 @@ from typing import Any, ClassVar, NamedTuple
 import optax
 
 from decentral.algorithm import Algorithm, Optimizer
-from decentral.algorithm.optimizer import LearningRateSchedule, as_optimizer
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, suggest
+from decentral.optimizer.base import LearningRateSchedule, as_optimizer
 from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.simulation.tables import as_problem, as_protocol, as_topology, takes_seed

@@ -29,12 +29,12 @@ NESTED = {
         "The optical processing units (OPUs) that serve the workers.",
     ),
     "algorithm.optimizer": (
-        "decentral.algorithm.optimizer",
+        "decentral.optimizer.base",
         "Optimizer",
         "An optax optimizer, selected by its name in optax, or a learned optimizer (``learned``).",
     ),
     "algorithm.optimizer.schedule": (
-        "decentral.algorithm.optimizer",
+        "decentral.optimizer.base",
         "SCHEDULES",
         "The learning-rate schedule.",
     ),

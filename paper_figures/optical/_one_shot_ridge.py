@@ -4,10 +4,10 @@ from typing import Any
 
 import numpy as np
 
+from decentral.data.checks import random_generator
+from decentral.data.partitions import partition
 from decentral.errors import check_integer
-from decentral.problem.checks import random_generator
 from decentral.problem.linear import with_intercept
-from decentral.problem.partitions import partition
 
 ALPHA = 0.1
 """The L2 penalty of the ridge regressions that are solved in closed form."""

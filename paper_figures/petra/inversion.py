@@ -6,10 +6,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.model.zoo.layers import dense, layers
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GRAY, PURPLE, RED
 from decentral.problem import residual
-from decentral.problem.neural.layers import dense, layers
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, series, ticks
 

@@ -7,10 +7,10 @@ import pytest
 
 import decentral
 from decentral import DFA, PETRA, Pipeline, Record, problem, replay, simulate, topology
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.cluster import Cluster, Links
 from decentral.cluster.compute import LogNormal
 from decentral.optical.feedback import Feedback
+from decentral.optimizer.base import as_optimizer
 from decentral.problem import Stage, from_stages
 from decentral.protocol import StopAtGradients, StopAtTime
 from decentral.simulation.environment import environment_of

@@ -24,7 +24,7 @@ from decentral import (
     StopAtTime,
 )
 from decentral.algorithm.base import known
-from decentral.algorithm.optimizer import as_optimizer
+from decentral.optimizer.base import as_optimizer
 from decentral.problem import Quadratic, quadratic
 from decentral.simulation.api import replay
 from decentral.testing import AlgorithmCheckFailed, check_algorithm

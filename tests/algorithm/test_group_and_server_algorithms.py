@@ -27,9 +27,9 @@ from decentral.algorithm import (
     NoLoCo,
     SparseLoCo,
 )
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.cluster import Cluster, Faults, Links
 from decentral.engine.groups import Groups
+from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem, Quadratic
 from decentral.protocol import Mailbox, Rendezvous, Requirements, Rounds
 from decentral.topology import named

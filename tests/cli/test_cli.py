@@ -569,7 +569,7 @@ def test_compare_a_damaged_folder(content, finished, decentral):
 
 
 def test_list_names_everything_a_spec_can_use(decentral):
-    from decentral.learned.meta_parameters import SHIPPED
+    from decentral.optimizer.meta_parameters import SHIPPED
     from decentral.spec.registry import REGISTRIES
 
     output = decentral("list")

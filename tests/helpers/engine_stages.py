@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.problem.neural.stages import Stage, StagedProblem, Stages
+from decentral.problem.stages import Stage, StagedProblem, Stages
 from tests.helpers.paths import DATA
 
 ENGINE = DATA / "petra_engine.npz"

@@ -12,9 +12,9 @@ import sys
 import numpy as np
 import pytest
 
+from decentral.data import builtin as data
+from decentral.data.builtin import MarkovLanguage
 from decentral.errors import MissingExtra
-from decentral.problem import data
-from decentral.problem.data import MarkovLanguage
 from tests.helpers.errors import raises_invalid
 
 

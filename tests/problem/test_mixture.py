@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from decentral.problem.data import labeled
+from decentral.data.builtin import labeled
 
 
 def test_classes_are_balanced_means_of_eight_unit_centers_with_noise_of_one_half():

@@ -14,12 +14,12 @@ from scipy import stats
 import decentral
 from decentral import Optimizer
 from decentral.apps.coordinate_check import coordinate_check
+from decentral.model.mup import multipliers_of
+from decentral.model.zoo import layers
 from decentral.plotting import plot_coordinate_check
 from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure
 from decentral.problem import Role, from_sample_loss, from_stages, mlp, transformer
-from decentral.problem.neural import layers
-from decentral.problem.neural.networks import fully_connected, linear
-from decentral.problem.neural.parametrization import multipliers_of
+from decentral.problem.networks import fully_connected, linear
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 

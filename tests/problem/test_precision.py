@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from jax.flatten_util import ravel_pytree
 
+from decentral.model.zoo.precision import PRECISIONS, fp8_tensor, mxfp8, product
 from decentral.problem import PROBLEMS
-from decentral.problem.neural.precision import PRECISIONS, fp8_tensor, mxfp8, product
 from decentral.runner.run import run
 from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid

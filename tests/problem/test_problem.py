@@ -17,6 +17,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from jax.flatten_util import ravel_pytree
 
+from decentral.data.partitions import partition
 from decentral.errors import InvalidInput, MissingExtra
 from decentral.problem import (
     PROBLEMS,
@@ -35,7 +36,6 @@ from decentral.problem import (
     softmax_from_arrays,
     stack_shards,
 )
-from decentral.problem.partitions import partition
 from decentral.problem.workload import workload_of
 from tests.helpers.errors import raises_invalid
 from tests.helpers.recorded import noise_table_from_events

@@ -13,7 +13,9 @@ from jax.flatten_util import ravel_pytree
 
 import decentral
 from decentral import A2CiD2, Record
+from decentral.data.sampling import batch_rows
 from decentral.engine.ops import StageShape
+from decentral.model.zoo.layers import cross_entropy
 from decentral.problem import (
     Stage,
     Stages,
@@ -25,9 +27,7 @@ from decentral.problem import (
     transformer,
 )
 from decentral.problem.finite_sum import AT_ONCE
-from decentral.problem.neural.layers import cross_entropy
-from decentral.problem.neural.networks import residual_block
-from decentral.problem.sampling import batch_rows
+from decentral.problem.networks import residual_block
 from tests.helpers import engine_stages
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid

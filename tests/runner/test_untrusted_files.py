@@ -20,11 +20,11 @@ from decentral.cluster import read_cluster, read_outages
 from decentral.cluster.compute import RecordedTimes
 from decentral.config.grid import read_points
 from decentral.config.overrides import read_tables
+from decentral.data.builtin import libsvm
 from decentral.engine.import_trace import import_trace
 from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunFailed
-from decentral.learned.meta_parameters import load_meta_parameters
-from decentral.problem.data import libsvm
+from decentral.optimizer.meta_parameters import load_meta_parameters
 from decentral.protocol import Recorded
 from decentral.results import folder as folders
 from decentral.runner import resume as resuming

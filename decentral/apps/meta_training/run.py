@@ -27,7 +27,7 @@ from decentral.errors import (
     check_integer,
     check_keys,
 )
-from decentral.learned.meta_parameters import (
+from decentral.optimizer.meta_parameters import (
     HAND_MADE,
     MetaParameters,
     initial_meta_parameters,

@@ -11,15 +11,15 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm import Algorithm, Optimizer
-from decentral.algorithm.optimizer import as_optimizer
 from decentral.cluster import Cluster
 from decentral.engine.instructions import Draw
 from decentral.errors import InvalidInput, check_integer
-from decentral.learned.meta_parameters import MetaParameters
+from decentral.optimizer.base import as_optimizer
+from decentral.optimizer.meta_parameters import MetaParameters
 from decentral.problem import FiniteSum, Problem
-from decentral.problem.pytrees import pytree, static
 from decentral.protocol import Protocol
 from decentral.protocol.base import AnyStop
+from decentral.pytrees import pytree, static
 from decentral.simulation.events import with_events
 from decentral.simulation.record import Record
 from decentral.simulation.setup import user_setup

@@ -53,7 +53,7 @@ class OptimizerCost:
 def learned(hidden: int, *, fused: bool = False) -> OptimizerCost:
     """Return the FLOPs and memory traffic per parameter of one step of a learned optimizer.
 
-    The optimizer, :func:`decentral.learned.optimizer.learned`, computes 16 features of each parameter and normalizes them by
+    The optimizer, :func:`decentral.optimizer.learned.learned`, computes 16 features of each parameter and normalizes them by
     their root mean squares. The features are built mainly from the gradient, its moving averages, and means over the rows and
     columns of each weight matrix. A small neural network with two hidden layers of width h turns the features into an update.
 

@@ -13,13 +13,14 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from decentral import Gossip, Optimizer, learned, problem, simulate, topology
+from decentral import Gossip, Optimizer, problem, simulate, topology
 from decentral.apps.meta_training import PES, MetaTrainingFailed, ProblemTask, meta_train
 from decentral.apps.meta_training.pes import pes_gradient
 from decentral.apps.meta_training.run import load_meta_spec, resume_meta_training, run_meta_training
 from decentral.apps.meta_training.trainer import MetaTraining
-from decentral.learned.meta_parameters import HAND_MADE, SHIPPED, load_meta_parameters, provenance
-from decentral.problem.pytrees import pytree, static
+from decentral.optimizer import meta_parameters
+from decentral.optimizer.meta_parameters import HAND_MADE, SHIPPED, load_meta_parameters, provenance
+from decentral.pytrees import pytree, static
 from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA
@@ -256,7 +257,7 @@ def test_what_is_shipped_was_made_by_its_spec(name):
     assert origin["commit"]["hash"]
     assert not origin["commit"]["modified"]
     assert load_meta_parameters(name).hidden == read.hidden
-    assert (Path(learned.__file__).parent / "data" / f"{name}.npz").stat().st_size < 20_000
+    assert (Path(meta_parameters.__file__).parent / "data" / f"{name}.npz").stat().st_size < 20_000
     assert load_meta_spec(name, smoke=True).pes.outer_steps < 10
     for table in read.task:
         if table.get("kind") == "trace":

@@ -1,0 +1,1 @@
+"""Data sets, their partition among the workers, and the sampling of mini-batches."""

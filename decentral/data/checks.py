@@ -1,0 +1,102 @@
+"""Argument checks, random streams and access to scikit-learn that the built-in problems share."""
+
+from __future__ import annotations
+
+import importlib.util
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.errors import Conflict, InvalidInput, MissingExtra, check_integer
+from decentral.host_memory import available_bytes
+
+
+def check_dtype(dtype: Any) -> np.dtype:
+    """Return ``dtype`` as a NumPy dtype, after checking that it is float32, or float64 with JAX's x64 mode enabled.
+
+    None selects the wider of the two that JAX currently supports.
+    """
+    if dtype is None:
+        return np.dtype(jax.dtypes.canonicalize_dtype(np.float64))
+    try:
+        dtype = np.dtype(dtype)
+    except TypeError:
+        raise InvalidInput("problem.dtype", dtype, "'float32' or 'float64'") from None
+    if dtype not in (np.dtype("float32"), np.dtype("float64")):
+        raise InvalidInput("problem.dtype", str(dtype), "'float32' or 'float64'")
+    if dtype == np.float64 and not jax.config.read("jax_enable_x64"):
+        raise Conflict(
+            "problem.dtype",
+            "The dtype is 'float64', but JAX's x64 mode is disabled. Pass dtype='float32', or enable x64 at the start of "
+            'your program with jax.config.update("jax_enable_x64", True) or the environment variable JAX_ENABLE_X64=1.',
+            got="float64",
+        )
+    return dtype
+
+
+def check_memory(name: str, got: object, n_bytes: float, advice: str) -> None:
+    """Raise ``InvalidInput`` if a problem of ``n_bytes`` bytes would not fit in the available memory.
+
+    The error blames the argument ``name``, whose value is ``got``, and ends with the sentence ``advice``.
+    """
+    if n_bytes > (free := available_bytes()):
+        need, have = n_bytes / 2**30, free / 2**30
+        raise InvalidInput(
+            name,
+            got,
+            f"a value for which the problem fits in the {have:.1f} GiB of free memory",
+            f"The problem needs {need:.1f} GiB. {advice}",
+        )
+
+
+def random_generator(seed: int, purpose: str, *counters: int) -> np.random.Generator:
+    """Return a reproducible NumPy random generator for one purpose, such as ``"partition"``.
+
+    Each combination of ``seed``, ``purpose`` and the integer ``counters`` (such as a worker index) gives an independent stream.
+    """
+    seed = check_integer("problem.seed", seed, 0)
+    return np.random.default_rng([seed, zlib.crc32(purpose.encode()), *counters])
+
+
+def scikit_table(name: str) -> np.ndarray:
+    """Read a numeric CSV file that ships with scikit-learn.
+
+    The package itself is not imported, because the import takes a second.
+
+    Args:
+        name: The file name. The header line of an uncompressed file is skipped.
+    """
+    package = importlib.util.find_spec("sklearn")
+    if package is None or package.origin is None:
+        raise MissingExtra("This problem", "scikit-learn", "data")
+    path = Path(package.origin).parent / "datasets" / "data" / name
+    return np.loadtxt(path, delimiter=",", skiprows=0 if name.endswith(".gz") else 1)
+
+
+def scikit_datasets() -> Any:
+    """Import and return the module ``sklearn.datasets``, or raise ``MissingExtra`` if scikit-learn is not installed."""
+    try:
+        from sklearn import datasets
+    except ImportError:
+        raise MissingExtra("This problem", "scikit-learn", "data") from None
+    return datasets
+
+
+def check_workers(counts: Sequence[int] | np.ndarray, advice: str) -> None:
+    """Raise ``InvalidInput`` if there are no workers, or if a worker has no samples.
+
+    ``counts`` holds each worker's number of samples. The message lists the empty workers and ends with the sentence ``advice``.
+    """
+    empty = [worker for worker, count in enumerate(counts) if count == 0]
+    if empty or not len(counts):
+        shown = ", ".join(map(str, empty[:10])) + (", ..." if len(empty) > 10 else "")
+        found = (
+            f"{len(empty)} of the {len(counts)} workers have none (worker {shown})"
+            if empty
+            else "the list of workers is empty"
+        )
+        raise Conflict("problem data", f"Every worker needs at least one sample, but {found}. {advice}")

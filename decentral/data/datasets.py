@@ -1,0 +1,336 @@
+"""Data sets that are read by index: arrays, and any object with a length and items. No data set is copied as a whole."""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import hashlib
+import os
+import random
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.data.conversion import (
+    as_array,
+    as_columns,
+    is_a,
+    is_columns,
+    is_float,
+    leading_shape,
+    map_columns,
+    stack_records,
+)
+from decentral.errors import Conflict, InvalidInput
+from decentral.pytrees import PyTree
+
+SCANNED_BYTES = 2**28
+"""The size in bytes up to which arrays are checked and hashed completely. Other data sets are only sampled."""
+SPACED_SAMPLES = 64
+"""The number of evenly spaced samples that are checked and hashed in a data set that is not read completely."""
+_CHUNK_BYTES = 2**22
+_PADDING_ADVICE = "Pad or truncate all samples to one shape, or pass a collate function that does."
+_UNREADABLE = {
+    "DatasetDict": "Select one split, such as data['train'].",
+    "IterableDatasetDict": "Load the data set without streaming=True, and select one split.",
+    "IterableDataset": "A stream has no indices. Load it without streaming=True, or write its tokens to a file.",
+    "DataLoader": "Pass loader.dataset, with batch_size=loader.batch_size and collate=loader.collate_fn.",
+}
+"""The names of classes that users may mistake for a data set, with the advice for each."""
+
+
+class Dataset(abc.ABC):
+    """A collection of samples from which batches are read by index. Subclass it to read another storage format.
+
+    Attributes:
+        tokens_per_sample: The number of tokens in each sample, or None if the samples are not token sequences of one length.
+    """
+
+    tokens_per_sample: int | None = None
+
+    @abc.abstractmethod
+    def __len__(self) -> int: ...
+
+    @abc.abstractmethod
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
+        """Return the samples at ``indices`` as one batch, a pytree of new NumPy arrays.
+
+        Args:
+            indices: The indices of the samples, as integers of shape ``(batch_size,)``.
+            seed: The seed of any random augmentation. Equal indices and seeds give equal batches.
+
+        Raises:
+            InvalidInput: One of these samples cannot be trained on, for example because it contains NaN.
+        """
+
+    @property
+    def array_bytes(self) -> int | None:
+        """The size of the data set in bytes, or None if it is not stored as fixed arrays that could be copied to a device."""
+        return None
+
+    def digest(self) -> str:
+        """Return a hash of the data set's length and samples, which identifies its contents.
+
+        A data set of arrays up to 256 MiB is hashed completely. For any other data set, only 64 evenly spaced samples are hashed,
+        so a change to the other samples goes unnoticed.
+        """
+        digest = hashlib.sha256(str(len(self)).encode())
+        for batch in self._scan():
+            for leaf in jax.tree.leaves(batch):
+                digest.update(leaf.tobytes())
+        return digest.hexdigest()
+
+    def _scan(self) -> Iterator[PyTree]:
+        """Yield the batches that are used to validate and to hash the data set.
+
+        They cover all samples if the data set consists of arrays of up to 256 MiB, and otherwise 64 evenly spaced samples.
+        """
+        size, count = self.array_bytes, len(self)
+        if size is None or size > SCANNED_BYTES:
+            yield from (self.read(index[None]) for index in _spaced(count, SPACED_SAMPLES))
+            return
+        step = max(1, _CHUNK_BYTES * count // max(size, 1))
+        for first in range(0, count, step):
+            yield self.read(np.arange(first, min(first + step, count)))
+
+    def _check_samples(self) -> None:
+        """Read all samples, or a selection from a large data set, so that bad values raise an error before a run starts."""
+        for _ in self._scan():
+            pass
+
+
+def _spaced(size: int, most: int) -> np.ndarray:
+    return np.unique(np.linspace(0, size - 1, min(size, most)).astype(np.int64))
+
+
+def _checked(name: str, batch: PyTree, indices: np.ndarray) -> PyTree:
+    """Return a batch unchanged, after checking that it has no NaN, no infinity and no integer outside the range of int32.
+
+    The error names the data set ``name`` and the bad sample, whose index in the data set is taken from ``indices``.
+    """
+
+    def check(where: str, leaf: np.ndarray) -> np.ndarray:
+        if is_float(leaf):
+            good, allowed = np.isfinite(leaf), "finite numbers"
+        elif leaf.dtype.itemsize > 4:
+            good, allowed = (leaf >= -(2**31)) & (leaf < 2**31), "integers that fit int32"
+        else:
+            return leaf
+        if not good.all():
+            at = tuple(np.argwhere(~good)[0])
+            advice = f"Repair or remove sample {indices[at[0]]}." if leaf.shape[:1] == (len(indices),) else ""
+            raise InvalidInput(where, leaf[at].item(), allowed, advice)
+        return leaf
+
+    return map_columns(check, name, batch)
+
+
+def _token_count(dataset: Dataset) -> int | None:
+    """Return the sequence length of a language-modeling data set, or None if the data set does not look like one.
+
+    Up to 16 samples are inspected. They must all have a field ``input_ids`` of the same length. A data set with one label per
+    sequence gives None, because it is for text classification.
+    """
+    lengths = set()
+    for index in _spaced(len(dataset), 16):
+        batch = dataset.read(index[None])
+        if not isinstance(batch, dict) or np.ndim(batch.get("input_ids", 0)) != 2:
+            return None
+        # The loss of a sequence classifier is not a mean over tokens, so it has no perplexity.
+        if any(np.ndim(batch[key]) == 1 for key in ("label", "labels") if key in batch):
+            return None
+        lengths.add(batch["input_ids"].shape[1])
+    return lengths.pop() if len(lengths) == 1 else None
+
+
+class Arrays(Dataset):
+    """A data set that is stored as a pytree of arrays whose first axis counts the samples.
+
+    The arrays may be in memory, memory-mapped, or stored in HDF5 or Zarr.
+    """
+
+    def __init__(self, columns: PyTree, name: str) -> None:
+        self.columns, self.name = columns, name
+        lengths = {tuple(leaf.shape[:1]) for leaf in jax.tree.leaves(columns)}
+        if len(lengths) != 1 or lengths == {()}:
+            shapes = jax.tree.map(lambda leaf: tuple(leaf.shape), columns)
+            raise InvalidInput(name, shapes, "arrays with the same number of samples along their first axis")
+        ((self._length,),) = lengths
+        self._check_samples()
+        self.tokens_per_sample = _token_count(self)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
+        def rows(where: str, column: Any) -> np.ndarray:
+            if isinstance(column, np.ndarray):
+                return column[indices]
+            # HDF5 accepts only increasing indices without repetitions.
+            return stack_records(where, [column[index] for index in indices.tolist()])
+
+        return _checked(self.name, map_columns(rows, self.name, self.columns), indices)
+
+    @cached_property
+    def array_bytes(self) -> int | None:  # type: ignore[override]  # noqa: D102
+        leaves = jax.tree.leaves(self.columns)
+        return (
+            sum(leaf.nbytes for leaf in leaves)
+            if all(isinstance(leaf, np.ndarray) for leaf in leaves)
+            else None
+        )
+
+
+def as_column(name: str, value: Any) -> Any:
+    """Prepare one field of a data set, such as its labels, for reading samples by index.
+
+    Lists, CPU tensors and other arrays in main memory are converted to NumPy arrays. Arrays that a conversion would have to copy,
+    such as HDF5 arrays and GPU tensors, are returned unchanged. Their samples are read later, on demand.
+    """
+    if hasattr(value, "detach"):
+        is_shared = value.device.type == "cpu" and str(value.dtype) != "torch.bfloat16"
+    else:
+        is_shared = isinstance(value, np.ndarray | jax.Array | list) or is_a(value, "Series")
+    return as_array(name, value) if is_shared or not leading_shape(value) else value
+
+
+class Indexable(Dataset):
+    """A wrapper that reads batches from any object with ``__len__`` and ``__getitem__``, such as a PyTorch data set."""
+
+    def __init__(self, source: Any, name: str, collate: Callable | None) -> None:
+        self.source, self.name, self.collate = source, name, collate
+        self.tokens_per_sample = _token_count(self)
+
+    def __len__(self) -> int:
+        return len(self.source)
+
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
+        with seeded_globally(seed):
+            read_many = getattr(self.source, "__getitems__", None)
+            chosen = indices.tolist()
+            samples = read_many(chosen) if read_many else [self.source[index] for index in chosen]
+            if self.collate is None:
+                return _checked(self.name, stack_records(self.name, samples, _PADDING_ADVICE), indices)
+            batch = self.collate(samples)
+        # PyTorch's default_collate returns the fields of tuples in a list.
+        if isinstance(batch, list) and not isinstance(batch[0], list | int | float):
+            batch = tuple(batch)
+        # The arrays are copied, because a collate function may reuse its buffers.
+        batch = map_columns(
+            lambda where, leaf: as_array(where, leaf, _PADDING_ADVICE).copy(), self.name, batch
+        )
+        return _checked(self.name, batch, indices)
+
+
+@contextlib.contextmanager
+def seeded_globally(seed: int) -> Iterator[None]:
+    """Return a context manager that seeds the global random generators of Python, NumPy and PyTorch.
+
+    This makes random data augmentation reproducible. The previous states of the generators are restored on exit.
+    """
+    generators = [
+        (random.getstate, random.setstate, random.seed),
+        (np.random.get_state, np.random.set_state, np.random.seed),
+    ]
+    if (torch := sys.modules.get("torch")) is not None:
+        default = torch.default_generator
+        generators.append((default.get_state, default.set_state, default.manual_seed))
+    # NumPy and PyTorch would draw the same numbers from the same seed.
+    seeds = np.random.SeedSequence(seed).generate_state(len(generators)).tolist()
+    with contextlib.ExitStack() as stack:
+        for (get_state, set_state, set_seed), derived_seed in zip(generators, seeds, strict=True):
+            stack.callback(set_state, get_state())
+            set_seed(derived_seed)
+        yield
+
+
+class _Rows:
+    """A view that turns data stored by field, such as ``{"x": inputs, "y": labels}``, into a sequence of single samples.
+
+    A user's ``collate`` function needs the samples in this form. The samples may differ in shape.
+    """
+
+    def __init__(self, columns: PyTree, name: str) -> None:
+        self.columns, self.name = columns, name
+        lengths = map_columns(lambda _, column: len(column), name, columns)
+        if len(set(jax.tree.leaves(lengths))) != 1:
+            raise InvalidInput(
+                name, lengths, "data fields (columns) that all have the same number of samples"
+            )
+        self._length = jax.tree.leaves(lengths)[0]
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, index: int) -> PyTree:
+        return map_columns(lambda _, column: column[index], self.name, self.columns)
+
+
+def holds_columns(data: Any, name: str) -> bool:
+    """Return whether the user's data can be read as whole arrays, instead of one sample at a time.
+
+    The result is True for an array, for nested lists of numbers, and for a container of fields such as ``(inputs, labels)``. It
+    is False for an object that returns one sample per index, such as a PyTorch data set or a list of arrays of equal shape.
+
+    Raises:
+        InvalidInput: The data have neither form, for example because they are a file path. The error calls them ``name``.
+    """
+    allowed = "arrays, nested lists, Tokens, or an object with __len__ and __getitem__"
+    if isinstance(data, str | os.PathLike):
+        advice = (
+            "For a token file, pass decentral.problem.Tokens(path, sequence_length). For any other file, load its contents "
+            "and pass the arrays."
+        )
+        raise InvalidInput(name, str(data), allowed, advice)
+    for class_name, advice in _UNREADABLE.items():
+        if is_a(data, class_name):
+            raise InvalidInput(name, type(data).__name__, allowed, advice)
+    if is_a(data, "DataFrame"):
+        raise InvalidInput(
+            name, "DataFrame", allowed, "Pass the DataFrame's columns as a dictionary of arrays."
+        )
+    if isinstance(data, list):
+        # Lists of numbers are converted, since the array is far smaller. Lists of arrays would be copied, so they are not.
+        leaves = jax.tree.leaves(data[:1])
+        return is_columns(data) or all(isinstance(leaf, int | float | str | np.generic) for leaf in leaves)
+    if isinstance(data, Mapping | tuple) or leading_shape(data):
+        return True
+    if not isinstance(data, Dataset) and not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
+        raise InvalidInput(name, type(data).__name__, allowed)
+    return False
+
+
+def as_dataset(data: Any, name: str, collate: Callable | None = None) -> Dataset:
+    """Wrap the user's data (arrays, nested lists or an indexable object) in a :class:`Dataset`.
+
+    ``name`` identifies the argument in error messages. ``collate`` is an optional function that makes a batch from samples.
+
+    Raises:
+        InvalidInput: The data cannot be read by index, or hold something other than finite numbers of one shape.
+    """
+    if collate is not None and (isinstance(data, Dataset) or not callable(collate)):
+        raise Conflict(
+            "problem.collate",
+            f"collate = {collate!r} cannot be used with data of type {type(data).__name__}. collate must be a function that "
+            "makes a batch from a list of samples, and must be omitted for a decentral Dataset such as Tokens.",
+            got=collate,
+        )
+    if isinstance(data, Dataset):
+        return data
+    if not holds_columns(data, name):
+        return Indexable(data, name, collate)
+    if collate is not None:
+        is_samples = isinstance(data, list) and not is_columns(data)
+        columns = tuple(data) if isinstance(data, list) and not is_samples else data
+        return Indexable(data if is_samples else _Rows(columns, name), name, collate)
+    columns = as_columns(name, data, as_column)
+    if isinstance(columns, np.ndarray) and columns.ndim == 1 and columns.dtype.kind in "iu":
+        advice = "For next-token prediction, pass decentral.problem.Tokens(array, sequence_length)."
+        raise Conflict(
+            name, f"The data are a single sequence of {columns.dtype} instead of a set of samples. {advice}"
+        )
+    return Arrays(columns, name)

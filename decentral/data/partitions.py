@@ -1,0 +1,113 @@
+"""IID and non-IID partitions of a data set among the workers."""
+
+from __future__ import annotations
+
+import warnings
+
+import numpy as np
+
+from decentral.data.checks import check_workers
+from decentral.errors import Conflict, check_choice, check_integer, check_number
+
+PARTITIONS = ("iid", "label", "dirichlet")
+DRAWS = 5_000
+"""The maximum number of attempts to draw Dirichlet proportions that give every worker enough samples (about one second)."""
+
+
+def check_alpha(kind: str, alpha: float) -> None:
+    """Check that the Dirichlet concentration ``alpha`` is positive, and warn if it is set for another kind of partition."""
+    if check_number("problem.alpha", alpha, above=True) != 1.0 and kind != "dirichlet":
+        warnings.warn(
+            f"problem.alpha = {alpha!r} is not used, because it only applies to partition = 'dirichlet'.",
+            stacklevel=2,
+        )
+
+
+def partition(
+    labels: np.ndarray,
+    n: int,
+    kind: str = "dirichlet",
+    seed: int | np.random.Generator = 0,
+    alpha: float = 1.0,
+    at_least: int = 1,
+) -> list[np.ndarray]:
+    """Split the samples of a data set among the workers, in an IID or non-IID way.
+
+    The built-in problems, such as ``digits``, call this function to split their data. They pass their argument ``partition`` as
+    ``kind``.
+
+    Args:
+        labels: The class of each sample, of shape ``(samples,)``.
+        n: The number of workers.
+        kind: The kind of partition.
+
+            - ``"iid"`` shuffles the samples, and cuts them into parts whose sizes differ by at most one.
+            - ``"label"`` also cuts such parts, but first sorts the shuffled samples by label. Each worker then gets one or a few
+              classes.
+            - ``"dirichlet"`` divides each class among the workers in proportions drawn from Dirichlet(alpha, ..., alpha). The
+              parts have unequal sizes (Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", 2019).
+
+        seed: The seed of the random split, or a NumPy generator.
+        alpha: The positive concentration parameter of ``"dirichlet"``. Small values give each worker few classes, and large
+            values approach an IID partition.
+        at_least: The minimum number of samples per worker for ``"dirichlet"``, a positive integer that is usually the batch size.
+            The proportions are redrawn up to 5,000 times until every worker has that many.
+
+    Returns:
+        A list with one array of sample indices per worker. Every index occurs exactly once.
+
+    Raises:
+        InvalidInput: There are fewer samples than workers, or no Dirichlet draw gives every worker ``at_least`` samples.
+
+    Example:
+        >>> import numpy as np
+        >>> from decentral.problem import partition
+        >>> labels = np.arange(1000) % 10
+        >>> [np.unique(labels[part]).tolist() for part in partition(labels, 5, "label")]
+        [[0, 1], [2, 3], [4, 5], [6, 7], [8, 9]]
+        >>> parts = partition(labels, 16, "dirichlet", alpha=0.3)
+        >>> len(parts), sum(len(part) for part in parts)
+        (16, 1000)
+    """
+    rng = np.random.default_rng(seed)
+    check_choice("problem.partition", kind, PARTITIONS)
+    check_alpha(kind, alpha)
+    labels, n = np.asarray(labels), check_integer("problem.n", n)
+    order = rng.permutation(len(labels))
+    if kind == "dirichlet" and len(labels) >= n:
+        smaller = "Use a smaller batch size (or a smaller at_least if you call partition directly)"
+        if check_integer("at_least", at_least) > len(labels) // n:
+            raise Conflict(
+                "problem.batch_size",
+                f"Every worker needs at least {at_least} samples, but {len(labels)} samples among {n} workers allow at most "
+                f"{len(labels) // n}. {smaller}, or use fewer workers.",
+                got=at_least,
+            )
+        members = [order[labels[order] == label] for label in np.unique(labels)]
+        totals = np.array([[len(indices)] for indices in members])
+        sizes = cuts = np.zeros(n, int)
+        for _ in range(DRAWS):
+            if sizes.min() >= at_least:
+                break
+            shares = np.cumsum(rng.dirichlet(np.full(n, alpha), len(members)), axis=1)
+            cuts = np.round(shares[:, :-1] * totals).astype(int)
+            sizes = np.diff(cuts, axis=1, prepend=0, append=totals).sum(0)
+        check_workers(
+            sizes,
+            f"The Dirichlet proportions were drawn {DRAWS:,} times. Increase alpha, or use fewer workers.",
+        )
+        if sizes.min() < at_least:
+            raise Conflict(
+                "problem.batch_size",
+                f"Every worker needs at least {at_least} samples, but none of {DRAWS:,} Dirichlet partitions of {len(labels)} "
+                f"samples among {n} workers achieved this. {smaller}, increase alpha, or use fewer workers.",
+                got=at_least,
+            )
+        pieces = [np.split(indices, points) for indices, points in zip(members, cuts, strict=True)]
+        return [np.concatenate(parts) for parts in zip(*pieces, strict=True)]
+    if kind == "label":
+        order = order[np.argsort(labels[order], kind="stable")]
+    parts = np.array_split(order, n)
+    advice = f"The data set has {len(labels)} training samples, so use at most that many workers."
+    check_workers([len(part) for part in parts], advice)
+    return parts

@@ -1,0 +1,272 @@
+"""The partition of training data over the workers. A worker's shard is a data set and indices into it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.data.checks import check_workers
+from decentral.data.conversion import (
+    as_array,
+    as_columns,
+    is_columns,
+    is_list_of_workers,
+    is_record,
+    leading_shape,
+    listed_by_worker,
+    map_columns,
+    with_common_dtypes,
+)
+from decentral.data.datasets import Arrays, Dataset, as_column, as_dataset, holds_columns
+from decentral.data.sampling import shuffled
+from decentral.engine.kernel import QUICK_COMPILATION
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+from decentral.pytrees import PyTree
+
+PARTITIONS = ("iid", "contiguous")
+MOST_SAMPLES = 2**31 - 1
+"""The maximum number of samples in a data set, because samples are drawn with 32-bit indices."""
+_PASS_N = "To partition one data set over the workers, pass their number as n=."
+
+
+@dataclass(frozen=True)
+class Permuted:
+    """The indices of one worker's samples in an IID partition, which are computed on demand instead of being stored.
+
+    The partition shuffles the indices of the whole data set, and gives each worker a slice of the shuffled sequence.
+
+    Attributes:
+        positions: The worker's slice of the shuffled sequence.
+        size: The number of samples in the whole data set.
+        seed: The seed of the shuffle.
+    """
+
+    positions: range
+    size: int
+    seed: int
+
+    def __len__(self) -> int:
+        return len(self.positions)
+
+
+@dataclass(frozen=True, eq=False)
+class Shard:
+    """The training data of one worker, stored as a data set together with the indices of the worker's samples in it."""
+
+    dataset: Dataset
+    indices: np.ndarray | range | Permuted
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def indices_at(self, rows: np.ndarray) -> np.ndarray:
+        """Convert ``rows``, which number this worker's samples from 0, to indices into the underlying data set."""
+        if isinstance(self.indices, np.ndarray):
+            return self.indices[rows]
+        if isinstance(self.indices, range):
+            return self.indices.start + self.indices.step * np.asarray(rows, np.int64)
+        positions = (self.indices.positions.start + rows).astype(np.uint32)
+        with jax.default_device(jax.devices("cpu")[0]):
+            return np.asarray(_permuted(self.indices.seed, positions, self.indices.size), np.int64)
+
+    def read(self, rows: np.ndarray, seed: int = 0) -> PyTree:
+        """Return one batch with the worker's samples at the positions ``rows``. ``seed`` controls any random augmentation."""
+        return self.dataset.read(self.indices_at(rows), seed)
+
+
+@partial(jax.jit, compiler_options=QUICK_COMPILATION)
+def _permuted(seed: Any, positions: Any, size: Any) -> jax.Array:
+    return shuffled(jax.random.key(seed), positions, size)
+
+
+def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Callable | None) -> list[Shard]:
+    """Distribute the training data, and return one ``Shard`` (a data set with sample indices) per worker.
+
+    The arguments are described in :class:`~decentral.problem.ModelProblem`.
+
+    Raises:
+        InvalidInput: The data or the partition are invalid, or a worker gets no samples.
+    """
+    n, data = None if n is None else check_integer("problem.n", n), listed_by_worker(data)
+    if _is_by_worker(data, n, partition):
+        datasets = _datasets_of_workers(data, n, collate)
+        shards = [Shard(dataset, range(len(dataset))) for dataset in datasets]
+    else:
+        dataset = as_dataset(data, "data", collate)
+        shards = [Shard(dataset, indices) for indices in _parts(len(dataset), n, partition, seed)]
+    check_workers([len(shard) for shard in shards], "Give every worker data, or use fewer workers.")
+    if (size := max(len(shard.dataset) for shard in shards)) > MOST_SAMPLES:
+        raise Conflict("data", f"The data set has {size} samples, but at most {MOST_SAMPLES} are supported.")
+    return shards
+
+
+def _is_by_worker(data: Any, n: int | None, partition: Any) -> bool:
+    """Return whether the user's data are already split by worker, rather than being one data set to partition.
+
+    The data count as already split in two cases:
+
+    - The user gave neither the number of workers ``n`` nor a ``partition``.
+    - The user gave only ``n``, and the data are a list of ``n`` entries.
+
+    ``InvalidInput`` is raised for a list that can be read in both ways, such as a list of two arrays of the same shape.
+    """
+    if n is None and partition is None:
+        return True
+    if not isinstance(data, list) or not data or is_columns(data):
+        return False
+    if len(data) == 2 and leading_shape(data[0]) and leading_shape(data[0]) == leading_shape(data[1]):
+        advice = "For inputs and targets, pass the tuple (x, y). For the data of two workers, omit n."
+        message = (
+            "A list of two arrays of the same shape could be inputs and targets, or the data of two workers."
+        )
+        raise Conflict("data", f"{message} {advice}")
+    if partition is None and len(data) == n:
+        return True
+    if isinstance(data[0], Dataset | str) or (hasattr(data[0], "__getitem__") and _is_object(data[0])):
+        raise Conflict(
+            "data",
+            f"The arguments n and partition split a single data set among the workers, but data is a list of {len(data)} "
+            f"objects of type {type(data[0]).__name__}. Omit n and partition if each entry belongs to one worker. "
+            "To join several token files, use Tokens([paths], ...).",
+        )
+    return False
+
+
+def _is_object(value: Any) -> bool:
+    return leading_shape(value) is None and not is_record(value) and not isinstance(value, list)
+
+
+def _datasets_of_workers(data: Any, n: int | None, collate: Callable | None) -> list[Dataset]:
+    """Convert data that the user has already split by worker to a list with one ``Dataset`` per worker.
+
+    Data that look like a single unsplit data set raise ``InvalidInput``.
+    """
+    allowed = "a list with one data set per worker, or arrays of the shape (workers, samples, ...)"
+    if not is_list_of_workers(data):
+        if not holds_columns(data, "data"):
+            raise Conflict(
+                "data", f"Expected {allowed}, but data is a single {type(data).__name__}. {_PASS_N}"
+            )
+        columns = as_columns("data", data)
+        leading = {leaf.shape[:2] for leaf in jax.tree.leaves(columns)}
+        if len(leading) != 1 or max(leaf.ndim for leaf in jax.tree.leaves(columns)) <= 2:
+            raise InvalidInput("data", jax.tree.map(np.shape, columns), allowed, _PASS_N)
+        data = [jax.tree.map(lambda leaf, k=k: leaf[k], columns) for k in range(leading.pop()[0])]
+    elif data and _is_sample(data[0], is_counted=n is not None or collate is not None):
+        raise Conflict("data", f"Expected {allowed}, but data is a list of {len(data)} samples. {_PASS_N}")
+    names = [f"data[{k}]" for k in range(len(data))]
+    if collate is None and all(map(holds_columns, data, names)):
+        workers = [as_columns(name, part, as_column) for name, part in zip(names, data, strict=True)]
+        sizes = [
+            min((len(leaf) for leaf in jax.tree.leaves(part) if leaf.shape), default=0) for part in workers
+        ]
+        check_workers(sizes, "Give every worker data, or use fewer workers.")
+        if all(isinstance(leaf, np.ndarray) for leaf in jax.tree.leaves(workers)):
+            workers = with_common_dtypes(workers)
+        datasets: list[Dataset] = list(map(Arrays, workers, names))
+    else:
+        datasets = [as_dataset(part, name, collate) for name, part in zip(names, data, strict=True)]
+    if collate is None:
+        _check_same_shapes([(name, part) for name, part in zip(names, datasets, strict=True) if len(part)])
+    return datasets
+
+
+def _is_sample(entry: Any, is_counted: bool) -> bool:
+    """Guess whether ``entry``, an element of the user's data list, is a single sample instead of one worker's data set.
+
+    The caller expects one data set per worker, and uses this guess to reject a plain list of samples.
+
+    An entry that contains a scalar, such as ``(image, label)``, is a sample. An entry that contains only vectors is ambiguous. It
+    could be one sequence of tokens, or a data set of scalars. Any other entry is a data set.
+
+    Args:
+        entry: The element of the list.
+        is_counted: Whether to read an ambiguous entry as a data set. The caller sets this if the user passed the number of
+            workers or a ``collate`` function.
+    """
+    if leading_shape(entry) is None and not is_record(entry):
+        return False
+    ranks: list[int | None] = []
+    fields = tuple(entry) if isinstance(entry, list) and is_record(entry) else entry
+    map_columns(
+        lambda _, field: ranks.append(None if (shape := leading_shape(field)) is None else len(shape)),
+        "",
+        fields,
+    )
+    return 0 in ranks or (not is_counted and set(ranks) == {1} and leading_shape(entry) != (0,))
+
+
+def _check_same_shapes(datasets: Sequence[tuple[str, Dataset]]) -> None:
+    """Check that all workers' samples have the same structure and shapes, by comparing the first sample of each worker."""
+    samples = [(name, dataset.read(np.zeros(1, np.int64))) for name, dataset in datasets]
+    shapes = [(name, jax.tree.map(lambda leaf: leaf.shape[1:], sample)) for name, sample in samples]
+    for name, shape in shapes[1:]:
+        if shape != shapes[0][1]:
+            message = (
+                f"This worker's samples have the shapes {shape}, but the first worker's have {shapes[0][1]}."
+            )
+            raise Conflict(name, f"{message} All workers need samples of the same shapes.", got=shape)
+
+
+def _parts(size: int, n: int | None, partition: Any, seed: int) -> Sequence[np.ndarray | range | Permuted]:
+    if partition is None or isinstance(partition, str):
+        if partition in ("dirichlet", "label"):
+            advice = (
+                f"To split by label, pass partition=decentral.problem.partition(labels, n, {partition!r})."
+            )
+            raise InvalidInput(
+                "problem.partition", partition, "'iid', 'contiguous' or lists of indices", advice
+            )
+        kind = check_choice("problem.partition", "iid" if partition is None else partition, PARTITIONS)
+        n = check_integer("problem.n", n)
+        ranges = [range(size * k // n, size * (k + 1) // n) for k in range(n)]
+        return ranges if kind == "contiguous" else [Permuted(positions, size, seed) for positions in ranges]
+    if not hasattr(partition, "__len__"):
+        raise InvalidInput(
+            "problem.partition", partition, "'iid', 'contiguous' or a list of each worker's indices"
+        )
+    if isinstance(partition, Mapping):
+        if set(partition) != set(range(len(partition))):
+            raise InvalidInput(
+                "problem.partition",
+                list(partition),
+                "a dictionary whose keys are the worker indices 0, 1, ..., without gaps",
+            )
+        partition = [partition[worker] for worker in range(len(partition))]
+    if n is not None and n != len(partition):
+        raise Conflict(
+            "problem.partition",
+            f"The partition has {len(partition)} entries, but there are n = {n} workers. Give one entry per worker, or omit n.",
+        )
+    return [_indices(f"problem.partition[{k}]", given, size) for k, given in enumerate(partition)]
+
+
+def _indices(name: str, given: Any, size: int) -> np.ndarray | range:
+    """Validate one worker's entry of a user-defined partition, and return it as indices into a data set of ``size`` samples.
+
+    ``given`` is a sequence of indices, a set of indices or a boolean mask. ``name`` identifies it in error messages.
+    """
+    if isinstance(given, range):
+        indices, extremes = given, [*given[:1], *given[-1:]]
+    else:
+        array = as_array(
+            name, sorted(given) if isinstance(given, Set) else given, "Give a flat list of indices."
+        )
+        if array.dtype == bool and array.shape == (size,):
+            array = np.flatnonzero(array)
+        if array.ndim != 1 or (array.size and array.dtype.kind not in "iu"):
+            raise Conflict(
+                name,
+                f"Each worker's entry in the partition must be a list of sample indices or a boolean mask of length {size}, "
+                f"but this entry is an array of {array.dtype} with shape {array.shape}.",
+            )
+        indices, extremes = array.astype(np.int64), [array.min(), array.max()] if array.size else []
+    for index in extremes:
+        if not 0 <= index < size:
+            raise InvalidInput(name, int(index), f"sample indices from 0 to {size - 1}")
+    return indices

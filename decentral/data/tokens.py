@@ -1,0 +1,243 @@
+"""Token sequences for next-token prediction, read from memory-mapped files."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from decentral import files
+from decentral.data.conversion import as_array
+from decentral.data.datasets import Dataset
+from decentral.errors import Conflict, InvalidInput, check_integer
+
+DTYPES = ("uint8", "uint16", "uint32", "int16", "int32", "int64")
+_CHUNK_TOKENS = 2**22
+_HEADER_BYTES = 1024
+_HEADER_DTYPES = {20240520: "uint16", 20240801: "uint32"}
+"""The magic numbers of llm.c's files for GPT-2 and Llama 3. A header starts with three int32: magic, version and token count."""
+_ARCHIVES = (b"PK\x03\x04", b"PAR1", b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd", b"\x89HDF", b"ARROW1")
+"""The first bytes of zip (.npz, .pt), Parquet, gzip, Zstandard, HDF5 and Arrow files."""
+_ALLOWED = "a file of raw tokens, a .npy file, or a file with llm.c's header"
+
+
+class Tokens(Dataset):
+    """A data set for next-token prediction that is cut from one long sequence of tokens, usually stored in a file.
+
+    Each sample consists of ``sequence_length`` consecutive tokens, and sample ``i`` starts at token ``i * sequence_length``. A
+    batch is a pair ``(inputs, targets)`` of int64 arrays with the shape ``(batch_size, sequence_length)``. The targets are the
+    inputs shifted by one token.
+
+    Files are memory-mapped, so they need not fit in memory. A sample never spans two files, and the incomplete last sample of
+    each file is dropped.
+
+    Args:
+        source: The path of a file, a list of paths, or a one-dimensional integer array. Three file formats are supported: raw
+            tokens without a header (as in nanoGPT), tokens after a header of 1,024 bytes (as in llm.c and modded-nanogpt), and
+            NumPy's ``.npy``.
+        sequence_length: The number of tokens in a sample.
+        dtype: The integer type of raw tokens. The default is ``"uint16"``, and ``"uint8"`` reads any text file as bytes. Arrays
+            and files with a header already specify their type, so they do not need this argument.
+        vocabulary_size: The number of distinct tokens that the model supports. If it is given, reading a token that is too large
+            raises an error. This check is recommended, because JAX itself raises no error for an index that is out of range.
+
+    Raises:
+        InvalidInput: A file is missing, too short or of an unsupported format, or a token is outside the vocabulary. If there are
+            more than about 30 million tokens, the constructor checks only some of them. The error may then be raised later, when
+            a run reads the invalid token.
+
+    Example:
+        >>> import numpy as np
+        >>> from decentral.problem import Tokens
+        >>> inputs, targets = Tokens(np.arange(100), sequence_length=4).read(np.array([2]))
+        >>> inputs.tolist(), targets.tolist()
+        ([[8, 9, 10, 11]], [[9, 10, 11, 12]])
+    """
+
+    def __init__(
+        self, source: Any, sequence_length: int, dtype: Any = None, *, vocabulary_size: int | None = None
+    ) -> None:
+        self.tokens_per_sample = self.sequence_length = check_integer("sequence_length", sequence_length)
+        self.vocabulary_size = (
+            None if vocabulary_size is None else check_integer("vocabulary_size", vocabulary_size)
+        )
+        dtype = None if dtype is None else _check_dtype(dtype)
+        paths = source if isinstance(source, list | tuple) else [source]
+        self._parts: list[Any]
+        if paths and all(isinstance(path, str | os.PathLike) for path in paths):
+            self._parts = [_token_file(path, dtype) for path in paths]
+        else:
+            self._parts = [
+                _check_sequence(as_array("source", source, "Concatenate the documents."), "the array")
+            ]
+        counts = [max(len(part) - 1, 0) // self.sequence_length for part in self._parts]
+        self._starts = np.cumsum([0, *counts])
+        if not len(self):
+            raise Conflict(
+                "source",
+                f"One sample needs sequence_length + 1 = {self.sequence_length + 1} consecutive tokens, but there are only "
+                f"{max(map(len, self._parts))}. Use more data or a shorter sequence_length.",
+            )
+        self._check_samples()
+
+    def __repr__(self) -> str:
+        return f"<Tokens: {len(self):,} samples of {self.sequence_length} tokens>"
+
+    def __len__(self) -> int:
+        return int(self._starts[-1])
+
+    def read(self, indices: np.ndarray, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
+        """Return a batch of token sequences and their next-token targets.
+
+        Args:
+            indices: The indices of the samples, of shape ``(batch_size,)``. Each sample is ``sequence_length`` consecutive
+                tokens.
+            seed: This argument is ignored, because tokens are not augmented.
+
+        Returns:
+            The int64 arrays ``(inputs, targets)``, each of shape ``(batch_size, sequence_length)``. The targets are the inputs
+            shifted by one token.
+        """
+        indices, length = np.asarray(indices, np.int64), self.sequence_length
+        if ((indices < 0) | (indices >= len(self))).any():
+            raise InvalidInput("indices", indices, f"sample indices from 0 to {len(self) - 1}")
+        windows = np.empty((len(indices), length + 1), np.int64)
+        owners = np.searchsorted(self._starts, indices, side="right") - 1
+        for owner in np.unique(owners):
+            part, chosen = self._parts[owner], owners == owner
+            positions = (indices[chosen, None] - self._starts[owner]) * length + np.arange(length + 1)
+            windows[chosen] = tokens = part[positions]
+            limit = self.vocabulary_size or 2**31
+            if tokens.min() < 0 or int(tokens.max()) >= limit:
+                at = tuple(np.argwhere((windows[chosen] < 0) | (windows[chosen] >= limit))[0])
+                advice = (
+                    f"The invalid token is at position {positions[at]} of {getattr(part, 'path', 'the array')}. "
+                    "Check the tokenizer and dtype."
+                )
+                raise InvalidInput("source", int(tokens[at]), f"tokens from 0 to {limit - 1}", advice)
+        return windows[:, :-1].copy(), windows[:, 1:].copy()
+
+    def largest_token(self) -> int:
+        """Return the largest token ID in the data. This reads all files once, a few megabytes at a time."""
+        return max(
+            int(part[first : first + _CHUNK_TOKENS].max())
+            for part in self._parts
+            for first in range(0, len(part), _CHUNK_TOKENS)
+        )
+
+    @property
+    def array_bytes(self) -> int:
+        """The size in bytes of all tokens when they are stored as int64."""
+        return 8 * len(self) * self.sequence_length
+
+
+@dataclass(frozen=True)
+class _TokenFile:
+    """A file of tokens that can be indexed like a one-dimensional array.
+
+    The file is memory-mapped anew for every read, so that the process keeps neither its pages nor an open file descriptor.
+    """
+
+    path: str
+    dtype: np.dtype
+    offset: int
+    count: int
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __getitem__(self, positions: np.ndarray | slice) -> np.ndarray:
+        with files.blaming(
+            self.path, "source", "a token file that stays in place during the run", "{error}."
+        ):
+            return np.asarray(np.memmap(self.path, self.dtype, "r", self.offset, (self.count,)))[positions]
+
+
+def _check_dtype(dtype: Any) -> np.dtype:
+    with contextlib.suppress(TypeError):
+        if np.dtype(dtype).name in DTYPES:
+            return np.dtype(dtype)
+    raise InvalidInput("dtype", dtype, f"one of {', '.join(DTYPES)}")
+
+
+def _check_sequence(tokens: Any, what: str) -> Any:
+    if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
+        found = f"{what} holds {tokens.dtype} with the shape {tokens.shape}"
+        raise Conflict("source", f"The tokens must be a one-dimensional sequence of integers, but {found}.")
+    return tokens
+
+
+def _token_file(given: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile:
+    """Open a token file, after detecting its format (raw, ``.npy`` or llm.c) from its first bytes and checking its size."""
+    path = os.fspath(given)
+    if "*" in path and not os.path.exists(path):
+        raise InvalidInput(
+            "source",
+            path,
+            "a file or a list of files",
+            "Wildcards in a path are not expanded. Pass sorted(glob.glob(pattern)).",
+        )
+    with files.reading(path, "source", _ALLOWED) as file:
+        head, size = file.read(4 * _HEADER_BYTES), os.fstat(file.fileno()).st_size
+    if not size or head.startswith(_ARCHIVES):
+        advice = (
+            "This file is an archive or is compressed. Load its tokens into a NumPy array, and save them with array.tofile(path)."
+            if size
+            else "This file is empty."
+        )
+        raise InvalidInput("source", path, _ALLOWED, advice)
+    if head.startswith(b"\x93NUMPY"):
+        with files.blaming(path, "source", _ALLOWED, "{error}."):
+            array = np.load(path, mmap_mode="r")
+        _check_sequence(array, path)
+        stored, offset, count = array.dtype, array.offset, len(array)
+    elif (magic := int.from_bytes(head[:4], "little")) in _HEADER_DTYPES:
+        stored, offset = np.dtype(_HEADER_DTYPES[magic]), _HEADER_BYTES
+        count = int.from_bytes(head[8:12], "little")
+        if size != (expected := offset + count * stored.itemsize):
+            message = f"The file {path} has {size} bytes, but its header implies {expected}. The download may be incomplete."
+            raise Conflict("source", message, got=path)
+    else:
+        if dtype is None:
+            _check_is_uint16(path, head)
+        stored, offset = dtype or np.dtype("uint16"), 0
+        count, rest = divmod(size, stored.itemsize)
+        if rest:
+            allowed = f"a file whose size is a multiple of {stored.itemsize} bytes, for tokens of {stored}"
+            raise InvalidInput(
+                "source",
+                path,
+                allowed,
+                f"It has {size} bytes. Check that dtype is correct and that the file is complete.",
+            )
+    if dtype is not None and dtype != stored:
+        message = f"The header of {path} states that its tokens are {stored}, but dtype is {dtype.name!r}. Remove dtype."
+        raise Conflict("dtype", message, got=dtype.name)
+    return _TokenFile(os.path.abspath(path), stored, offset, count)
+
+
+def _check_is_uint16(path: str, head: bytes) -> None:
+    """Raise ``InvalidInput`` if a file that is assumed to hold uint16 tokens seems to hold text or wider integers.
+
+    Such a file would otherwise be read as meaningless tokens. Only ``head``, the first bytes of the file, is inspected.
+    """
+    if len(head) < 64:
+        return
+    otherwise = "If the file really holds uint16 tokens, pass dtype='uint16' to skip this check."
+    text = head.decode(errors="replace")[:-1]  # The last character may be cut off.
+    if "\ufffd" not in text and all(letter >= " " or letter in "\t\n\r\f" for letter in text):
+        raise Conflict(
+            "dtype",
+            f"The file {path} looks like text, not uint16 tokens. Pass dtype='uint8' to train on its bytes. {otherwise}",
+        )
+    for wide in ("int64", "uint32"):
+        values = np.frombuffer(head[: len(head) // 8 * 8], wide)
+        # As uint16, every second token would be below 8, while the others are not.
+        if values.min() >= 0 and values.max() < 2**19 and (values % 2**16).max() >= 8:
+            raise Conflict(
+                "dtype",
+                f"The file {path} seems to hold integers wider than uint16. Pass dtype='{wide}'. {otherwise}",
+            )

@@ -1,1 +1,0 @@
-"""Learned optimizers as optax transformations. A small neural network computes the update of each parameter."""

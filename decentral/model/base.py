@@ -1,0 +1,153 @@
+"""The interface between a trainable model and the executors."""
+
+from __future__ import annotations
+
+import abc
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.engine.arrays import unwrap_keys
+from decentral.errors import InvalidInput
+from decentral.model.flops import Operations
+from decentral.pytrees import PyTree
+
+ADDRESS = re.compile(r"0x[0-9a-f]+")
+
+
+class Model(abc.ABC):
+    """The interface through which a :class:`ModelProblem` trains and evaluates a model. Subclass it to support a new framework.
+
+    A ``Model`` includes its loss function. Its methods receive the parameters and the non-trainable state as pytrees of JAX
+    arrays. They must neither modify these arrays nor keep references to them, because several workers may share an array and the
+    simulator reuses its memory.
+
+    Attributes:
+        dtype: The NumPy dtype of the trainable parameters, their gradients and the optimizer's state.
+        is_traceable: Whether JAX can trace the model, so that a simulation can compute gradients inside a compiled program.
+        frozen_parameters: The number of parameters that are not trained.
+        config: The contents of the model's Hugging Face ``config.json``, if it has one.
+    """
+
+    dtype: np.dtype
+    is_traceable: ClassVar[bool] = False
+    frozen_parameters: int = 0
+    config: Mapping[str, Any] | None = None
+
+    @abc.abstractmethod
+    def initial_params(self, key: jax.Array) -> PyTree:
+        """Return the trainable parameters at the start of a run, as a pytree of arrays. JAX may trace this method.
+
+        Args:
+            key: The JAX random key for a random initialization. A model with fixed initial values ignores it.
+        """
+
+    @abc.abstractmethod
+    def initial_state(self) -> PyTree:
+        """Return the non-trainable state at the start of a run, such as BatchNorm statistics, or None if there is none."""
+
+    @abc.abstractmethod
+    def gradient(
+        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
+    ) -> tuple[Any, PyTree, PyTree]:
+        """Run the model in training mode on one or more micro-batches, and return the mean loss, its gradient and the new state.
+
+        Args:
+            params: The trainable parameters, on ``device``.
+            state: The non-trainable state, on ``device``. Each micro-batch sees the state that the previous one left.
+            batches: The micro-batches, each a pytree of NumPy arrays.
+            key: The JAX random key of this gradient. Micro-batch ``k`` uses the key ``micro_batch_key(key, k)``.
+            device: The JAX device on which to compute.
+
+        Returns:
+            The loss as a scalar of :attr:`dtype`, the gradient as a pytree like ``params``, and the new state.
+        """
+
+    @abc.abstractmethod
+    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:
+        """Return ``"loss"`` and any other metrics in evaluation mode, each as the mean over the batch.
+
+        Args:
+            params: The trainable parameters.
+            state: The non-trainable state, such as BatchNorm statistics.
+            batch: The samples to evaluate.
+            device: The JAX device on which to compute.
+        """
+
+    @abc.abstractmethod
+    def check(self, batch: PyTree) -> None:
+        """Raise :class:`~decentral.InvalidInput` if the model cannot be trained on the problem's data.
+
+        Args:
+            batch: An example micro-batch of the training data, as a pytree of NumPy arrays.
+        """
+
+    @abc.abstractmethod
+    def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:
+        """Estimate the memory in bytes that one call of :meth:`gradient` allocates.
+
+        The estimate includes the returned gradient, but not the arguments of the call.
+
+        Args:
+            batches: The micro-batches of one gradient, each a pytree of NumPy arrays.
+            device: The JAX device on which the gradient would be computed.
+        """
+
+    @abc.abstractmethod
+    def operations(self, batch: PyTree) -> Operations:
+        """Return the FLOPs, the matrix products and the activations of the gradient on one micro-batch.
+
+        Args:
+            batch: An example micro-batch, as a pytree of NumPy arrays.
+        """
+
+    @abc.abstractmethod
+    def digest(self, batch: PyTree) -> str:
+        """Return a hash that identifies the model.
+
+        The hash covers the forward and backward computation, the initial parameters and the initial non-trainable state.
+
+        The hash is the same in every Python process.
+
+        Args:
+            batch: An example micro-batch. The computation is hashed for inputs of these shapes.
+        """
+
+
+def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:
+    """Derive the random key of micro-batch number ``index`` from the random key of the whole accumulated gradient.
+
+    Micro-batch 0 uses ``key`` itself.
+    """
+    return jnp.where(index == 0, key, jax.random.fold_in(key, index))
+
+
+def check_compute_dtype(value: Any) -> np.dtype | None:
+    """Validate the argument ``compute_dtype``, the precision of the forward and backward pass, and return it as a dtype.
+
+    None, which means the dtype of the parameters, is returned unchanged.
+
+    Raises:
+        InvalidInput: The value is not bfloat16, float32 or None.
+    """
+    if value is None:
+        return None
+    name = value if isinstance(value, str) else getattr(value, "__name__", str(value).removeprefix("torch."))
+    if name not in ("bfloat16", "float32"):
+        advice = "float16 needs loss scaling, which is not implemented." if name == "float16" else ""
+        raise InvalidInput("problem.compute_dtype", value, "'bfloat16', 'float32' or None", advice)
+    return jnp.dtype(name)
+
+
+def array_digest(tree: PyTree) -> str:
+    """Return a hash of the structure and the values of a pytree of arrays."""
+    leaves, structure = jax.tree.flatten(unwrap_keys(tree))
+    digest = hashlib.sha256(ADDRESS.sub("", str(structure)).encode())
+    for leaf in leaves:
+        digest.update(np.ascontiguousarray(leaf).reshape(-1).view(np.uint8).data)
+    return digest.hexdigest()

@@ -1,0 +1,266 @@
+"""Conventions that all framework adapters share: the names of arrays, frozen parameters, and the default loss."""
+
+from __future__ import annotations
+
+import fnmatch
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.errors import Conflict, InvalidInput
+from decentral.model.jax_adapter import JaxModel
+from decentral.pytrees import PyTree
+
+IGNORED_LABEL = -100
+"""The label that the default loss and the accuracy ignore, as in PyTorch and Hugging Face."""
+WRITE_A_LOSS = "Pass your own loss function as loss=."
+
+
+def argument_names(function: Callable) -> Mapping[str, inspect.Parameter]:
+    """Return a mapping from a function's argument names to their ``inspect.Parameter``, empty if it has no signature."""
+    try:
+        return inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        return {}
+
+
+def accepted(function: Callable, **arguments: Any) -> dict[str, Any]:
+    """Return the subset of the given keyword arguments whose names appear in the signature of ``function``."""
+    names = argument_names(function)
+    return {name: value for name, value in arguments.items() if name in names}
+
+
+def mode_arguments(train: bool) -> dict[str, bool]:
+    """Return the keyword arguments with which JAX models commonly switch between training and evaluation mode.
+
+    If ``train`` is True, the result selects training mode, for example with ``train=True`` and ``deterministic=False``. Otherwise
+    it selects evaluation mode.
+    """
+    training, evaluation = ["train", "training", "is_training"], ["deterministic", "use_running_average"]
+    return dict.fromkeys(training, train) | dict.fromkeys(evaluation, not train)
+
+
+# -- the default loss ------------------------------------------------------------------------------------------------------
+
+
+def inputs_and_labels(batch: Any) -> tuple[Any, Any]:
+    """Split a batch into its inputs and its integer labels, as the default cross-entropy loss needs them.
+
+    The batch is a pair ``(x, y)`` or a dictionary with the keys ``"x"`` and ``"y"``. It may hold NumPy, JAX or PyTorch arrays.
+
+    Raises:
+        InvalidInput: The batch is neither a classification batch nor a batch of token sequences.
+    """
+    pair = (batch["x"], batch["y"]) if isinstance(batch, Mapping) and set(batch) == {"x", "y"} else batch
+    if isinstance(pair, tuple | list) and len(pair) == 2 and all(hasattr(part, "dtype") for part in pair):
+        inputs, labels = pair
+        # For images with one label per pixel, the shapes do not determine which axis holds the classes.
+        is_text = labels.ndim == 2 and inputs.shape == labels.shape and "int" in str(inputs.dtype)
+        if "int" in str(labels.dtype) and (labels.ndim == 1 or is_text):
+            return inputs, labels
+    got = jax.tree.map(lambda leaf: f"{getattr(leaf, 'dtype', '')}{list(np.shape(leaf))}", batch)
+    raise Conflict(
+        "loss",
+        "The default loss needs batches (x, y) with one integer label per sample or per token, "
+        f"but a batch is {got}. {WRITE_A_LOSS}",
+    )
+
+
+def check_logits(logits: Any, labels: Any) -> None:
+    """Raise :class:`~decentral.InvalidInput` unless the logits have shape ``(*labels.shape, classes)`` with 2 or more classes."""
+    shape: tuple = tuple(getattr(logits, "shape", ()))
+    if shape[:-1] != tuple(labels.shape) or logits.shape[-1] < 2:
+        raise Conflict(
+            "loss",
+            f"The default loss needs logits of shape {[*labels.shape, 'classes']} with at least two classes, "
+            f"but the model returns {list(shape) if shape else type(logits).__name__}. {WRITE_A_LOSS}",
+        )
+
+
+def classification_metrics(logits: Any, labels: Any) -> dict[str, jax.Array]:
+    """Return the mean cross-entropy and the accuracy of JAX logits. A label that is out of range makes the loss NaN."""
+    check_logits(logits, labels)
+    labels = jnp.asarray(labels, jnp.int32)
+    counts = labels != IGNORED_LABEL
+    scores = jax.nn.log_softmax(logits.astype(jnp.promote_types(logits.dtype, jnp.float32)))
+    # A negative index would wrap around instead of being out of range.
+    indices = jnp.where(counts, jnp.where(labels < 0, scores.shape[-1], labels), 0)
+    losses = -jnp.take_along_axis(scores, indices[..., None], -1, mode="fill")[..., 0]
+    return {
+        "loss": losses.mean(where=counts),
+        "accuracy": (logits.argmax(-1) == labels).mean(where=counts, dtype=scores.dtype),
+    }
+
+
+# -- arrays by name --------------------------------------------------------------------------------------------------------
+
+
+def named_leaves(tree: PyTree, is_leaf: Callable | None = None) -> dict[str, Any]:
+    """Return the leaves of a pytree as a flat dictionary, whose keys are dotted paths such as ``"layers.0.weight"``."""
+    pairs = jax.tree.flatten_with_path(tree, is_leaf)[0]
+    named = {jax.tree_util.keystr(path, simple=True, separator="."): leaf for path, leaf in pairs}
+    if len(named) != len(pairs):
+        raise Conflict(
+            "model",
+            "Arrays are identified by dotted paths such as 'layers.0.weight', but two arrays of the model have the same path. "
+            "Rename one of them.",
+        )
+    return named
+
+
+def with_leaves(tree: PyTree, values: Mapping[str, Any], is_leaf: Callable | None = None) -> PyTree:
+    """Return a copy of a pytree in which some leaves are replaced.
+
+    ``values`` maps the dotted path of a leaf, such as ``"layers.0.weight"``, to its new value. A leaf whose path is missing or
+    maps to None is kept.
+    """
+    leaves = [
+        leaf if values.get(name) is None else values[name]
+        for name, leaf in named_leaves(tree, is_leaf).items()
+    ]
+    return jax.tree.structure(tree, is_leaf).unflatten(leaves)
+
+
+def matching(option: str, patterns: Any, names: Iterable[str]) -> set[str]:
+    """Return the set of parameter or buffer names that match the user's ``patterns``.
+
+    Args:
+        option: The name of the user's argument, such as ``"frozen"``, for the error message.
+        patterns: A shell-style pattern, a list of patterns, a function ``name -> bool``, or None to select nothing.
+        names: The names to choose from.
+
+    Raises:
+        InvalidInput: A pattern matches nothing, or ``patterns`` has another type.
+    """
+    names = list(names)
+    if inspect.isroutine(patterns):
+        return set(filter(patterns, names))
+    listed = [] if patterns is None else patterns if isinstance(patterns, list | tuple | set) else [patterns]
+    found = set()
+    for pattern in listed:
+        matches = [name for name in names if isinstance(pattern, str) and fnmatch.fnmatchcase(name, pattern)]
+        if not matches:
+            raise InvalidInput(
+                option,
+                pattern,
+                "shell-style patterns that each match an array of the model, or a function that maps an array's name to a bool",
+                f"This value matches no array. The model's array names include {names[:8]}.",
+            )
+        found.update(matches)
+    return found
+
+
+def named_model(
+    run: Callable, params: Mapping[str, Any], state: Mapping[str, Any], frozen: Any, **options: Any
+) -> JaxModel:
+    """Create a :class:`JaxModel` from a function that runs a model and from the model's named arrays.
+
+    The adapters for Flax and Equinox share this code. It separates the parameters to train from the frozen ones.
+
+    Args:
+        run: The function ``run(params, state, batch, key, train) -> (output, state)``. Its ``params`` include the frozen ones.
+            The output is the loss if ``train`` is True, and the loss or the metrics otherwise.
+        params: A dict of all parameters by name.
+        state: A dict of the non-trainable arrays by name, such as batch statistics.
+        frozen: The names of the parameters that are not trained, given as a shell-style pattern, a list of patterns or a function
+            ``name -> bool``. With None, all parameters are trained.
+        **options: The arguments ``dtype`` and ``compute_dtype`` of :class:`JaxModel`.
+    """
+    fixed = matching("frozen", frozen, params)
+    if len(fixed) == len(params):
+        raise Conflict(
+            "model",
+            "The model has no trainable parameters. Make sure that frozen= does not select all of them.",
+        )
+
+    def loss(trained, state, batch, key, others):
+        value, new = run(trained | others, state or {}, batch, key, True)
+        return value, new or None
+
+    def evaluate(trained, state, batch, others):
+        return run(trained | others, state or {}, batch, jax.random.key(0), False)[0]
+
+    return JaxModel(
+        loss,
+        # Frozen parameters stay in this dict with the value None, so that a saved result lists the names of all parameters.
+        {name: None if name in fixed else value for name, value in params.items()},
+        state=dict(state) or None,
+        frozen={name: params[name] for name in fixed},
+        evaluate=evaluate,
+        **options,
+    )
+
+
+def check_match(saved: Any, arrays: Mapping[str, Any], required: Iterable[str], advice: str = "") -> None:
+    """Check that the trained arrays from a simulation result can be loaded into the user's model.
+
+    Args:
+        saved: The trained parameters or the non-trainable state from the result, by name.
+        arrays: The corresponding arrays (parameters or state) of the user's model, by name.
+        required: The names that must be present in ``saved``.
+        advice: A sentence for the error message if a required array is missing.
+
+    Raises:
+        InvalidInput: A name is missing on either side, or the shapes differ.
+    """
+    use_same = "Pass a model with the architecture that was trained."
+    if not isinstance(saved, Mapping):
+        message = (
+            "The trained weights cannot be matched to this model by name, because the problem was not created with "
+            "from_torch, from_flax or from_equinox."
+        )
+        raise Conflict("model", f"{message} Call Result.model() to get the trained weights instead.")
+    for name, value in saved.items():
+        if name not in arrays:
+            raise Conflict(
+                "model",
+                f"The trained weights include {name}, but the given model has no such array. {use_same}",
+            )
+        if value is not None and np.shape(value) != tuple(arrays[name].shape):
+            raise Conflict(
+                "model",
+                f"The array {name} has the shape {tuple(arrays[name].shape)} in the given model, "
+                f"but {np.shape(value)} in the trained weights. {use_same}",
+            )
+    for name in required:
+        if name not in saved:
+            raise Conflict(
+                "model",
+                f"The given model has an array {name}, which the trained weights lack. {use_same} {advice}".rstrip(),
+            )
+
+
+def loaded(saved: Any, arrays: Mapping[str, Any]) -> dict[str, jax.Array]:
+    """Prepare trained arrays for loading into the user's model, by casting them to the dtypes that the model uses.
+
+    ``saved`` holds the trained arrays and ``arrays`` holds the model's current ones, both as dictionaries by name.
+    ``InvalidInput`` is raised if their names or shapes differ. Frozen parameters, which are saved as None, are left out.
+    """
+    saved = {} if saved is None else saved
+    check_match(saved, arrays, arrays)
+    return {
+        name: jnp.asarray(value, arrays[name].dtype) for name, value in saved.items() if value is not None
+    }
+
+
+def check_function(name: str, function: Any, *arguments: str, optional: tuple[str, ...] = ()) -> None:
+    """Raise :class:`~decentral.InvalidInput` if a user's function, such as a loss, has the wrong signature.
+
+    Args:
+        name: The name of the function in the error message.
+        function: The function to check. None is always accepted.
+        *arguments: The names of the positional arguments that the function must accept.
+        optional: The names of the keyword arguments that the function may also take.
+    """
+    if function is None:
+        return
+    try:
+        inspect.signature(function).bind(*arguments, **accepted(function, **dict.fromkeys(optional)))
+    except TypeError:
+        raise InvalidInput(name, function, f"a function {name}({', '.join(arguments)})") from None
+    except ValueError:  # Some built-in functions have no signature.
+        return

@@ -1,0 +1,115 @@
+"""The adapter for Equinox models. Only :mod:`decentral.problem.adapters` imports it, on first use."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import equinox as eqx
+import jax
+
+from decentral.errors import Conflict, InvalidInput
+from decentral.model import conventions
+from decentral.model.conventions import loaded, named_leaves, with_leaves
+from decentral.model.jax_adapter import JaxModel
+
+
+def make_model(model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, **options: Any) -> JaxModel:
+    """Wrap an Equinox model and its loss in a ``JaxModel``. :func:`~decentral.problem.from_equinox` describes the arguments."""
+    if not isinstance(model, eqx.Module):
+        advice = "eqx.nn.make_with_state returns a pair. Pass its first part as the model, and its second part as state=."
+        raise InvalidInput(
+            "model", type(model).__name__, "an equinox.Module", advice * isinstance(model, tuple)
+        )
+    is_stateful = any(map(_is_index, jax.tree.leaves(model, _is_index)))
+    if not isinstance(state, eqx.nn.State) and (is_stateful or state is not None):
+        advice = "Create the model with eqx.nn.make_with_state, and pass the state as state=."
+        raise InvalidInput(
+            "state", type(state).__name__, "an eqx.nn.State for a model with stateful layers", advice
+        )
+    arguments = ("model", "batch") if state is None else ("model", "state", "batch")
+    conventions.check_function("loss", loss, *arguments, optional=("key",))
+    conventions.check_function("evaluate", evaluate, *arguments, optional=("key",))
+    params = _parameters(model)
+    # If only some layers are in inference mode, the user has put them there on purpose.
+    flags = [leaf for name, leaf in named_leaves(model).items() if name.split(".")[-1] == "inference"]
+    training = eqx.nn.inference_mode(model, False) if all(flags) else model
+    templates = {True: training, False: eqx.nn.inference_mode(model)}
+    # The user's State object becomes invalid when it is updated, so the model keeps its own.
+    state_template = with_leaves(state, {})
+
+    def run(params, state, batch, key, train):
+        module, model_state = (
+            with_leaves(templates[train], params, _is_index),
+            with_leaves(state_template, state),
+        )
+        function = loss if train else evaluate or loss
+        if function is None:
+            metrics, model_state = _default_metrics(module, model_state, batch, key)
+            return metrics["loss"] if train else metrics, named_leaves(model_state)
+        keywords = conventions.accepted(function, key=key)
+        if model_state is None:
+            return function(module, batch, **keywords), {}
+        returned = function(module, model_state, batch, **keywords)
+        if isinstance(returned, tuple) and len(returned) == 2:
+            return returned[0], named_leaves(returned[1])
+        if train:
+            message = (
+                "The model has non-trainable state, so the loss function must return the pair (loss, state), "
+                f"but it returns {type(returned).__name__}."
+            )
+            raise Conflict("loss", message)
+        return returned, state
+
+    return conventions.named_model(run, params, named_leaves(state), frozen, **options)
+
+
+def load_into(model: Any, params: Any, state: Any) -> Any:
+    """Return a copy of an Equinox model that holds the trained parameters ``params``.
+
+    If ``model`` is a pair ``(model, eqx.nn.State)``, the result is such a pair too, and also holds the trained ``state``.
+    """
+    if isinstance(model, tuple):
+        module, model_state = model
+        return load_into(module, params, None), with_leaves(
+            model_state, loaded(state, named_leaves(model_state))
+        )
+    if state:
+        raise Conflict(
+            "model",
+            "The trained model has non-trainable state, such as BatchNorm statistics, but no eqx.nn.State was given to load it "
+            "into. Call load_into((model, state)).",
+        )
+    return with_leaves(model, loaded(params, _parameters(model)), _is_index)
+
+
+def _is_index(node: Any) -> bool:
+    return isinstance(node, eqx.nn.StateIndex)
+
+
+def _parameters(model: eqx.Module) -> dict[str, Any]:
+    """Return the parameters of an Equinox model, which are its floating-point arrays, by dotted name.
+
+    Arrays inside an ``eqx.nn.StateIndex`` are left out, because they are the initial state of a stateful layer.
+    """
+    return {name: leaf for name, leaf in named_leaves(model, _is_index).items() if eqx.is_inexact_array(leaf)}
+
+
+def _default_metrics(model: Any, state: Any, batch: Any, key: jax.Array) -> tuple[dict, Any]:
+    """Return the cross-entropy and accuracy of an Equinox classifier on a batch as a dict, and the model's new state.
+
+    The model takes a single sample, so it is mapped over the batch with ``jax.vmap``.
+    """
+    inputs, labels = conventions.inputs_and_labels(batch)
+    layers = jax.tree.leaves(model, lambda node: isinstance(node, eqx.nn.BatchNorm))
+    axes = {layer.axis_name for layer in layers if isinstance(layer, eqx.nn.BatchNorm)}
+    if len(axes) > 1:
+        message = f"The default loss needs one axis name for all BatchNorm layers, but they use {sorted(map(str, axes))}."
+        raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
+
+    def apply(sample, key):
+        keywords = conventions.accepted(model.__call__, key=key)
+        return (model(sample, **keywords), None) if state is None else model(sample, state, **keywords)
+
+    batched = jax.vmap(apply, out_axes=(0, None), axis_name=next(iter(axes), "batch"))
+    logits, new_state = batched(inputs, jax.random.split(key, len(inputs)))
+    return conventions.classification_metrics(logits, labels), new_state

@@ -1,0 +1,162 @@
+"""The adapter for Flax NNX and Linen modules. Only :mod:`decentral.problem.adapters` imports it, on first use."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax import errors, linen, nnx
+
+from decentral.errors import Conflict, InvalidInput
+from decentral.model import conventions
+from decentral.model.conventions import accepted, loaded, mode_arguments, named_leaves, with_leaves
+from decentral.model.jax_adapter import JaxModel
+
+_EVALUATION_FLAGS = ("deterministic", "use_running_average")
+
+
+def make_model(
+    module: Any, loss: Any, evaluate: Any, variables: Any, frozen: Any, **options: Any
+) -> JaxModel:
+    """Wrap a Flax module and its loss in a ``JaxModel``. :func:`~decentral.problem.from_flax` describes the arguments."""
+    for name, function in (("loss", loss), ("evaluate", evaluate)):
+        conventions.check_function(name, function, "module", "batch", optional=("key", "train"))
+
+    def output(module: Any, batch: Any, key: jax.Array, train: bool) -> Any:
+        function = loss if train else evaluate or loss
+        if function is not None:
+            return function(module, batch, **accepted(function, key=key, train=train))
+        inputs, labels = conventions.inputs_and_labels(batch)
+        logits = module(inputs, **accepted(module.__call__, **mode_arguments(train)))
+        metrics = conventions.classification_metrics(logits, labels)
+        return metrics["loss"] if train else metrics
+
+    if isinstance(module, linen.Module):
+        if not isinstance(variables, Mapping) or "params" not in variables:
+            raise InvalidInput(
+                "variables", type(variables).__name__, "the dictionary that module.init returns"
+            )
+        return conventions.named_model(*_linen_parts(module, variables, output), frozen, **options)
+    if not isinstance(module, nnx.Module):
+        raise InvalidInput("module", type(module).__name__, "a flax.nnx.Module or a flax.linen.Module")
+    if variables is not None:
+        raise Conflict(
+            "variables",
+            "The argument variables is only for Flax Linen modules, but the given module is an NNX module. Remove variables.",
+        )
+    return conventions.named_model(*_nnx_parts(module, output), frozen, **options)
+
+
+def load_into(model: Any, params: Any, state: Any) -> Any:
+    """Load trained parameters and non-trainable state into a Flax model.
+
+    An NNX module is updated in place and returned. For a dictionary of Linen variables, a new dictionary is returned.
+    """
+    if isinstance(model, Mapping):
+        model_params, model_state = _linen_arrays(model)
+        return _linen_variables(model, loaded(params, model_params), loaded(state, model_state))
+    if not isinstance(model, nnx.Module):
+        raise InvalidInput("model", type(model).__name__, "an NNX module, or the variables of a Linen module")
+    variables = _nnx_variables(model)
+    model_params, model_state = _nnx_arrays(variables)
+    for name, value in (loaded(params, model_params) | loaded(state, model_state)).items():
+        variables[name].set_value(value)
+    return model
+
+
+# -- NNX -------------------------------------------------------------------------------------------------------------------
+
+
+def _nnx_variables(module: nnx.Module) -> dict[str, nnx.Variable]:
+    """Return the ``nnx.Variable`` objects of a Flax NNX module by dotted name, without copying them.
+
+    A variable that several layers share appears once, under its first name.
+    """
+    nodes = nnx.iter_graph(module)
+    return {".".join(map(str, path)): node for path, node in nodes if isinstance(node, nnx.Variable)}
+
+
+def _nnx_arrays(variables: Mapping[str, nnx.Variable]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Split the variables of a Flax NNX module into two dicts of arrays by name: parameters and non-trainable state."""
+    params, state = {}, {}
+    for name, variable in variables.items():
+        if not isinstance(variable, nnx.RngState | nnx.Intermediate) and variable.get_value() is not None:
+            (params if isinstance(variable, nnx.Param) else state)[name] = jnp.asarray(variable.get_value())
+    return params, state
+
+
+def _nnx_parts(module: nnx.Module, output: Callable) -> tuple[Callable, dict, dict]:
+    training, evaluation = nnx.clone(module), nnx.clone(module)
+    layers = [node for _, node in nnx.iter_graph(training) if isinstance(node, nnx.Module)]
+    flags = [(layer, flag) for layer in layers for flag in _EVALUATION_FLAGS if hasattr(layer, flag)]
+    # If only some layers are in evaluation mode, the user has put them there on purpose.
+    is_mixed = any(getattr(layer, flag) is False for layer, flag in flags)
+    kept = [(layer, flag) for layer, flag in flags if is_mixed and getattr(layer, flag) is True]
+    training.train()
+    for layer, flag in kept:
+        setattr(layer, flag, True)
+    evaluation.eval()
+    templates = {True: nnx.split(training), False: nnx.split(evaluation)}
+    streams = sorted({node.tag for _, node in nnx.iter_graph(training) if isinstance(node, nnx.RngKey)})
+
+    def run(params, state, batch, key, train):
+        instance = nnx.merge(*templates[train], copy=True)
+        variables = _nnx_variables(instance)
+        for name, value in (params | state).items():
+            variables[name].set_value(value)
+        keys: dict[str, Any] = {name: jax.random.fold_in(key, index) for index, name in enumerate(streams)}
+        nnx.reseed(instance, policy="match_shape", **keys)
+        result = output(instance, batch, jax.random.fold_in(key, len(streams)), train)
+        return result, {name: variables[name].get_value() for name in state}
+
+    return run, *_nnx_arrays(_nnx_variables(training))
+
+
+# -- Linen -----------------------------------------------------------------------------------------------------------------
+
+
+def _state_collections(variables: Mapping) -> dict[str, Any]:
+    return {name: tree for name, tree in variables.items() if name not in ("params", "intermediates")}
+
+
+def _linen_arrays(variables: Mapping) -> tuple[dict[str, Any], dict[str, Any]]:
+    return named_leaves(variables.get("params")), named_leaves(_state_collections(variables))
+
+
+def _linen_variables(variables: Any, params: Mapping, state: Mapping) -> Any:
+    return with_leaves(variables, {f"params.{name}": value for name, value in params.items()} | dict(state))
+
+
+def _linen_parts(module: linen.Module, variables: Mapping, output: Callable) -> tuple[Callable, dict, dict]:
+    template = jax.tree.map(lambda _: 0, {"params": variables["params"], **_state_collections(variables)})
+    mutable = list(_state_collections(variables))
+    fields = {field.name for field in dataclasses.fields(module)}
+
+    def run(params, state, batch, key, train):
+        mode: dict[str, Any] = {
+            name: value for name, value in mode_arguments(train).items() if name in fields
+        }
+        instance = module.clone(**mode)
+        values = _linen_variables(template, params, state)
+        if train:
+            # Linen falls back on the stream "params" for every stream that is not given.
+            rngs = {"dropout": key, "params": jax.random.fold_in(key, 0)}
+            bound = instance.bind(values, rngs=rngs, mutable=mutable)
+            result = output(bound, batch, jax.random.fold_in(key, 1), True)
+            return result, _linen_arrays(bound.variables)[1]
+        try:
+            return output(instance.bind(values), batch, key, False), state
+        except (errors.ModifyScopeVariableError, errors.InvalidRngError) as error:
+            advice = (
+                "Add an argument named train to your loss function and forward it to the module, "
+                "or pass a separate function evaluate(module, batch)."
+            )
+            raise Conflict(
+                "evaluate",
+                f"The module still runs in training mode during evaluation: it uses dropout or updates its state. {advice}",
+            ) from error
+
+    return run, *_linen_arrays(variables)

@@ -1,0 +1,754 @@
+"""The adapter for PyTorch modules. Only :mod:`decentral.problem.adapters` imports it, on first use.
+
+The adapter owns one copy of the module, whose trainable parameters are empty between calls. During a call they point at the
+memory of a worker's JAX arrays. Unlike ``torch.func.functional_call``, this also covers the backward pass, which activation
+checkpointing needs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import torch
+
+from decentral.data.checks import check_dtype
+from decentral.data.datasets import seeded_globally
+from decentral.errors import Conflict, InvalidInput
+from decentral.model import conventions, torch_profile
+from decentral.model.base import Model, array_digest, check_compute_dtype
+from decentral.model.flops import Operations
+from decentral.pytrees import PyTree
+
+PROBE_SAMPLES = 2
+"""The size of the batch on which a module is examined. BatchNorm needs at least two samples."""
+_XLA_ALIGNMENT = 64
+_PARALLEL_WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
+
+
+class _Probe(NamedTuple):
+    """The measurements from one trial gradient of a PyTorch module, usually on a small batch.
+
+    Attributes:
+        operations: The FLOPs, the matrix products and the activations.
+        memory: The allocated bytes that are in use after each PyTorch operator.
+        gradients: The part of ``memory`` that holds finished parameter gradients.
+        operators: A hash of the sequence of operators.
+        changed_buffers: The names of the module's buffers that the trial modified.
+    """
+
+    operations: Operations
+    memory: np.ndarray
+    gradients: np.ndarray
+    operators: str
+    changed_buffers: set[str]
+
+
+class TorchModel(Model):
+    """A ``Model`` that computes its gradients with a PyTorch module and a loss function.
+
+    The arguments are described in :func:`~decentral.problem.from_torch`.
+
+    Some buffers of a module, such as BatchNorm statistics, change during training. Each worker gets its own copy of these
+    buffers, while all workers share the constant ones. Call :meth:`check` before training, because that method detects which
+    buffers change.
+    """
+
+    def __init__(
+        self,
+        module: Any,
+        loss: Callable | None,
+        evaluate: Callable | None,
+        compute_dtype: Any,
+        state_buffers: Any,
+    ) -> None:
+        conventions.check_function("loss", loss, "module", "batch")
+        conventions.check_function("evaluate", evaluate, "module", "batch")
+        _check_module(module)
+        self._loss, self._evaluate = loss, evaluate
+        dtypes = {parameter.dtype for parameter in module.parameters()}
+        self.dtype = check_dtype("float64" if torch.float64 in dtypes else "float32")
+        self._float = torch.float64 if torch.float64 in dtypes else torch.float32
+        if compute_dtype is None and torch.bfloat16 in dtypes:
+            compute_dtype = "bfloat16"
+        self.compute_dtype = check_compute_dtype(compute_dtype)
+        if self.compute_dtype is not None and self.dtype == np.float64:
+            message = (
+                f"compute_dtype = {compute_dtype!r} cannot be used with a module whose parameters are float64. "
+                "Remove compute_dtype, or call module.float()."
+            )
+            raise Conflict("problem.compute_dtype", message, got=compute_dtype)
+
+        self._module = _private_copy(module)
+        self._modes = [(layer, layer.training) for layer in self._module.modules()]
+        self._trainable, self._frozen, self._params = {}, {}, {}
+        for name, parameter in self._module.named_parameters():
+            if parameter.is_floating_point():
+                parameter.data = parameter.data.to(self._float)
+            if not parameter.requires_grad:
+                self._frozen[name] = parameter
+                continue
+            if not parameter.isfinite().all():
+                raise Conflict(
+                    "module", f"The parameter {name} contains NaN or infinity. All values must be finite."
+                )
+            self._trainable[name], self._params[name] = parameter, jnp.array(_to_numpy(parameter))
+            parameter.data = torch.empty(0, dtype=self._float)
+
+        self.frozen_parameters = sum(parameter.numel() for parameter in self._frozen.values())
+        self.config = next(
+            (layer.config.to_dict() for layer in module.modules() if _is_hugging_face(layer)), None
+        )
+
+        # A buffer that several layers share has one name, and several places (layer, attribute).
+        names = {id(buffer): name for name, buffer in self._module.named_buffers()}
+        self._places: dict[str, list[tuple[Any, str]]] = {name: [] for name in names.values()}
+        for layer in self._module.modules():
+            for attribute, buffer in layer.named_buffers(recurse=False, remove_duplicate=False):
+                self._places[names[id(buffer)]].append((layer, attribute))
+        self._buffers = {
+            name: buffer.detach().to(self._float if buffer.dtype == torch.bfloat16 else buffer.dtype)
+            for name, buffer in self._module.named_buffers()
+        }
+        self._state_names = conventions.matching("state_buffers", state_buffers, self._buffers)
+        self._state: dict[str, jax.Array] = {}
+        self._constants_on: dict[torch.device, tuple[dict, dict]] = {}
+        self._probes: dict[Any, _Probe] = {}
+        self._evaluation_operators = ""
+
+    def initial_params(self, key: jax.Array) -> PyTree:  # noqa: D102
+        return dict(self._params)
+
+    def initial_state(self) -> PyTree:  # noqa: D102
+        return dict(self._state) or None
+
+    # -- training and evaluation ---------------------------------------------------------------------------------------
+
+    def gradient(  # noqa: D102
+        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
+    ) -> tuple[Any, PyTree, PyTree]:
+        target, total = _torch_device(device), 0.0
+        with self._bound(params, state or {}, target, int(_seed(key)), training=True):
+            for batch in batches:
+                loss = self._training_loss(self._tensors(batch, target), target) / len(batches)
+                if loss.requires_grad:
+                    loss.backward()
+                total += loss.detach()
+            gradient = {
+                name: _to_jax(_dense_gradient(tensor), device) for name, tensor in self._trainable.items()
+            }
+            new_state = {name: self._stored(name, self._buffer(name)) for name in self._state}
+        return self.dtype.type(float(total)), gradient, jax.device_put(new_state, device) or None
+
+    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
+        target = _torch_device(device)
+        with self._bound(params, state or {}, target, 0, training=False):
+            return self._metrics(self._tensors(batch, target), target)
+
+    def _autocast(self, device: torch.device) -> Any:
+        return torch.autocast(device.type, torch.bfloat16, enabled=self.compute_dtype == jnp.bfloat16)
+
+    def _training_loss(self, batch: PyTree, device: torch.device) -> torch.Tensor:
+        with self._autocast(device):
+            loss = self._loss(self._module, batch) if self._loss else _default_output(self._module, batch)[0]
+        if not isinstance(loss, torch.Tensor) or loss.ndim or not loss.is_floating_point():
+            found = f"{type(loss).__name__}{list(getattr(loss, 'shape', ''))}"
+            raise Conflict(
+                "loss",
+                f"The loss must be a floating-point scalar tensor, but it is {found}. Return the mean over the batch.",
+            )
+        return loss.to(self._float)
+
+    def _metrics(self, batch: PyTree, device: torch.device) -> dict[str, float]:
+        with self._autocast(device):
+            returned = (self._evaluate or self._loss or _default_metrics)(self._module, batch)
+        metrics = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
+        is_scalar = [
+            isinstance(value, int | float) or getattr(value, "ndim", 1) == 0 for value in metrics.values()
+        ]
+        if "loss" not in metrics or not all(is_scalar):
+            allowed = 'a return value that is either the mean loss of the batch or a dictionary of batch means with a "loss" key'
+            raise InvalidInput("evaluate", returned, allowed)
+        return {name: float(value) for name, value in metrics.items()}
+
+    def _tensors(self, batch: PyTree, device: torch.device) -> PyTree:
+        """Copy a batch of NumPy arrays to PyTorch tensors on ``device``.
+
+        Integers become int64, as embeddings and losses require, except that uint8 arrays keep their dtype.
+        """
+
+        def converted(leaf: np.ndarray) -> Any:
+            if jnp.issubdtype(leaf.dtype, jnp.floating):
+                dtype = self.dtype
+            elif leaf.dtype.kind in "iubc":
+                dtype = np.int64 if leaf.dtype.kind in "iu" and leaf.dtype != np.uint8 else leaf.dtype
+            else:
+                return leaf
+            return torch.from_numpy(np.array(leaf, dtype, order="C")).to(device)
+
+        return jax.tree.map(converted, batch)
+
+    # -- binding a worker's arrays to the module -------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _bound(
+        self, params: PyTree, state: Mapping[str, Any], device: torch.device, seed: int, *, training: bool
+    ) -> Iterator[dict[str, torch.Tensor]]:
+        """Return a context manager that temporarily loads one worker's model into the PyTorch module, which all workers share.
+
+        Args:
+            params: The worker's parameters as JAX arrays. The module uses their memory without copying it.
+            state: The worker's buffers (non-trainable tensors) by name. They are copied.
+            device: The PyTorch device on which the module runs.
+            seed: The seed of the global random generators inside the context, for example for dropout.
+            training: True for training mode with gradients, and False for evaluation mode.
+
+        Yields:
+            A dict of all the module's buffers by name.
+        """
+        with torch.inference_mode(False), torch.set_grad_enabled(training), _seeded(seed, device):
+            frozen, constants = self._constants(device)
+            buffers = constants | {
+                name: torch.from_numpy(np.array(value)).to(device, self._buffers[name].dtype)
+                for name, value in state.items()
+            }
+            versions = {name: buffer._version for name, buffer in buffers.items() if name not in state}
+            try:
+                # PyTorch reads the memory directly, so JAX must have finished writing it.
+                for name, array in jax.block_until_ready(params).items():
+                    self._trainable[name].data = torch.from_dlpack(array)
+                for name, tensor in frozen.items():
+                    self._frozen[name].data = tensor
+                for name, buffer in buffers.items():
+                    for layer, attribute in self._places[name]:
+                        layer._buffers[attribute] = buffer
+                # The flags are set directly, because an overridden train() may modify weights.
+                for layer, mode in self._modes:
+                    layer.training = training and mode
+                yield buffers
+                for name, version in versions.items():
+                    is_replaced = self._buffer(name) is not buffers[name] and not self._is_cache(name)
+                    if is_replaced or buffers[name]._version != version:
+                        raise Conflict(
+                            "module",
+                            f"The module changed its buffer {name} during training. All workers share this buffer, because it "
+                            f"did not change in the first batch. Pass state_buffers=[{name!r}] to give each worker its own copy.",
+                        )
+            finally:
+                if device.type == "cuda":
+                    torch.cuda.synchronize(device)
+                empty = torch.empty(0, dtype=self._float)
+                for parameter in self._trainable.values():
+                    parameter.grad, parameter.data = None, empty
+
+    def _constants(self, device: torch.device) -> tuple[dict, dict]:
+        """Return the module's frozen parameters and its initial buffers on ``device``, as two dicts of tensors by name.
+
+        They are copied to each device only once.
+        """
+        if device not in self._constants_on:
+            self._constants_on[device] = tuple(  # pyright: ignore[reportArgumentType]
+                {name: tensor.detach().to(device) for name, tensor in tensors.items()}
+                for tensors in (self._frozen, self._buffers)
+            )
+        return self._constants_on[device]
+
+    def _buffer(self, name: str) -> Any:
+        layer, attribute = self._places[name][0]
+        return layer._buffers.get(attribute)
+
+    def _is_cache(self, name: str) -> bool:
+        """Return whether the PyTorch module's buffer ``name`` is a cache, which the module may replace during training.
+
+        An example is a table that the module rebuilds for longer sequences. A buffer counts as a cache if it is non-persistent,
+        that is, left out of the module's ``state_dict``.
+        """
+        layer, attribute = self._places[name][0]
+        return attribute in layer._non_persistent_buffers_set
+
+    def _stored(self, name: str, buffer: Any) -> np.ndarray:
+        """Convert a PyTorch buffer to the NumPy array that is kept in a worker's non-trainable state.
+
+        An int64 buffer, such as a step counter, becomes int32, whether or not JAX's x64 mode is enabled.
+        """
+        shape = self._buffers[name].shape
+        if buffer is None or buffer.shape != shape:
+            raise Conflict(
+                "module",
+                f"The forward pass resizes or removes the module's buffer {name}. This is not supported, because each "
+                f"worker stores the buffer with the fixed shape {list(shape)}.",
+            )
+        array = _to_numpy(buffer.to(self._float) if buffer.is_floating_point() else buffer)
+        if array.dtype != np.int64:
+            return array
+        if not np.array_equal(array.astype(np.int32), array):
+            raise Conflict(
+                "module",
+                f"The module's int64 buffer {name} holds a value that does not fit in int32. Workers store such buffers as "
+                "int32, so keep the values within that range.",
+            )
+        return array.astype(np.int32)
+
+    # -- examining the module ------------------------------------------------------------------------------------------
+
+    def check(self, batch: PyTree) -> None:  # noqa: D102
+        if self._loss is None:
+            _check_causal(self._module, batch)
+        try:
+            small = _head(batch, PROBE_SAMPLES)
+            try:
+                probe = self._probe(small)
+            except InvalidInput:
+                raise
+            except Exception:  # The module may need a complete batch.
+                if small is batch:
+                    raise
+                small, probe = batch, self._probe(batch)
+            device = _torch_device(_default_device())
+            with (
+                self._bound(self._params, self._all_buffers(), device, 0, training=False),
+                self._profile() as profile,
+            ):
+                self._metrics(self._tensors(small, device), device)
+        except (RuntimeError, TypeError, IndexError, KeyError, ValueError) as error:
+            if isinstance(error, InvalidInput):
+                raise
+            raise Conflict(
+                "loss",
+                f"The {'default loss' if self._loss is None else 'loss'} failed on the first batch. Pass a "
+                f"loss(module, batch) that fits the module and the data. The error was {type(error).__name__}: {error}",
+            ) from error
+        self._evaluation_operators = profile.operators.hexdigest()
+        # The first batch may skip a normalization layer, whose kernel does not report that it writes its statistics.
+        self._state_names |= probe.changed_buffers | {
+            name
+            for name, places in self._places.items()
+            for layer, mode in self._modes
+            if layer is places[0][0] and mode and getattr(layer, "track_running_stats", False)
+        }
+        self._state = {
+            name: jnp.array(self._stored(name, self._buffers[name])) for name in sorted(self._state_names)
+        }
+
+    def _all_buffers(self) -> dict[str, np.ndarray]:
+        """Return the initial values of all buffers of the PyTorch module, as a dict of NumPy arrays by name.
+
+        Buffers are a module's non-trainable tensors, such as BatchNorm statistics. The result includes both those that change
+        during training and the constant ones.
+        """
+        return {name: buffer.cpu().numpy() for name, buffer in self._buffers.items()}
+
+    def _addresses(self) -> dict[str, tuple[int, int]]:
+        return {
+            name: (id(tensor), torch_profile.address(tensor))
+            for name, tensor in self._module.named_parameters()
+        }
+
+    def _profile(self) -> torch_profile.Profile:
+        return torch_profile.Profile({found: name for name, (_, found) in self._addresses().items()})
+
+    def _probe(self, batch: PyTree) -> _Probe:
+        """Inspect the PyTorch module by computing one trial gradient on ``batch`` at the initial parameters.
+
+        Returns:
+            The FLOPs and the memory use of the trial, and the names of the buffers that it changed. The result is cached for each
+            batch shape.
+
+        Raises:
+            InvalidInput: The forward pass modifies a parameter, or the loss cannot be differentiated.
+        """
+        shapes = tuple(leaf.shape for leaf in jax.tree.leaves(batch))
+        if shapes in self._probes:
+            return self._probes[shapes]
+        device = _torch_device(_default_device())
+        with contextlib.ExitStack() as stack:
+            buffers = stack.enter_context(
+                self._bound(self._params, self._all_buffers(), device, 0, training=True)
+            )
+            before, counters = self._addresses(), _counters(self._module)
+            tensors, profile = self._tensors(batch, device), self._profile()
+            for parameter in self._trainable.values():
+                stack.enter_context(parameter.register_post_accumulate_grad_hook(profile.count_gradient))
+            with profile:
+                loss = self._training_loss(tensors, device)
+                after = self._addresses()
+                for name in before | after:
+                    if before.get(name) != after.get(name):
+                        raise torch_profile.modified_parameter(name)
+                _check_graph(loss, list(self._trainable.values()))
+                profile.is_forward = False
+                loss.backward()
+            changed = set()
+            for name, old in buffers.items():
+                new = self._buffer(name)
+                if new is not old and self._is_cache(name) and getattr(new, "shape", None) != old.shape:
+                    continue
+                is_equal = torch.allclose(old, self._buffers[name].to(device), 0, 0, equal_nan=True)
+                if new is not old or torch_profile.address(old) in profile.written or not is_equal:
+                    self._stored(name, new)
+                    changed.add(name)
+        counted = [name for name, value in _counters(self._module).items() if counters.get(name) == value - 1]
+        if counted and not self._probes:
+            warnings.warn(
+                f"The forward pass increments the Python attribute {counted[0]}. All workers and runs share it, and it is not "
+                "saved. Register it as a buffer so that every worker has its own.",
+                stacklevel=5,
+            )
+        memory, gradients = np.array(profile.memory, float), np.array(profile.gradients, float)
+        self._probes[shapes] = _Probe(
+            profile.operations, memory, gradients, profile.operators.hexdigest(), changed
+        )
+        return self._probes[shapes]
+
+    def _extrapolated(self, batch: PyTree, measure: Callable[[_Probe], np.ndarray]) -> float:
+        """Estimate a cost of the gradient on ``batch``, such as its peak memory, from trials on smaller batches.
+
+        The gradient is profiled on two and on three samples, and the cost is extrapolated linearly to the size of ``batch``. No
+        extrapolation is needed if ``batch`` has at most three samples, or if a batch of its shape has already been profiled.
+
+        Args:
+            batch: The batch whose cost is wanted.
+            measure: A function that extracts an array of costs from a profile, such as the memory in use after each operator.
+
+        Returns:
+            The largest entry of that array, after each entry has been extrapolated.
+        """
+        small, larger = _head(batch, PROBE_SAMPLES), _head(batch, PROBE_SAMPLES + 1)
+        is_known = tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes
+        if larger is batch or is_known:
+            return float(measure(self._probe(batch)).max())
+        first, second = measure(self._probe(small)), measure(self._probe(larger))
+        if first.shape != second.shape:  # The sequence of operators depends on the data.
+            first, second = first.max(), max(first.max(), second.max())
+        return float(np.max(first + (second - first) * (len(jax.tree.leaves(batch)[0]) - PROBE_SAMPLES)))
+
+    def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
+        gradient = sum(array.nbytes for array in self._params.values())
+        if (
+            len(batches) > 1
+        ):  # From the second micro-batch on, the whole gradient exists beside the activations.
+            return gradient + self._extrapolated(batches[0], lambda probe: probe.memory - probe.gradients)
+        return max(gradient, self._extrapolated(batches[0], lambda probe: probe.memory))
+
+    def operations(self, batch: PyTree) -> Operations:  # noqa: D102
+        small = _head(batch, PROBE_SAMPLES)
+        if small is batch or tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes:
+            return self._probe(batch).operations
+        operations = Operations()
+        operations.add(self._probe(small).operations, rows=len(jax.tree.leaves(batch)[0]) / PROBE_SAMPLES)
+        # Products of weights with weights do not grow with the batch.
+        operations.flops = self._extrapolated(batch, lambda probe: np.array([probe.operations.flops]))
+        return operations
+
+    def digest(self, batch: PyTree) -> str:  # noqa: D102
+        operators = next(iter(self._probes.values())).operators + self._evaluation_operators
+        digest = hashlib.sha256(f"{operators}{sorted(self._state)}{array_digest(self._params)}".encode())
+        for name, tensor in (self._frozen | self._buffers).items():
+            digest.update(array_digest({name: tensor.detach().cpu().numpy()}).encode())
+        return digest.hexdigest()
+
+
+def load_into(module: Any, params: Any, state: Any) -> Any:
+    """Copy trained parameters and buffers (``state``) into a PyTorch module in place, and return the module."""
+    parameters, buffers = (
+        {name.replace("_orig_mod.", ""): tensor for name, tensor in named}
+        for named in (module.named_parameters(), module.named_buffers())
+    )
+    trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
+    advice = "If it was frozen during training, set its requires_grad to False."
+    conventions.check_match(params, parameters, trainable, advice)
+    conventions.check_match(state or {}, buffers, ())
+    if any(parameter.is_meta for parameter in parameters.values()):
+        raise Conflict(
+            "model",
+            "The model's parameters are on PyTorch's meta device, which stores no values. "
+            "Move the model to a real device before loading the trained weights.",
+        )
+    with torch.no_grad():
+        for tensors, saved in ((parameters, params), (buffers, state or {})):
+            for name, value in saved.items():
+                tensors[name].copy_(torch.from_numpy(np.array(value)))
+    return module
+
+
+# -- the module ------------------------------------------------------------------------------------------------------------
+
+
+def _check_module(module: Any) -> None:
+    """Raise ``InvalidInput`` unless ``module`` is a PyTorch module with ordinary dense, trainable parameters.
+
+    For example, modules that are wrapped for parallelism, compiled to TorchScript, quantized, lazy or in float16 are rejected.
+    """
+    if not isinstance(module, torch.nn.Module):
+        raise InvalidInput("module", type(module).__name__, "a torch.nn.Module")
+    for layer in module.modules():
+        kind = type(layer)
+        if _PARALLEL_WRAPPERS & {base.__name__ for base in kind.__mro__}:
+            advice = "decentral simulates the parallelism itself. Pass the module before it is wrapped."
+            raise InvalidInput(
+                "module", kind.__name__, "a module without a wrapper for parallel training", advice
+            )
+        if isinstance(layer, torch.jit.ScriptModule):
+            raise InvalidInput(
+                "module",
+                kind.__name__,
+                "a torch.nn.Module that is not compiled to TorchScript",
+                "Pass the original module, without torch.jit.script or torch.jit.trace.",
+            )
+        if ".quantized" in kind.__module__ or getattr(layer, "is_quantized", False):
+            raise InvalidInput(
+                "module",
+                kind.__name__,
+                "a module that is not quantized",
+                "Pass the original floating-point module.",
+            )
+    owners: dict[Any, str] = {}
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        is_parameter = isinstance(tensor, torch.nn.Parameter)
+        if torch.nn.parameter.is_lazy(tensor):
+            got, advice = "lazy", "Call the module on one batch first."
+        elif tensor.is_meta:
+            got, advice = "on the meta device", "Load or initialize the weights first."
+        elif type(tensor.data) is not torch.Tensor or tensor.is_quantized or tensor.layout != torch.strided:
+            got, advice = "sharded, quantized or sparse", "Use ordinary dense tensors."
+        elif tensor.dtype == torch.float16:
+            got, advice = (
+                "float16",
+                "Loss scaling is not implemented. Call module.float() or module.bfloat16().",
+            )
+        elif tensor.requires_grad and tensor.dtype not in (torch.bfloat16, torch.float32, torch.float64):
+            got, advice = str(tensor.dtype), "Parameters must be bfloat16, float32 or float64."
+        elif is_parameter and tensor.numel() and owners.setdefault(tensor.data_ptr(), name) != name:
+            got = f"a second Parameter on the memory of {owners[tensor.data_ptr()]}"
+            advice = "To tie weights, assign the Parameter itself, as in head.weight = embedding.weight."
+        else:
+            continue
+        raise Conflict("module", f"The tensor {name} is {got}, which is not supported. {advice}".rstrip())
+    if not any(parameter.requires_grad for parameter in module.parameters()):
+        raise Conflict(
+            "module", "The module has no trainable parameters. Set requires_grad=True for at least one."
+        )
+
+
+def _private_copy(module: Any) -> Any:
+    """Return a deep copy of the user's PyTorch module that is prepared for training.
+
+    The copy is in training mode, and its ``torch.compile`` wrappers are removed. In Hugging Face models, the attention's
+    key-value cache is disabled.
+    """
+    # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be deep-copied.
+    memo = {
+        id(value): value.detach().clone()
+        for layer in module.modules()
+        for value in (*vars(layer).values(), *layer.buffers(recurse=False))
+        if isinstance(value, torch.Tensor) and not value.is_leaf
+    }
+    try:
+        with torch.inference_mode(False):
+            copied = _uncompiled(copy.deepcopy(module, memo))
+    except (TypeError, RuntimeError) as error:
+        allowed = "a module that copy.deepcopy can copy"
+        raise InvalidInput(
+            "module", type(module).__name__, allowed, f"Copying this module failed with: {error}"
+        ) from error
+    if not copied.training:
+        copied.train()
+    for layer in copied.modules():
+        # from_pretrained returns evaluation mode, which is not the user's choice. Other layers keep their mode.
+        if (
+            _is_hugging_face(layer)
+            and not layer.training
+            and any(p.requires_grad for p in layer.parameters())
+        ):
+            layer.train()
+        if _is_hugging_face(layer) and getattr(layer.config, "use_cache", False):
+            layer.config.use_cache = False
+    return copied
+
+
+def _uncompiled(module: Any) -> Any:
+    module = module._modules.get("_orig_mod", module)
+    for name, child in module._modules.items():
+        if child is not None:
+            module._modules[name] = _uncompiled(child)
+    return module
+
+
+def _is_hugging_face(module: Any) -> bool:
+    return any(base.__name__ == "PreTrainedModel" for base in type(module).__mro__)
+
+
+def _counters(module: Any) -> dict[str, int]:
+    return {
+        f"{prefix}.{name}".lstrip("."): value
+        for prefix, layer in module.named_modules()
+        for name, value in vars(layer).items()
+        if type(value) is int
+    }
+
+
+def _check_graph(loss: torch.Tensor, parameters: list) -> None:
+    """Raise ``InvalidInput`` if a PyTorch loss has no gradient, or depends on a parameter that is not in ``parameters``.
+
+    The second case occurs if the loss function uses the user's original module instead of the copy that it receives. The backward
+    pass would then write gradients into the original.
+    """
+    allowed, seen, pending = set(map(id, parameters)), set(), [loss.grad_fn]
+    is_valid = loss.requires_grad
+    while pending and is_valid:
+        node = pending.pop()
+        if node is not None and node not in seen:
+            seen.add(node)
+            leaf = getattr(node, "variable", None)
+            is_valid = not isinstance(leaf, torch.nn.Parameter) or id(leaf) in allowed
+            pending.extend(following for following, _ in node.next_functions)
+    if not is_valid:
+        got = (
+            "depends on parameters that do not belong to the module passed to the loss function"
+            if loss.requires_grad
+            else "has no gradient"
+        )
+        advice = (
+            "Compute the loss with the module that is passed to the loss function, not with a global variable. "
+            "Call other models under torch.no_grad()."
+        )
+        raise Conflict("loss", f"The loss {got}. {advice}")
+
+
+# -- the default loss ------------------------------------------------------------------------------------------------------
+
+
+def _default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
+    """Run a PyTorch module on a batch, and compute the loss that is used when the user gives no loss function.
+
+    A module that computes its own loss, as Hugging Face models can, provides the value. Otherwise the loss is the cross-entropy.
+
+    Returns:
+        A tuple ``(loss, logits, labels)``. The logits and labels serve to compute the accuracy. ``logits`` is None if the module
+        does not return one vector of logits per label.
+    """
+    if isinstance(batch, Mapping) and "labels" in batch:
+        output, labels = module(**batch), batch["labels"]
+        if not isinstance(output, Mapping) or output.get("loss") is None:
+            message = f'The default loss needs an output with the key "loss", but the module\'s {type(output).__name__} has none.'
+            raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
+        # A language model shifts its labels internally, so only the labels of whole samples match the logits.
+        logits = output.get("logits")
+        is_class = labels.ndim == 1 and not labels.is_floating_point() and getattr(logits, "ndim", 0) == 2
+        return output["loss"], logits if is_class else None, labels
+    inputs, labels = conventions.inputs_and_labels(batch)
+    labels = labels.long()
+    inputs = inputs.long() if labels.ndim == 2 else inputs
+    if "targets" in conventions.argument_names(module.forward):
+        # Without targets, nanoGPT returns only the logits of the last position.
+        output = module(inputs, targets=labels)
+        logits, loss = output if isinstance(output, tuple) and len(output) == 2 else (None, output)
+        return loss, logits if getattr(logits, "shape", ())[:-1] == labels.shape else None, labels
+    # The labels are not passed to a Hugging Face model, because it would shift them a second time.
+    logits = module(inputs)
+    if isinstance(logits, Mapping):
+        if logits.get("aux_loss") is not None:
+            message = "The module returns an auxiliary loss (aux_loss), which the default loss would ignore."
+            raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
+        logits = logits.get("logits", logits)
+    conventions.check_logits(logits, labels)
+    try:
+        return torch.nn.functional.cross_entropy(logits.flatten(0, -2), labels.flatten()), logits, labels
+    except IndexError as error:
+        classes = logits.shape[-1]
+        message = (
+            f"The model has {classes} classes, so the default loss needs labels from 0 to {classes - 1}."
+        )
+        raise Conflict("loss", f"{message} PyTorch reported: {error}") from error
+
+
+def _default_metrics(module: Any, batch: Any) -> dict[str, Any]:
+    loss, logits, labels = _default_output(module, batch)
+    if logits is None:
+        return {"loss": loss}
+    is_correct = (logits.argmax(-1) == labels)[labels != conventions.IGNORED_LABEL]
+    return {"loss": loss, "accuracy": is_correct.float().mean()}
+
+
+def _check_causal(module: Any, batch: PyTree) -> None:
+    """Raise ``InvalidInput`` if a non-causal Hugging Face model would be trained on next-token prediction.
+
+    Such a model could read the token that it is supposed to predict.
+    """
+    if not _is_hugging_face(module) or (isinstance(batch, Mapping) and "labels" in batch):
+        return
+    inputs, labels = conventions.inputs_and_labels(batch)
+    is_shifted = labels.ndim == 2 and np.array_equal(inputs[:, 1:], labels[:, :-1])
+    if is_shifted and (not module.can_generate() or getattr(module.config, "is_encoder_decoder", False)):
+        message = f"The default loss for next-token targets needs a causal language model, which {type(module).__name__} is not."
+        raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
+
+
+# -- arrays, devices and random numbers --------------------------------------------------------------------------------------
+
+
+def _head(batch: PyTree, size: int) -> PyTree:
+    """Return the first ``size`` samples of a batch.
+
+    The batch itself is returned if it has at most ``size`` samples, or if its arrays differ in the length of their first axis.
+    """
+    lengths = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
+    if len(lengths) != 1 or min(lengths) <= (size,):
+        return batch
+    return jax.tree.map(lambda leaf: leaf[:size], batch)
+
+
+def _to_numpy(tensor: torch.Tensor) -> np.ndarray:
+    return tensor.detach().cpu().contiguous().numpy()
+
+
+def _dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
+    return torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.detach().to_dense()
+
+
+def _to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:
+    """Convert a PyTorch tensor to a JAX array that shares its memory, copying only if it is non-contiguous or misaligned."""
+    flat = tensor.contiguous().view(-1)
+    flat = flat.clone() if flat.data_ptr() % _XLA_ALIGNMENT else flat
+    return jax.dlpack.from_dlpack(flat.view(tensor.shape), device=device)
+
+
+def _default_device() -> Any:
+    return next(iter(jnp.zeros(()).devices()))
+
+
+def _torch_device(device: Any) -> torch.device:
+    """Return the PyTorch device that shares its memory with a JAX device."""
+    if device.platform == "cpu":
+        return torch.device("cpu")
+    if device.platform == "gpu" and torch.cuda.is_available():
+        return torch.device("cuda", device.local_hardware_id)
+    advice = "Install PyTorch with CUDA, or set JAX_PLATFORMS=cpu."
+    raise InvalidInput("device", str(device), "a CPU, or a GPU that both JAX and PyTorch can use", advice)
+
+
+@jax.jit
+def _seed(key: jax.Array) -> jax.Array:
+    return jax.random.bits(key, dtype=jnp.uint32)
+
+
+@contextlib.contextmanager
+def _seeded(seed: int, device: torch.device) -> Iterator[None]:
+    """Return a context manager that seeds the global random generators of Python, NumPy and PyTorch, and then restores them.
+
+    This makes the randomness of a forward pass on ``device``, such as dropout, reproducible.
+    """
+    with seeded_globally(seed), contextlib.ExitStack() as stack:
+        # This is torch.manual_seed(seed), except that it leaves the generators of other devices alone.
+        torch.default_generator.manual_seed(seed)
+        if device.type == "cuda":
+            stack.enter_context(torch.random.fork_rng([device.index]))
+            torch.cuda.default_generators[device.index].manual_seed(seed)
+        yield

@@ -1,0 +1,195 @@
+"""Measurement of the memory and the arithmetic of a PyTorch computation, operator by operator."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import FlopCounterMode
+
+from decentral.cost.workload.models import Product
+from decentral.errors import Conflict, InvalidInput
+from decentral.model.flops import UNKNOWN_FLOPS_PER_VALUE, Operations
+
+_COSTLY = re.compile(
+    r"mm$|matmul|conv(?!ert)|attention|rnn|trilinear|fft|dist|linalg_(?!vector_norm)|solve|cholesky"
+)
+"""The names of PyTorch's own operators that do much more than one pass over their operands."""
+_PRODUCTS = {
+    "mm": 0,
+    "bmm": 0,
+    "mv": 0,
+    "dot": 0,
+    "_grouped_mm": 0,
+    "addmm": 1,
+    "addmv": 1,
+    "baddbmm": 1,
+    "addbmm": 1,
+}
+"""The position of the left operand of each matrix product."""
+
+
+def address(tensor: torch.Tensor) -> int:
+    """Return the address of a tensor's storage, which all its views share, or 0 if it has none."""
+    return tensor.untyped_storage().data_ptr() if tensor.layout == torch.strided else 0
+
+
+def modified_parameter(name: str) -> InvalidInput:
+    """Return the error to raise when a PyTorch module's forward pass modifies its parameter ``name``."""
+    return Conflict(
+        "module",
+        f"The forward pass modifies the parameter {name}, which only the optimizer may change. "
+        "Modify a copy of the parameter instead. "
+        "One possible cause is Embedding(max_norm=...), which changes its weight in place.",
+    )
+
+
+class Profile(TorchDispatchMode):
+    """A context manager that measures the FLOPs and the memory of the PyTorch operators that run inside it.
+
+    It raises ``InvalidInput`` if an operator is about to modify one of the model's parameters in place.
+
+    Args:
+        parameters: A mapping from the memory address of each parameter (see :func:`address`) to its name.
+
+    Attributes:
+        operations: The FLOPs, the matrix products and the activations.
+        is_forward: Whether the forward pass is running. The caller clears it before the backward pass.
+        memory: A list with the number of bytes in use after each operator. Only memory allocated inside the context counts.
+        gradients: A list with the number of bytes that completed parameter gradients occupy after each operator. These bytes are
+            included in ``memory``.
+        written: The memory addresses of the tensors that were modified in place.
+        operators: A hash of the operators and of their arguments other than tensors.
+    """
+
+    def __init__(self, parameters: Mapping[int, str]) -> None:
+        super().__init__()
+        self.operations = Operations()
+        self.is_forward = True
+        self._weights = set(parameters)
+        self._activations: set[int] = set()
+        self._has_scores = False
+        self.memory, self.gradients, self.written = [], [], set()
+        self.operators = hashlib.sha256()
+        self._parameters, self._live_bytes, self._gradient_bytes = parameters, 0, 0
+        aten, formulas = torch.ops.aten, FlopCounterMode(display=False).flop_registry
+        # FlopCounterMode has no formulas for the fused CPU kernels.
+        self._formulas = formulas | {
+            aten._scaled_dot_product_flash_attention_for_cpu: formulas[
+                aten._scaled_dot_product_flash_attention
+            ],
+            aten._scaled_dot_product_flash_attention_for_cpu_backward: formulas[
+                aten._scaled_dot_product_flash_attention_backward
+            ],
+            aten.mkldnn_rnn_layer: _recurrent_flops,
+            aten.mkldnn_rnn_layer_backward: lambda *args, **kwargs: 2 * _recurrent_flops(*args),
+        }
+
+    def count_gradient(self, parameter: torch.Tensor) -> None:
+        """Add the size of one parameter's gradient to the running total of gradient memory.
+
+        PyTorch calls this hook during the backward pass, as soon as the gradient of ``parameter`` is complete.
+        """
+        self._gradient_bytes += parameter.nbytes
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        for position, argument in enumerate(func._schema.arguments):
+            if argument.alias_info is not None and argument.alias_info.is_write:
+                target = args[position] if position < len(args) else kwargs.get(argument.name)
+                for written in _addresses(target):
+                    if written in self._parameters:
+                        raise modified_parameter(self._parameters[written])
+                    self.written.add(written)
+        result = func(*args, **kwargs)
+        self._count(func, args, kwargs, result)
+        operands = _addresses(args)
+        if operands and operands <= self._weights:  # Such as a cast of weights under autocast.
+            self._weights |= _addresses(result)
+        known = _addresses((args, kwargs)) | {0}
+        for tensor in jax.tree.leaves(result):
+            if isinstance(tensor, torch.Tensor) and address(tensor) not in known:
+                known.add(address(tensor))
+                storage = tensor.untyped_storage()
+                self._live_bytes += storage.nbytes()
+                weakref.finalize(storage, self._release, address(tensor), storage.nbytes())
+        self.memory.append(self._live_bytes)
+        self.gradients.append(self._gradient_bytes)
+        constants = [leaf for leaf in jax.tree.leaves((args, kwargs)) if isinstance(leaf, int | float | str)]
+        self.operators.update(f"{func}{constants}".encode())
+        return result
+
+    def _count(self, func: Any, args: tuple, kwargs: dict, result: Any) -> None:
+        """Add one operator to ``operations``."""
+        name = func.overloadpacket.__name__.removesuffix("_")
+        operations = self.operations
+        operations.has_routing |= name == "topk"
+        if func.namespace == "aten" and name in _PRODUCTS:
+            left, right = args[_PRODUCTS[name] :][:2]
+            outputs = right.shape[-1] if right.ndim > 1 else 1
+            product = Product(left.shape[:-1].numel(), left.shape[-1], outputs)
+            if name == "_grouped_mm" and left.ndim > right.ndim:  # Each column meets only its group's matrix.
+                product = product._replace(rows=left.shape[1])
+            operations.flops += product.flops
+            self._count_forward(product, (left, right, result))
+        elif formula := self._formulas.get(func.overloadpacket):
+            flops = formula(*args, **kwargs, out_val=result)
+            operations.flops += flops
+            if "attention" in name:
+                names = (argument.name for argument in func._schema.arguments)
+                is_causal = (dict(zip(names, args, strict=False)) | kwargs).get("is_causal")
+                required = flops / 2 if is_causal else flops
+                # One of the five products of the backward pass recomputes the scores.
+                operations.redundant_flops += flops - required * (0.8 if "backward" in name else 1.0)
+                operations.attention_flops += required * self.is_forward
+            elif name == "mkldnn_rnn_layer":
+                steps, rows, inputs = args[0].shape
+                gates, hidden = args[2].shape
+                self._count_forward(Product(rows, inputs + hidden, gates, steps), (args[0], result[0]))
+                operations.activations += steps * rows * gates * self.is_forward
+            elif name == "convolution" and flops:
+                channels = result.shape[1]
+                self._count_forward(
+                    Product(result.numel() / channels, flops / 2 / result.numel(), channels),
+                    (args[0], result),
+                )
+        elif name == "_safe_softmax" and self.is_forward and operations.products:
+            # With dropout, scaled_dot_product_attention is unfused on a CPU but fused on a GPU.
+            scores = operations.products.pop()
+            operations.attention_flops += 2 * scores.flops
+            operations.activations -= scores.rows * (scores.outputs + 2 * scores.inputs)
+            self._has_scores = True
+        elif func.namespace not in ("aten", "prim", "profiler") or _COSTLY.search(name):
+            tensors = [leaf for leaf in jax.tree.leaves((args, result)) if isinstance(leaf, torch.Tensor)]
+            operations.flops += UNKNOWN_FLOPS_PER_VALUE * sum(tensor.numel() for tensor in tensors)
+            operations.unknown.add(str(func.overloadpacket))
+
+    def _count_forward(self, product: Product, tensors: tuple[torch.Tensor, ...]) -> None:
+        """Record a product of the forward pass, and those of its operands and results that are new activations."""
+        if self._has_scores or not self.is_forward:
+            self._has_scores = False
+            return
+        self.operations.products.append(product)
+        for tensor in tensors:
+            if address(tensor) not in self._weights and address(tensor) not in self._activations:
+                self._activations.add(address(tensor))
+                self.operations.activations += tensor.numel()
+
+    def _release(self, start: int, size: int) -> None:
+        self._weights.discard(start)
+        self._activations.discard(start)
+        self._live_bytes -= size
+
+
+def _addresses(tree: Any) -> set[int]:
+    return {address(leaf) for leaf in jax.tree.leaves(tree) if isinstance(leaf, torch.Tensor)} - {0}
+
+
+def _recurrent_flops(inputs: Any, input_weight: Any, hidden_weight: Any, *_: Any, **__: Any) -> int:
+    return 2 * inputs.shape[:-1].numel() * (input_weight.numel() + hidden_weight.numel())

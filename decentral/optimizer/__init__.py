@@ -1,0 +1,1 @@
+"""Optimizers: recipes for optax, learning-rate schedules, µP and learned optimizers."""

@@ -1,0 +1,255 @@
+"""The meta-parameters of a learned optimizer, which are its network's weights and its decay rates, and their file format."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral import files
+from decentral.errors import Conflict, InvalidInput, check_integer, suggest
+from decentral.pytrees import pytree, static
+
+__all__ = [
+    "MetaParameters",
+    "initial_meta_parameters",
+    "load_meta_parameters",
+    "provenance",
+    "save_meta_parameters",
+]
+
+FEATURES = 39
+"""The number of inputs of the optimizer's network per parameter: 28 gradient and parameter features, and 11 time features."""
+OUTPUTS = 2
+"""The number of outputs of the optimizer's network per parameter, which are a direction and a log-magnitude."""
+HAND_MADE = "hand_made"
+_FOLDER = Path(__file__).parent / "data"
+SHIPPED = (HAND_MADE, *sorted(path.stem for path in _FOLDER.glob("*.npz")))
+"""The names of the meta-parameters that are included in the package."""
+_ADVICE = "Repeat the meta-training, or see decentral.optimizer.meta_parameters.save_meta_parameters for the format."
+
+
+@pytree
+class MetaParameters:
+    """The trainable values (meta-parameters) of a learned optimizer, as a pytree of arrays.
+
+    A learned optimizer keeps moving averages of the gradient and of its square, and a small neural network computes the update
+    from them. The meta-parameters are the weights of this network and the decay rates of the moving averages. Pass them to
+    :func:`decentral.optimizer.learned.learned` to build the optimizer.
+
+    Each decay rate is stored as an offset from a fixed base rate. The rate is ``1 - (1 - base) * exp(10 * offset)``, so an offset
+    of 0 gives the base rate. The functions that create or load meta-parameters return float32 arrays.
+
+    Args:
+        layers: The pairs ``(weight, bias)`` of the neural network's three layers. For the hidden width h, the weights have the
+            shapes ``(39, h)``, ``(h, h)`` and ``(h, 2)``, and the biases ``(h,)``, ``(h,)`` and ``(2,)``.
+        momentum_decays: The offsets for the moving averages of the gradient, shape ``(3,)``. The base rates are 0.9, 0.99 and
+            0.999.
+        rms_decays: The offset for the moving average of the squared gradient, shape ``(1,)``. The base rate is 0.999.
+        adafactor_decays: The offsets for the row and column averages of the squared gradient, shape ``(3,)``. The base rates are
+            0.9, 0.99 and 0.999.
+        name: The name or path from which the meta-parameters can be loaded, or an empty string.
+
+    Raises:
+        InvalidInput: An array has the wrong shape, or a NumPy array contains NaN or infinity.
+    """
+
+    layers: tuple[tuple[Any, Any], ...]
+    momentum_decays: Any
+    rms_decays: Any
+    adafactor_decays: Any
+    name: str = static("")
+
+    def __post_init__(self) -> None:
+        if len(self.layers) != 3:
+            message = f"The optimizer's network needs 3 layers, each a pair (weight, bias), but {len(self.layers)} were given."
+            raise Conflict("meta_parameters.layers", message)
+        widths = [np.shape(weight) for weight, _ in self.layers]
+        hidden = widths[0][-1] if widths[0] else 0
+        for name, array in _arrays(self).items():
+            expected = _shapes(hidden).get(name)
+            if np.shape(array) != expected:
+                raise InvalidInput(
+                    f"meta_parameters.{name}", np.shape(array), f"an array of shape {expected}",
+                    f"The optimizer's network has the layer sizes {FEATURES}-h-h-{OUTPUTS}, with h = {hidden}.",
+                )  # fmt: skip
+            if (
+                isinstance(array, np.ndarray) and not np.isfinite(array).all()
+            ):  # Traced arrays cannot be checked.
+                raise Conflict(
+                    f"meta_parameters.{name}", f"The array contains NaN or infinite values. {_ADVICE}"
+                )
+
+    @property
+    def hidden(self) -> int:
+        """The width of each of the two hidden layers of the learned optimizer's neural network."""
+        return np.shape(self.layers[1][0])[-1]
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, MetaParameters):
+            return NotImplemented
+        same = jax.tree.structure(self) == jax.tree.structure(other)
+        return same and all(map(np.array_equal, jax.tree.leaves(self), jax.tree.leaves(other)))
+
+    __hash__ = None  # type: ignore[assignment]  # Arrays are not hashable.
+
+    def __repr__(self) -> str:
+        return f"MetaParameters({self.name!r}, hidden={self.hidden})"
+
+
+def _shapes(hidden: int) -> dict[str, tuple[int, ...]]:
+    """Return the expected shape of each array of a learned optimizer's meta-parameters, for hidden layers of width ``hidden``.
+
+    The keys are the names that the arrays have in an ``.npz`` file.
+    """
+    sizes = (FEATURES, hidden, hidden, OUTPUTS)
+    layers = {f"w{k}": sizes[k : k + 2] for k in range(3)} | {f"b{k}": sizes[k + 1 : k + 2] for k in range(3)}
+    return layers | {"momentum_decays": (3,), "rms_decays": (1,), "adafactor_decays": (3,)}
+
+
+def _arrays(meta: MetaParameters) -> dict[str, Any]:
+    layers = {
+        f"{letter}{k}": array
+        for k, layer in enumerate(meta.layers)
+        for letter, array in zip("wb", layer, strict=True)
+    }
+    decays = ("momentum_decays", "rms_decays", "adafactor_decays")
+    return layers | {name: getattr(meta, name) for name in decays}
+
+
+def _from_arrays(arrays: Mapping[str, Any], name: str = "") -> MetaParameters:
+    layers = tuple((arrays[f"w{k}"], arrays[f"b{k}"]) for k in range(3))
+    return MetaParameters(
+        layers, arrays["momentum_decays"], arrays["rms_decays"], arrays["adafactor_decays"], name
+    )
+
+
+def initial_meta_parameters(key: Any, hidden: int) -> MetaParameters:
+    """Return random initial weights and decay rates (meta-parameters) for training a learned optimizer.
+
+    The weights of the optimizer's neural network are normal with the standard deviation ``1 / sqrt(fan_in)``, truncated at two
+    standard deviations. The biases are zero, and the decay rates of the optimizer's moving averages have their base values (see
+    :class:`MetaParameters`).
+
+    This initialization follows the released code of the learned optimizers small_fc_lopt (Metz et al. 2022) and µLO.
+
+    Args:
+        key: A JAX random key.
+        hidden: The width of each hidden layer of the neural network. Metz et al. use 4 in their paper, and the released code uses
+            32.
+    """
+    hidden = check_integer("hidden", hidden)
+    arrays: dict[str, Any] = {name: jnp.zeros(shape, jnp.float32) for name, shape in _shapes(hidden).items()}
+    for k, one in enumerate(jax.random.split(key, 3)):
+        shape = arrays[f"w{k}"].shape
+        arrays[f"w{k}"] = jax.random.truncated_normal(one, -2, 2, shape, jnp.float32) / np.float32(
+            np.sqrt(shape[0])
+        )
+    return _from_arrays(arrays)
+
+
+def hand_made() -> MetaParameters:
+    """Return hand-written weights with which the learned optimizer behaves like Adam with normalized updates.
+
+    A learned optimizer computes its updates with a small neural network, whose weights (meta-parameters) are normally trained.
+    These weights instead make the network output one of its input features unchanged.
+
+    That feature is Adam's direction ``m / sqrt(v + 1e-6)``, divided by its root mean square over the tensor. Here m and v are the
+    moving averages of the gradient (decay 0.9) and of its square (decay 0.999), without bias correction.
+    """
+    arrays = {name: np.zeros(shape, np.float32) for name, shape in _shapes(4).items()}
+    # Two of the four units of each hidden layer pass the feature through, using x = ReLU(x) - ReLU(-x).
+    arrays["w0"][6, :2] = 1, -1
+    arrays["w1"][(0, 1), (0, 1)] = 1
+    arrays["w2"][:2, 0] = 1, -1
+    return _from_arrays(arrays, HAND_MADE)
+
+
+def load_meta_parameters(name_or_path: str | os.PathLike) -> MetaParameters:
+    """Load a learned optimizer's meta-parameters (neural network weights and decay rates) from the package or from a file.
+
+    Args:
+        name_or_path: The name of meta-parameters that come with decentral, such as ``"hand_made"``, or the path of a file that
+            :func:`save_meta_parameters` wrote. The constant ``SHIPPED`` in this module lists the names.
+
+    Raises:
+        InvalidInput: There is no such name or file, or the file's arrays are missing, have the wrong shapes or are not finite.
+    """
+    if name_or_path == HAND_MADE:
+        return hand_made()
+    arrays, _ = _read(name_or_path)
+    return _from_arrays({name: arrays[name] for name in _shapes(1)}, os.fspath(name_or_path))
+
+
+def provenance(name_or_path: str | os.PathLike) -> dict[str, Any]:
+    """Return the dict that describes how a learned optimizer's weights (meta-parameters) were obtained.
+
+    The dict is stored in the same file as the weights. It is the argument ``provenance`` of :func:`save_meta_parameters`.
+
+    Args:
+        name_or_path: The name of meta-parameters that come with decentral, such as ``"hand_made"``, or the path of a file of
+            meta-parameters. The constant ``SHIPPED`` in this module lists the names.
+
+    Raises:
+        InvalidInput: There is no such name or file, or the file does not contain meta-parameters.
+    """
+    if name_or_path == HAND_MADE:
+        return {"source": "written by hand, not learned; see decentral.optimizer.meta_parameters.hand_made"}
+    return _read(name_or_path)[1]
+
+
+def save_meta_parameters(
+    path: str | os.PathLike, meta: MetaParameters, provenance: Mapping[str, Any]
+) -> None:
+    """Write a learned optimizer's weights (meta-parameters) to an ``.npz`` file that NumPy can read without pickle.
+
+    Args:
+        path: The path of the file, which must end in ``.npz``.
+        meta: The meta-parameters. They are stored in float32 as ``w0``, ``b0``, ``w1``, ``b1``, ``w2``, ``b2``,
+            ``momentum_decays``, ``rms_decays`` and ``adafactor_decays``.
+        provenance: A JSON-serializable dict that describes how the meta-parameters were obtained, for example with the
+            meta-training's settings, seed, commit and cost.
+
+    Raises:
+        InvalidInput: The path has another suffix, or an array contains NaN or infinity.
+    """
+    path = Path(path)
+    if path.suffix != ".npz":
+        raise InvalidInput("path", str(path), "a file name that ends in .npz")
+    arrays = {name: np.asarray(array, np.float32) for name, array in _arrays(meta).items()}
+    _from_arrays(arrays)  # The constructor validates the arrays.
+    text = np.asarray(json.dumps(dict(provenance), sort_keys=True))
+    # The write is atomic, because a resumed meta-training overwrites the file of the previous step.
+    with files.replacing(path) as file:
+        np.savez(file, **(arrays | {"provenance": text}))  # type: ignore[arg-type]  # No key collides with an argument of savez.
+
+
+def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+    source = os.fspath(name_or_path) if isinstance(name_or_path, str | os.PathLike) else name_or_path
+    path = _FOLDER / f"{source}.npz" if source in SHIPPED else Path(str(source))
+    if not os.path.isfile(path):
+        raise InvalidInput(
+            "meta_parameters", source, "the name of packaged meta-parameters, or a file that save_meta_parameters wrote",
+            "This is a folder. For the result of a meta-training, give the file meta_parameters.npz in it."
+            if os.path.isdir(path) and str(source)
+            else suggest(str(source), SHIPPED),
+        )  # fmt: skip
+    arrays = files.read_arrays(path, "meta_parameters", "an .npz file")
+    with files.blaming(path, "meta_parameters", "an .npz file"):
+        origin = dict(json.loads(str(arrays.pop("provenance", "{}"))))
+    wrong = [name for name in _shapes(1) if name not in arrays or arrays[name].dtype.kind != "f"]
+    if wrong:
+        allowed = f"a file with the floating-point arrays {', '.join(_shapes(1))}"
+        raise InvalidInput(
+            "meta_parameters",
+            str(path),
+            allowed,
+            f"These arrays are missing or not floating-point: {wrong}. {_ADVICE}",
+        )
+    return {name: np.asarray(arrays[name], np.float32) for name in _shapes(1)}, origin

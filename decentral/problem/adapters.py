@@ -1,0 +1,200 @@
+"""Problems from PyTorch, Flax and Equinox models. A framework is imported only when its adapter is called."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from decentral.errors import InvalidInput, MissingExtra
+from decentral.problem.base import Problem
+from decentral.problem.training import ModelProblem
+
+_FRAMEWORKS = ("torch", "flax", "equinox")
+"""The packages that have an adapter. Each has an extra of the same name."""
+
+
+def _adapter(framework: str, caller: str) -> Any:
+    try:
+        importlib.import_module(framework)
+    except ModuleNotFoundError as error:
+        raise MissingExtra(caller, framework, framework) from error
+    return importlib.import_module(f"decentral.model.{framework}_adapter")
+
+
+def from_torch(
+    module: Any,
+    data: Any,
+    loss: Callable | None = None,
+    evaluate: Callable | None = None,
+    compute_dtype: Any = None,
+    *,
+    state_buffers: Any = None,
+    **options: Any,
+) -> ModelProblem:
+    """Create a problem from a PyTorch module. This function is also available as ``Problem.from_torch``.
+
+    PyTorch computes the gradients, and the distributed algorithm runs in JAX. The two frameworks share the memory of the arrays.
+    Training uses a copy of the module, so your module is never modified. The module's tensors are treated as follows:
+
+    - Trainable parameters appear in the simulation result as a dictionary, under their names in ``module.named_parameters()``.
+      Tied parameters appear once.
+    - Parameters with ``requires_grad=False`` are frozen. All workers share them, and they are never sent.
+    - Buffers that change during training, such as BatchNorm statistics, form each worker's non-trainable state.
+
+    If the whole module is in evaluation mode, as after ``from_pretrained``, its copy is switched to training mode. If you have
+    put only some layers in evaluation mode, they stay in that mode.
+
+    Args:
+        module: A ``torch.nn.Module``. A ``torch.compile`` wrapper is removed.
+        data: The training data, see :class:`ModelProblem`.
+        loss: A function ``loss(module, batch)`` that returns the mean loss as a scalar tensor. The batch consists of tensors on
+            the module's device. If ``loss`` is omitted, a default is chosen from the form of the data:
+
+            - For pairs ``(x, y)`` with integer labels, which includes :class:`Tokens`, the default is the cross-entropy of the
+              logits ``module(x)``. If the module has an argument ``targets``, as in nanoGPT, the loss that
+              ``module(x, targets=y)`` returns is used instead.
+            - For dictionaries with the key ``"labels"``, the default is ``module(**batch).loss``, as in Hugging Face.
+
+        evaluate: A function ``evaluate(module, batch)`` that returns the mean loss, or a dictionary of mean metrics that includes
+            ``"loss"``. It is called in evaluation mode and without gradients. If it is omitted, ``loss`` is used. If ``loss`` is
+            omitted too, the default loss and the accuracy are reported.
+        compute_dtype: With ``"bfloat16"``, the loss runs under ``torch.autocast``, while the parameters and the optimizer stay
+            in float32. This is the default for a module with bfloat16 parameters.
+        state_buffers: The names, or shell-style patterns, of further buffers that belong to each worker's non-trainable state.
+            Buffers that change in the first batch are detected automatically, so list only those that change later.
+        **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
+
+    Returns:
+        The problem, for :func:`decentral.simulate`.
+
+    Raises:
+        MissingExtra: PyTorch is not installed.
+        InvalidInput: The module is unsupported, the loss fails on the first batch, or an option is invalid. A module is
+            unsupported if its forward pass modifies a parameter, or if it is wrapped for parallel training, compiled to
+            TorchScript, quantized, lazily initialized or in float16.
+    """
+    model = _adapter("torch", "from_torch").TorchModel(module, loss, evaluate, compute_dtype, state_buffers)
+    return ModelProblem(model, data, **options)
+
+
+def from_flax(
+    module: Any,
+    data: Any,
+    loss: Callable | None = None,
+    evaluate: Callable | None = None,
+    compute_dtype: Any = None,
+    *,
+    variables: Any = None,
+    frozen: Any = None,
+    **options: Any,
+) -> ModelProblem:
+    """Create a problem from a Flax NNX or Linen module. This function is also available as ``Problem.from_flax``.
+
+    Training never modifies your module. The simulation result holds the trained parameters as a flat dictionary with dotted names
+    as keys, such as ``"encoder.kernel"``. Frozen parameters have the value None in this dictionary.
+
+    Variables other than parameters, such as BatchNorm statistics, form each worker's non-trainable state. Flax's random number
+    generators are not part of this state, because they are seeded anew for every batch.
+
+    Args:
+        module: A ``flax.nnx.Module``, or a ``flax.linen.Module`` together with ``variables``.
+        data: The training data, see :class:`ModelProblem`.
+        loss: A function ``loss(module, batch)`` that returns the mean loss. The function receives an NNX module in training mode,
+            or a Linen module that is bound to its variables and random generators. The function may also take the arguments
+            ``key`` (a JAX random key) and ``train`` (True during training).
+
+            ``loss`` may be omitted if the data are :class:`Tokens` or pairs ``(x, y)`` with integer labels. The default loss is
+            the cross-entropy of the logits ``module(x)``. The default loss selects training or evaluation mode by passing each of
+            the following arguments if the module accepts it: ``train``, ``training``, ``is_training``, ``deterministic`` and
+            ``use_running_average``.
+        evaluate: A function with the arguments of ``loss`` that is used for evaluation. It returns the mean loss, or a dictionary
+            of mean metrics that includes ``"loss"``. If it is omitted, ``loss`` is used. If ``loss`` is omitted too, the default
+            loss and the accuracy are reported.
+        compute_dtype: With ``"bfloat16"``, the forward and backward passes run in that precision (see :func:`from_loss`).
+        variables: For a Linen module, the dictionary that ``module.init`` returns.
+        frozen: The parameters that are not trained, as a shell-style pattern such as ``"encoder.*"``, a list of patterns, or
+            a function of the dotted name.
+        **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
+
+    Returns:
+        The problem, for :func:`decentral.simulate`.
+
+    Raises:
+        MissingExtra: Flax is not installed.
+        InvalidInput: ``loss`` is omitted although the data do not suit the default loss, a Linen module still runs in training
+            mode during evaluation, or an argument is invalid.
+    """
+    adapter = _adapter("flax", "from_flax")
+    model = adapter.make_model(module, loss, evaluate, variables, frozen, compute_dtype=compute_dtype)
+    return ModelProblem(model, data, **options)
+
+
+def from_equinox(
+    model: Any,
+    data: Any,
+    loss: Callable | None = None,
+    evaluate: Callable | None = None,
+    compute_dtype: Any = None,
+    *,
+    state: Any = None,
+    frozen: Any = None,
+    **options: Any,
+) -> ModelProblem:
+    """Create a problem from an Equinox model. This function is also available as ``Problem.from_equinox``.
+
+    All floating-point arrays of the model are parameters. The simulation result holds the trained parameters as a flat dictionary
+    with dotted names as keys, such as ``"layers.0.weight"``. Frozen parameters have the value None in this dictionary. To tie
+    parameters, use ``eqx.nn.Shared``.
+
+    Args:
+        model: An ``equinox.Module``.
+        data: The training data, see :class:`ModelProblem`.
+        loss: A function ``loss(model, batch)`` that returns the mean loss. If ``state`` is given, the function must instead be
+            ``loss(model, state, batch) -> (loss, state)``. In both forms, it may take a further argument ``key`` to receive a JAX
+            random key.
+
+            ``loss`` may be omitted if the data are :class:`Tokens` or pairs ``(x, y)`` with integer labels. The default loss
+            applies the model to each sample, and takes the cross-entropy of the logits.
+        evaluate: A function with the arguments of ``loss``, which receives the model in inference mode. It returns the mean loss,
+            or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, ``loss`` is used. If ``loss`` is omitted
+            too, the default loss and the accuracy are reported.
+        compute_dtype: With ``"bfloat16"``, the forward and backward passes run in that precision (see :func:`from_loss`).
+        state: The ``eqx.nn.State`` of a model with stateful layers such as BatchNorm.
+        frozen: The parameters that are not trained, as a shell-style pattern such as ``"layers.0.*"``, a list of patterns, or
+            a function of the dotted name.
+        **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
+
+    Returns:
+        The problem, for :func:`decentral.simulate`.
+
+    Raises:
+        MissingExtra: Equinox is not installed.
+        InvalidInput: ``loss`` is omitted although the data do not suit the default loss, ``state`` is omitted although the model
+            has stateful layers, or an argument is invalid.
+    """
+    adapter = _adapter("equinox", "from_equinox")
+    adapted = adapter.make_model(model, loss, evaluate, state, frozen, compute_dtype=compute_dtype)
+    return ModelProblem(adapted, data, **options)
+
+
+def load_into(model: Any, params: Any, state: Any) -> Any:
+    """Load trained parameters and non-trainable state into a PyTorch, Flax or Equinox model, and return the loaded model.
+
+    This implements :meth:`decentral.Result.load_into`.
+    """
+    is_pair = isinstance(model, tuple) and len(model) == 2
+    bases = type(model[0] if is_pair else model).__mro__
+    packages = {base.__module__.partition(".")[0] for base in bases if base.__name__ == "Module"}
+    if isinstance(model, Mapping) and "params" in model:
+        packages = {"flax"}
+    for framework in ("equinox",) if is_pair else _FRAMEWORKS:
+        if framework in packages:
+            return _adapter(framework, "load_into").load_into(model, params, state)
+    allowed = "a PyTorch, NNX or Equinox module, Linen variables, or a pair of an Equinox model and its state"
+    raise InvalidInput("model", type(model).__name__, allowed)
+
+
+Problem.from_torch = staticmethod(from_torch)
+Problem.from_flax = staticmethod(from_flax)
+Problem.from_equinox = staticmethod(from_equinox)

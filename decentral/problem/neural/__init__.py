@@ -1,1 +1,0 @@
-"""Neural networks as problems: layers, architectures, parametrizations, low precision and pipeline stages."""

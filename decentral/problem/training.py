@@ -1,0 +1,638 @@
+"""The problem of training a model on mini-batches, with a random key and non-trainable state."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.data.datasets import as_dataset
+from decentral.data.sampling import SAMPLINGS, batch_rows
+from decentral.data.shards import Shard, make_shards
+from decentral.engine.instructions import Draw, worker_keys
+from decentral.engine.kernel import QUICK_COMPILATION
+from decentral.engine.model_state import MODEL_ORACLE, ModelTensors
+from decentral.errors import Conflict, check_choice, check_flag, check_integer
+from decentral.model.base import Model, array_digest
+from decentral.model.flops import Operations
+from decentral.model.jax_adapter import JaxModel
+from decentral.problem.base import WEIGHTS, Problem, pad, take
+from decentral.pytrees import PyTree
+
+MODEL_STATES = ("average", "local")
+TRAINING_EVAL_SAMPLES = 1024
+"""The default number of training samples on which the metric ``loss`` is estimated."""
+DEVICE_DATA_BYTES = 2**26
+"""The size in bytes of the largest data set that the batched executor copies to the device. Larger ones are read by index."""
+SURVEYED_BATCHES = 128
+"""The number of random micro-batches from which the distribution of their sizes is estimated."""
+SIZE_CLASS_RATIO = 1.5
+"""The ratio of sizes within which the cost of a micro-batch is taken to be proportional to its size."""
+_MODEL_STREAM, _AUGMENTATION_STREAM = 2**32 - 1, 2**32 - 2
+"""The tags of the random streams for the model and for augmentation. They are larger than any step that ``batch_rows`` uses."""
+
+
+class ModelProblem(Problem):
+    """A problem that trains a model, such as a neural network, on mini-batches.
+
+    :func:`from_loss`, :func:`from_torch`, :func:`from_flax` and :func:`from_equinox` create such a problem.
+
+    The objective is the mean over the workers of their expected mini-batch loss.
+
+    Each mini-batch depends only on the run's seed, the worker and the number of gradients that the worker has computed. All
+    algorithms therefore see the same data (see :meth:`batch`).
+
+    Args:
+        model: The model and its loss.
+        data: The training data, in one of two forms (:doc:`/data` has the details).
+
+            - A single data set, which is split among the workers according to ``n`` and ``partition``. It may be a
+              :class:`Tokens` object, a dictionary or tuple of arrays (or nested lists) whose first axis counts the samples, or
+              any object with ``__len__`` and ``__getitem__``.
+            - Data that are already split by worker. In this case, omit ``n`` and ``partition``. The data are a list with one data
+              set per worker, or a dictionary or tuple of arrays with the shape ``(workers, samples, ...)``.
+
+        n: The number of workers over which ``data`` is partitioned.
+        partition: How a single data set is split among the workers. ``"iid"`` (the default) assigns the samples at random, and
+            ``"contiguous"`` gives each worker one block of consecutive samples. For a custom split, pass a list with one array of
+            sample indices or one boolean mask per worker. The function :func:`partition` creates such lists of indices.
+        batch_size: The number of samples in a micro-batch. The default is 32, or fewer if a worker has fewer samples.
+        accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).
+        validation: The validation set, in the same form as one training data set.
+        model_state: How the workers treat non-trainable state, such as BatchNorm statistics. With ``"average"``, each worker
+            sends its state along with every message, and the receiver averages the states. With ``"local"``, each worker keeps
+            its own state, as in FedBN. In both cases, the average of the workers' models is evaluated with the average of their
+            states.
+        sampling: With ``"shuffle"``, each worker goes through its samples in a new random order in every epoch and drops the
+            incomplete last batch. With ``"replacement"``, samples are drawn independently.
+        weights: With ``"workers"``, all workers have the same weight in the objective. With ``"samples"``, a worker's weight is
+            its share of the samples, as in FedAvg.
+        collate: A function that combines a list of samples into a batch, for a data set that is read through ``__getitem__``. The
+            default stacks the samples.
+        eval_batch_size: The number of samples that are evaluated at once. The default is ``batch_size``.
+        eval_samples: The maximum number of samples to evaluate, which are chosen at even intervals. By default, evaluation uses
+            the whole validation set and at most 1,024 training samples.
+        evaluate_training: Whether to evaluate training samples too, which gives the metric ``loss``. By default they are
+            evaluated only if there is no validation set.
+        tokens_per_sample: The number of tokens in a sample. If it is known, results also report the perplexity and can be plotted
+            against the number of tokens. It is inferred for a :class:`Tokens` data set, and for data with a field ``input_ids``
+            whose sequences all have the same length.
+        seed: The seed of the IID partition. Batches and dropout depend on the seed of the run instead.
+        name: The name of the problem in tables and files.
+
+    Raises:
+        InvalidInput: An argument is invalid, or the model cannot be trained on a batch of the data.
+    """
+
+    initial_per_worker, held_out = False, None
+    is_stochastic: Any = True
+    is_deep: Any = True
+    mu: Any = None
+    L: Any = None
+    optimum: Any = None
+
+    def __init__(
+        self,
+        model: Model,
+        data: Any,
+        *,
+        n: int | None = None,
+        partition: str | Sequence[Sequence[int] | np.ndarray] | None = None,
+        batch_size: int | None = None,
+        accumulate: int = 1,
+        validation: Any = None,
+        model_state: str = "average",
+        sampling: str = "shuffle",
+        weights: str = "workers",
+        collate: Callable | None = None,
+        eval_batch_size: int | None = None,
+        eval_samples: int | None = None,
+        evaluate_training: bool | None = None,
+        tokens_per_sample: int | None = None,
+        seed: int = 0,
+        name: str = "model",
+    ) -> None:
+        self.model, self.name, self.dtype = model, name, model.dtype
+        self.model_state = check_choice("problem.model_state", model_state, MODEL_STATES)
+        self.sampling = check_choice("problem.sampling", sampling, SAMPLINGS)
+        self.weights = check_choice("problem.weights", weights, WEIGHTS)
+        self.accumulate = check_integer("problem.accumulate", accumulate)
+        self.data = make_shards(data, n, partition, check_integer("problem.seed", seed, 0), collate)
+        self.shard_sizes = np.array([len(shard) for shard in self.data])
+        smallest = int(self.shard_sizes.min())
+        self.batch_size = (
+            min(32, smallest) if batch_size is None else check_integer("problem.batch_size", batch_size)
+        )
+        if sampling == "shuffle" and self.batch_size > smallest:
+            raise Conflict(
+                "problem.batch_size",
+                f"The batch size is {batch_size}, but one worker has only {smallest} samples, so shuffling cannot fill a batch. "
+                'Use a smaller batch size, or sampling="replacement".',
+                got=batch_size,
+            )
+        self.validation = None if validation is None else as_dataset(validation, "validation", collate)
+        if self.validation is not None and not len(self.validation):
+            raise Conflict(
+                "validation", "The validation set is empty. Pass at least one sample, or omit validation."
+            )
+        optional = {
+            "eval_batch_size": eval_batch_size,
+            "eval_samples": eval_samples,
+            "tokens_per_sample": tokens_per_sample,
+        }
+        for key, value in optional.items():
+            if value is not None:
+                check_integer(f"problem.{key}", value)
+        self.eval_batch_size, self.eval_samples = eval_batch_size or self.batch_size, eval_samples
+        self.tokens_per_sample = tokens_per_sample or self.data[0].dataset.tokens_per_sample
+        self.evaluate_training = validation is None if evaluate_training is None else evaluate_training
+        check_flag("problem.evaluate_training", self.evaluate_training)
+        if not self.evaluate_training and validation is None:
+            raise Conflict(
+                "problem.evaluate_training",
+                "evaluate_training is False and there is no validation set, so there is nothing to evaluate. "
+                "Pass validation=, or skip evaluation by passing record=Record(evaluate=False) to the run.",
+                got=False,
+            )
+        model.check(self._example_batch)
+
+    def __repr__(self) -> str:
+        return (
+            f"<ModelProblem {self.name}: {self.n_parameters:,} trainable parameters, {self.n_workers} workers, "
+            f"{self.samples_per_epoch:,} samples>"
+        )
+
+    # -- sizes ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def n_workers(self) -> int:
+        """The number of workers."""
+        return len(self.data)
+
+    @cached_property
+    def n_parameters(self) -> int:
+        """The number of trainable parameters."""
+        return sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(self.initial, jax.random.key(0))))
+
+    @property
+    def samples_of_workers(self) -> np.ndarray:
+        """The number of samples that each worker uses to compute one gradient, as an array of shape ``(n_workers,)``."""
+        return np.full(self.n_workers, float(self.batch_size * self.accumulate))
+
+    @property
+    def samples_per_epoch(self) -> int:
+        """The number of training samples of all workers together."""
+        return int(self.shard_sizes.sum())
+
+    @property
+    def gradient_bytes(self) -> float:
+        """The number of bytes of training data that are read to compute one gradient."""
+        return self.accumulate * sum(leaf.nbytes for leaf in jax.tree.leaves(self._example_batch))
+
+    @cached_property
+    def gradient_flops(self) -> float:
+        """The mean FLOPs of one gradient over the data set, counting matrix products, convolutions and attention."""
+        return self.operations.flops
+
+    @cached_property
+    def operations(self) -> Operations:
+        """The mean operations of one gradient over the data set."""
+        operations = Operations()
+        for batch, frequency, scale in self.typical_batches:
+            operations.add(self.model.operations(batch), calls=frequency, rows=scale * self.accumulate)
+        return operations
+
+    @cached_property
+    def typical_batches(self) -> list[tuple[PyTree, float, float]]:
+        """One micro-batch for each class of similar sizes among all workers' padded micro-batches, in ascending order.
+
+        Each entry holds the largest micro-batch of the class, the frequency of the class, and the mean size in the class divided
+        by the largest.
+        """
+        generator = np.random.default_rng(0)
+        largest: dict[int, PyTree] = {}
+        sizes: dict[int, list[int]] = {}
+        per_worker = math.ceil(SURVEYED_BATCHES / self.n_workers)
+        for shard in self.data:
+            # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
+            reads = per_worker if shard.dataset.array_bytes is None else 1
+            order = generator.choice(len(shard), min(len(shard), reads * self.batch_size), replace=False)
+            for rows in np.resize(order, (reads, self.batch_size)):
+                batch = shard.read(rows)
+                size = sum(leaf.size for leaf in jax.tree.leaves(batch))
+                size_class = int(math.log(size, SIZE_CLASS_RATIO))
+                if size > max(sizes.setdefault(size_class, []), default=0):
+                    largest[size_class] = batch
+                sizes[size_class] += [size] * (per_worker // reads)
+        return [
+            (
+                largest[size_class],
+                len(members) / (per_worker * self.n_workers),
+                float(np.mean(members)) / max(members),
+            )
+            for size_class, members in sorted(sizes.items())
+        ]
+
+    @cached_property
+    def first_batch_flops(self) -> float:
+        """A quick estimate of ``gradient_flops`` that reads only one micro-batch."""
+        return self.accumulate * self.model.operations(self._example_batch).flops
+
+    def working_bytes(self, device: Any) -> float:
+        """Estimate the memory in bytes that the computation of one gradient needs on a JAX device."""
+        return self.model.working_bytes([self._example_batch] * self.accumulate, device)
+
+    def worker_weights(self, shards: PyTree) -> jax.Array | None:
+        """Return each worker's weight in the objective, with mean 1, or None if all weights are equal.
+
+        Args:
+            shards: This argument is ignored, because the problem already knows each worker's number of samples.
+        """
+        return None if self.weights == "workers" else jnp.asarray(self.shard_sizes / self.shard_sizes.mean())
+
+    @cached_property
+    def _example_batch(self) -> PyTree:
+        return self.data[0].read(np.arange(self.batch_size) % len(self.data[0]))
+
+    @cached_property
+    def digest(self) -> str:
+        """A hash that identifies the problem by its model, data and settings. It is the same in every Python process."""
+        datasets = dict.fromkeys([*(shard.dataset for shard in self.data), *filter(None, [self.validation])])
+        indices = [
+            array_digest(shard.indices) if isinstance(shard.indices, np.ndarray) else shard.indices
+            for shard in self.data
+        ]
+        settings = [
+            self.batch_size, self.accumulate, self.model_state, self.sampling, self.weights, self.eval_batch_size,
+            self.eval_samples, self.evaluate_training, self.tokens_per_sample,
+        ]  # fmt: skip
+        parts = (
+            self.model.digest(self._example_batch),
+            [dataset.digest() for dataset in datasets],
+            indices,
+            settings,
+        )
+        return hashlib.sha256(repr(parts).encode()).hexdigest()
+
+    @cached_property
+    def computation_digest(self) -> str:
+        """A hash of how gradients are computed, which decides whether several problems can share one compiled program.
+
+        The hash covers the traced code of the model, its frozen parameters and the batch settings. Unlike ``digest``, it does not
+        depend on the values of the samples or of the trainable parameters.
+        """
+        settings = self.batch_size, self.accumulate, self.sampling
+        return repr((settings, self._traced_model().gradient_digest(self._example_batch)))
+
+    # -- training ------------------------------------------------------------------------------------------------------
+
+    def initial(self, key: jax.Array) -> PyTree:
+        """Return the trainable parameters at the start of a run. A random initialization uses the JAX random key ``key``."""
+        return self.model.initial_params(key)
+
+    def batch(self, worker: int, step: int, *, seed: int = 0) -> tuple[list[PyTree], jax.Array]:
+        """Return the micro-batches and the random key that a worker uses to compute one of its gradients in a run.
+
+        Use this method to reproduce a run in a hand-written training loop.
+
+        Args:
+            worker: The index of the worker.
+            step: The number of gradients that the worker has completed before this one.
+            seed: The seed of the run.
+
+        Returns:
+            A pair ``(batches, key)``. ``batches`` is a list with one micro-batch per gradient accumulation step. ``key`` is the
+            JAX random key that the loss function receives for the first micro-batch.
+
+        Raises:
+            InvalidInput: There is no such worker, or the step is negative.
+        """
+        check_integer("worker", worker, 0, self.n_workers - 1)
+        key = worker_keys([jax.random.key(check_integer("seed", seed, 0))], self.n_workers)[worker]
+        return self._read(worker, jax.random.fold_in(key, int(Draw.GRADIENT)), check_integer("step", step, 0))
+
+    def _read(self, worker: int, stream: jax.Array, step: Any) -> tuple[list[PyTree], jax.Array]:
+        # The indices are drawn on the CPU, so that reading data does not wait for an accelerator.
+        stream, size = jax.device_put(stream, jax.devices("cpu")[0]), np.int32(self.shard_sizes[worker])
+        rows, seeds, key = _host_draws(
+            self.sampling, self.batch_size, self.accumulate, stream, np.uint32(step), size
+        )
+        draws = zip(np.asarray(rows), np.asarray(seeds).tolist(), strict=True)
+        return [self.data[worker].read(indices, seed) for indices, seed in draws], key
+
+    def compute_gradient(
+        self, point: ModelTensors, worker: int, stream: jax.Array, step: Any, device: Any
+    ) -> ModelTensors:
+        """Read a worker's next mini-batch from its data set, and compute the gradient on it.
+
+        The simulator calls this method when it computes gradients one at a time, outside a compiled program.
+
+        Args:
+            point: A ``ModelTensors`` tuple with the worker's parameters and non-trainable state, such as BatchNorm statistics.
+            worker: The index of the worker.
+            stream: The worker's JAX random key, which is the same for all its gradients.
+            step: The number of gradients that the worker has computed before.
+            device: The JAX device on which to compute.
+
+        Returns:
+            A ``ModelTensors`` tuple with the gradient, the updated non-trainable state and the mini-batch loss.
+        """
+        batches, key = self._read(worker, stream, step)
+        key = jax.device_put(key, device)
+        loss, gradient, state = self.model.gradient(point.tensors, point.model_state, batches, key, device)
+        return ModelTensors(gradient, state, loss, np.ones((), self.dtype))
+
+    @cached_property
+    def untraceable_reason(self) -> str:
+        """The reason why this problem's gradients cannot be computed inside a compiled JAX program, or ``""`` if they can.
+
+        For example, the model may be written in PyTorch, or the data may be too large to be copied to the device.
+        """
+        if not self.model.is_traceable:
+            return "its gradient is not computed by JAX"
+        sizes = [dataset.array_bytes for dataset in dict.fromkeys(shard.dataset for shard in self.data)]
+        if None in sizes:
+            return "its samples are read by Python code"
+        padded = self.gradient_bytes / self.samples_per_gradient * self.n_workers * self.shard_sizes.max()
+        return "its data are too large to be copied to the device" if padded > DEVICE_DATA_BYTES else ""
+
+    @cached_property
+    def shards(self) -> PyTree:  # type: ignore[override]
+        """A dict whose only entry, ``"count"``, holds each worker's number of training samples.
+
+        Other problems also keep their samples in ``shards``, but this problem reads them from its data set on demand. Use
+        :attr:`device_shards` to get a copy of all samples.
+        """
+        return {"count": np.asarray(self.shard_sizes, np.int32)}
+
+    @cached_property
+    def device_shards(self) -> PyTree:
+        """A copy of all training data as JAX arrays, for runs in which the gradients are computed inside a compiled program.
+
+        The copy is a dict with two entries:
+
+        - ``"samples"`` holds arrays with the leading axes ``(workers, samples)``. Each worker's data are padded to the size of
+          the largest worker's data set.
+        - ``"count"`` holds each worker's number of samples without the padding.
+        """
+        model, longest = self._traced_model(), self.shard_sizes.max()
+        parts = [model.as_input(shard.read(np.arange(len(shard)))) for shard in self.data]
+        samples = jax.tree.map(lambda *leaves: np.stack([pad(leaf, longest) for leaf in leaves]), *parts)
+        return jax.tree.map(jnp.asarray, self.shards | {"samples": samples})
+
+    def _traced_model(self) -> JaxModel:
+        if self.untraceable_reason:
+            raise Conflict(
+                "problem",
+                f"The gradient of the problem {self.name!r} cannot be computed inside a compiled JAX program, because "
+                f"{self.untraceable_reason}. Use a JAX model, and pass the data as arrays that are small enough to copy.",
+                got=self.name,
+            )
+        assert isinstance(self.model, JaxModel)
+        return self.model
+
+    def oracle(self, kind: Any) -> Callable:
+        """Return the function that a compiled simulation calls to compute a gradient (the gradient oracle).
+
+        Args:
+            kind: The type of oracle. ``"gradient"`` selects the ordinary gradient. ``"model"`` selects a gradient computation
+                that also updates non-trainable state, such as BatchNorm statistics. Any other value is passed on to
+                ``Problem.oracle``.
+
+        Returns:
+            A function ``(params, shards, worker, key, count) -> gradient`` with the arguments of the method ``gradient``. If
+            ``kind`` is ``"model"``, the first argument is instead a ``ModelTensors`` tuple with the parameters and the state. The
+            result is then a ``ModelTensors`` tuple with the gradient, the new state and the loss.
+        """
+        return self._traced_gradient if kind == MODEL_ORACLE else super().oracle(kind)
+
+    def _traced_gradient(
+        self, point: ModelTensors, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
+    ) -> ModelTensors:
+        model = self._traced_model()
+        shards = shards if "samples" in shards else self._constant_shards()
+        size = take(shards["count"], worker)
+        rows, _, key = _draws(self.sampling, self.batch_size, self.accumulate, stream, step, size)
+        batches = jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"])
+        loss, gradient, state = model.traced_gradient(
+            point.tensors, point.model_state, batches, key, model.frozen
+        )
+        return ModelTensors(gradient, state, loss, jnp.ones((), self.dtype))
+
+    def _constant_shards(self) -> PyTree:
+        with jax.ensure_compile_time_eval():
+            return self.device_shards
+
+    def value_and_gradient(
+        self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
+    ) -> tuple[jax.Array, PyTree]:
+        """Return the pair ``(loss, gradient)`` on one mini-batch of a worker. JAX may trace this method.
+
+        Non-trainable state, such as BatchNorm statistics, is taken at its initial value and is not updated.
+
+        Args:
+            params: The worker's parameters.
+            shards: The data of all workers, as in the problem's attribute ``shards``.
+            worker: The index of the worker.
+            key: The worker's JAX random key, which is the same for all its gradients.
+            count: The number of gradients that the worker has computed before.
+        """
+        point = ModelTensors.at(params, self.model.initial_state(), self.dtype)
+        found = self._traced_gradient(point, shards, worker, key, count)
+        return found.loss, found.tensors
+
+    def gradient(
+        self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
+    ) -> PyTree:
+        """Return the gradient of the loss on one mini-batch of a worker. JAX may trace this method.
+
+        Non-trainable state, such as BatchNorm statistics, is taken at its initial value and is not updated.
+
+        Args:
+            params: The worker's parameters.
+            shards: The data of all workers, as in the problem's attribute ``shards``.
+            worker: The index of the worker.
+            key: The worker's JAX random key, which is the same for all its gradients.
+            count: The number of gradients that the worker has computed before.
+        """
+        return self.value_and_gradient(params, shards, worker, key, count)[1]
+
+    def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
+        """Always raise :class:`~decentral.InvalidInput`, because this problem cannot compute a worker's exact objective.
+
+        Its loss is defined only on mini-batches. Use ``evaluate_model`` to evaluate a model.
+        """
+        raise Conflict(
+            "problem",
+            f"A worker's exact loss or gradient on all its data was requested, but the problem {self.name!r} only has a loss on "
+            "mini-batches. To get exact values, create the problem with Problem.from_sample_loss instead.",
+            got=self.name,
+        )
+
+    # -- evaluation ----------------------------------------------------------------------------------------------------
+
+    def evaluate_model(self, params: PyTree, state: PyTree, device: Any) -> dict[str, float]:
+        """Evaluate a model with the given parameters, and return its metrics.
+
+        The evaluation uses the validation set if there is one, and training samples if ``evaluate_training`` is True.
+
+        Args:
+            params: The trainable parameters.
+            state: The non-trainable state, such as BatchNorm statistics, or None.
+            device: The JAX device on which to compute.
+
+        Returns:
+            A dict of mean metrics. Those on the validation set have the prefix ``validation_``, as in ``validation_loss``. Those
+            on training samples have the prefix ``train_``, except for the training loss, which is named ``loss``. For token data,
+            the metrics include the perplexity.
+        """
+        params, state = jax.device_put((params, state), device)
+        metrics = {}
+        for split, groups in self._evaluated.items():
+            weights, values = [], []
+            for shard, rows, weight in groups:
+                for first in range(0, len(rows), self.eval_batch_size):
+                    indices = rows[first : first + self.eval_batch_size]
+                    values.append(self.model.evaluate(params, state, shard.read(indices), device))
+                    weights.append(weight * len(indices) / len(rows))
+            means = {
+                key: float(np.average([float(each[key]) for each in values], weights=weights))
+                for key in values[0]
+            }
+            if self.tokens_per_sample is not None:
+                means.setdefault("perplexity", math.inf if means["loss"] > 700 else math.exp(means["loss"]))
+            metrics |= {f"{split}_{key}": value for key, value in means.items()}
+        if "train_loss" in metrics:
+            metrics["loss"] = metrics.pop("train_loss")
+        return metrics
+
+    @cached_property
+    def _evaluated(self) -> dict[str, list[tuple[Shard, np.ndarray, float]]]:
+        """The fixed selection of samples on which the training and validation metrics are computed.
+
+        This is a dict with the keys ``"train"``, ``"validation"`` or both. Each value is a list of data sources: one per worker
+        for training, and a single one for validation. A source is a tuple ``(data set, sample indices, weight)``. A metric is the
+        weighted mean, over the sources, of its mean on each source's selected samples.
+        """
+
+        def spaced(size: int, most: int) -> np.ndarray:
+            count = min(size, most)
+            return np.arange(count) * size // count
+
+        found = {}
+        if self.evaluate_training:
+            each = math.ceil((self.eval_samples or TRAINING_EVAL_SAMPLES) / self.n_workers)
+            found["train"] = [
+                (shard, spaced(len(shard), each), len(shard) if self.weights == "samples" else 1)
+                for shard in self.data
+            ]
+        if self.validation is not None:
+            size = len(self.validation)
+            found["validation"] = [
+                (Shard(self.validation, range(size)), spaced(size, self.eval_samples or size), 1)
+            ]
+        return found
+
+    @property
+    def samples_per_evaluation(self) -> int:
+        """The total number of training and validation samples that one evaluation of the model processes."""
+        return sum(len(rows) for groups in self._evaluated.values() for _, rows, _ in groups)
+
+
+def _draws(
+    sampling: str, batch_size: int, accumulate: int, stream: jax.Array, step: jax.Array, size: jax.Array
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Make all random choices for a worker's next gradient, which is accumulated over ``accumulate`` micro-batches.
+
+    Args:
+        sampling: The way in which samples are drawn, ``"replacement"`` or ``"shuffle"``.
+        batch_size: The number of samples per micro-batch.
+        accumulate: The number of micro-batches.
+        stream: The worker's random key.
+        step: The number of gradients that the worker has computed before.
+        size: The number of samples that the worker has.
+
+    Returns:
+        A tuple of three values:
+
+        - The indices into the worker's samples, of shape ``(accumulate, batch_size)``.
+        - The seed for the data augmentation of each micro-batch, of shape ``(accumulate,)``.
+        - The random key that the model receives, for example for dropout.
+    """
+    counts = jnp.asarray(step, jnp.uint32) * accumulate + jnp.arange(accumulate, dtype=jnp.uint32)
+    rows = jax.vmap(lambda count: batch_rows(sampling, batch_size, stream, count, size))(counts)
+    augmentation, model = (
+        jax.random.fold_in(jax.random.fold_in(stream, np.uint32(purpose)), step)
+        for purpose in (_AUGMENTATION_STREAM, _MODEL_STREAM)
+    )
+    return rows, jax.random.bits(augmentation, (accumulate,), jnp.uint32), model
+
+
+_host_draws = jax.jit(_draws, static_argnums=(0, 1, 2), compiler_options=QUICK_COMPILATION)
+
+
+def from_loss(
+    loss: Callable,
+    params: PyTree | Callable[[jax.Array], PyTree],
+    data: Any,
+    *,
+    state: PyTree = None,
+    frozen: PyTree = None,
+    evaluate: Callable | None = None,
+    dtype: Any = None,
+    compute_dtype: Any = None,
+    **options: Any,
+) -> ModelProblem:
+    """Create a problem from a JAX loss on mini-batches. This function is also available as ``Problem.from_loss``.
+
+    Args:
+        loss: A pure function ``loss(params, state, batch, key) -> (loss, state)``. It returns the mean loss of the batch and the
+            updated non-trainable state. The key is new for every batch, and serves for dropout and augmentation. A model that
+            needs neither may pass ``loss(params, batch) -> loss``.
+        params: The initial trainable parameters, as a pytree of floating-point arrays or as a function of a JAX key. To tie
+            parameters, store them once and use them twice in the loss.
+        data: The training data, see :class:`ModelProblem`.
+        state: The initial non-trainable state, such as BatchNorm statistics, as a pytree of arrays.
+        frozen: Parameters that are not trained. They are stored once, are never sent, and get no weight decay. If they are
+            given, ``loss`` and ``evaluate`` receive them as an additional last argument.
+        evaluate: A pure function ``evaluate(params, state, batch)`` that runs the model in evaluation mode. It returns the mean
+            loss, or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, the function ``loss`` is used.
+        dtype: The type of the stored parameters, ``"float32"`` or ``"float64"``. The default is that of ``params``, but at least
+            float32.
+        compute_dtype: The precision of the forward and backward passes. With ``"bfloat16"``, the parameters and the
+            floating-point data are cast to bfloat16 before ``loss`` is called. The stored parameters, the optimizer and the
+            non-trainable state still use ``dtype``. If ``params`` are bfloat16, the default is ``"bfloat16"``.
+        **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
+
+    Returns:
+        The problem, for :func:`decentral.simulate`.
+
+    Raises:
+        InvalidInput: A function has the wrong arguments or return values, or an option is invalid.
+
+    Warns:
+        UserWarning: ``evaluate`` is missing, although ``loss`` draws random numbers or updates the state. The model is then
+            evaluated in training mode.
+
+    Example:
+        >>> import numpy as np
+        >>> from decentral import Problem
+        >>> def loss(params, state, batch, key):
+        ...     return ((batch["x"] @ params - batch["y"]) ** 2).mean(), state
+        >>> x = np.random.default_rng(0).normal(size=(256, 3))
+        >>> Problem.from_loss(loss, np.zeros(3, np.float32), {"x": x, "y": x.sum(1)}, n=4, batch_size=16)
+        <ModelProblem model: 3 trainable parameters, 4 workers, 256 samples>
+    """
+    model = JaxModel(
+        loss, params, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype, compute_dtype=compute_dtype
+    )
+    return ModelProblem(model, data, **options)
+
+
+Problem.from_loss = staticmethod(from_loss)

@@ -1,0 +1,374 @@
+"""The problem ``image_classifier``: a small convolutional network with BatchNorm, dropout and augmentation."""
+
+from __future__ import annotations
+
+import os
+import zipfile
+from dataclasses import dataclass
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral import files
+from decentral.data import partitions
+from decentral.data.checks import random_generator, scikit_table
+from decentral.data.datasets import Arrays, Dataset
+from decentral.errors import Conflict, InvalidInput, check_integer, check_number
+from decentral.model.zoo.layers import accuracy, convolution, cross_entropy, dense, halved, neutral
+from decentral.problem.packaged import Subset, dropped, normal_arrays, shared_model, training_size
+from decentral.problem.training import ModelProblem
+from decentral.pytrees import PyTree
+
+ARRAY_NAMES = (("images", "labels"), ("x", "y"), ("x_train", "y_train"))
+"""The names under which an ``.npz`` file may hold the images and their labels."""
+MOST_BLOCKS, MOST_CLASSES, MOST_COLORS = 64, 2**20, 4
+MOMENTUM, EPSILON = 0.1, 1e-5
+"""The constants of BatchNorm, which are PyTorch's defaults."""
+_STATISTICS_SAMPLES = 256
+
+
+@dataclass(frozen=True)
+class ConvNet:
+    """The neural network that :func:`image_classifier` trains, as pure functions that a custom training loop can also use.
+
+    Each block consists of a 3 x 3 convolution, 2 x 2 max pooling, BatchNorm and ReLU. The pooling is omitted once a side of the
+    image has a single pixel. Dropout and a linear layer follow the last block.
+
+    Args:
+        image_shape: The height, width and number of color channels of an image.
+        classes: The number of classes.
+        channels: The number of output channels of each block.
+        dropout: The dropout rate before the linear layer.
+        shift: The largest number of pixels by which a training image is randomly shifted along each axis.
+
+    Raises:
+        InvalidInput: An argument is out of range.
+
+    Example:
+        >>> import jax
+        >>> from decentral.problem import ConvNet
+        >>> network, key = ConvNet((8, 8, 1), classes=10), jax.random.key(0)
+        >>> batch = jax.random.normal(key, (4, 8, 8, 1)), jax.numpy.arange(4)
+        >>> loss, state = network.loss(network.init(key), network.initial_state(), batch, key)
+    """
+
+    image_shape: tuple[int, int, int]
+    classes: int
+    channels: tuple[int, ...] = (16, 32)
+    dropout: float = 0.1
+    shift: int = 1
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.channels, tuple | list) or not 1 <= len(self.channels) <= MOST_BLOCKS:
+            raise InvalidInput("problem.channels", self.channels, f"a list of 1 to {MOST_BLOCKS} integers")
+        channels = tuple(check_integer("problem.channels", count, 1, 2**16) for count in self.channels)
+        object.__setattr__(self, "channels", channels)
+        check_integer("classes", self.classes, 2, MOST_CLASSES)
+        check_number("problem.dropout", self.dropout, high=1.0, below=True)
+        check_integer("problem.shift", self.shift, 0, min(self.image_shape[:2]) - 1)
+
+    def init(self, key: jax.Array) -> PyTree:
+        """Return random initial parameters of the model in float32, drawn with the JAX random key ``key``."""
+        (height, width, inputs), shapes = self.image_shape, []
+        for outputs in self.channels:
+            shapes.append((3, 3, inputs, outputs))
+            inputs = outputs
+            if min(height, width) > 1:
+                height, width = height // 2, width // 2
+        *kernels, weight = normal_arrays(key, [*shapes, (height * width * inputs, self.classes)])
+        blocks = [
+            {"kernel": (2 / kernel[..., 0].size) ** 0.5 * kernel, **neutral(kernel.shape[-1])}
+            for kernel in kernels
+        ]
+        head = {"weight": 0.1 * len(weight) ** -0.5 * weight, "bias": jnp.zeros(self.classes, jnp.float32)}
+        return {"blocks": blocks, "head": head}
+
+    def initial_state(self) -> PyTree:
+        """Return the running mean and variance of each block's BatchNorm before training."""
+        return [
+            {"mean": np.zeros(count, np.float32), "variance": np.ones(count, np.float32)}
+            for count in self.channels
+        ]
+
+    def logits(
+        self, params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None = None
+    ) -> tuple[jax.Array, PyTree]:
+        """Return the class logits for a batch of images, and the updated BatchNorm statistics.
+
+        Args:
+            params: The model's parameters, as ``init`` returns them.
+            state: The running BatchNorm statistics, in the form that ``initial_state`` returns.
+            images: An array of shape ``(batch, height, width, colors)``.
+            key: A JAX random key for training mode, or None for evaluation mode. Training mode shifts the images at random,
+                normalizes with the statistics of the batch and applies dropout. Evaluation mode normalizes with ``state`` and
+                returns it unchanged.
+
+        Returns:
+            The float32 logits of shape ``(batch, classes)``, and the new state.
+        """
+        x = (
+            images
+            if key is None or not self.shift
+            else _shifted(images, self.shift, jax.random.fold_in(key, 1))
+        )
+        updated = []
+        for block, running in zip(params["blocks"], state, strict=True):
+            # BatchNorm would cancel a bias of the convolution.
+            hidden = convolution({"weight": block["kernel"], "bias": 0}, x).astype(jnp.float32)
+            # The derivative of a maximum compares its inputs with the result. After BatchNorm, XLA may recompute these inputs
+            # with other rounding, so that none is equal and the gradient is NaN. Pooling first is also cheaper.
+            hidden = halved(hidden) if min(hidden.shape[1:3]) > 1 else hidden
+            mean, variance = running["mean"], running["variance"]
+            if key is not None:
+                mean, variance, count = hidden.mean((0, 1, 2)), hidden.var((0, 1, 2)), hidden[..., 0].size
+                seen = {"mean": mean, "variance": variance * count / max(count - 1, 1)}
+                running = jax.tree.map(lambda old, new: old + MOMENTUM * (new - old), running, seen)
+            updated.append(running)
+            hidden = (hidden - mean) * jax.lax.rsqrt(variance + EPSILON) * block["scale"] + block["bias"]
+            x = jax.nn.relu(hidden).astype(x.dtype)
+        features = dropped(x.reshape(len(x), -1), self.dropout, key)
+        return dense(params["head"], features).astype(jnp.float32), updated
+
+    def loss(
+        self, params: PyTree, state: PyTree, batch: tuple[jax.Array, jax.Array], key: jax.Array
+    ) -> tuple[jax.Array, PyTree]:
+        """Return the mean cross-entropy of a batch in training mode, and the updated BatchNorm statistics.
+
+        Args:
+            params: The model's parameters, as ``init`` returns them.
+            state: The running BatchNorm statistics, in the form that ``initial_state`` returns.
+            batch: A pair of images ``(batch, height, width, colors)`` and integer labels ``(batch,)``.
+            key: The JAX random key for dropout and for the random shifts of the images.
+        """
+        logits, state = self.logits(params, state, batch[0], key)
+        return cross_entropy(logits, batch[1]), state
+
+    def evaluate(
+        self, params: PyTree, state: PyTree, batch: tuple[jax.Array, jax.Array]
+    ) -> dict[str, jax.Array]:
+        """Return a dict with the mean ``"loss"`` and the ``"accuracy"`` of a batch in evaluation mode.
+
+        Args:
+            params: The model's parameters, as ``init`` returns them.
+            state: The running BatchNorm statistics, in the form that ``initial_state`` returns.
+            batch: A pair of images ``(batch, height, width, colors)`` and integer labels ``(batch,)``.
+        """
+        logits, _ = self.logits(params, state, batch[0])
+        return {"loss": cross_entropy(logits, batch[1]), "accuracy": accuracy(logits, batch[1])}
+
+
+def _shifted(images: jax.Array, shift: int, key: jax.Array) -> jax.Array:
+    """Move each image by its own random offset, and repeat the border pixels where it leaves a gap."""
+    count, height, width, _ = images.shape
+    down, right = jax.random.randint(key, (2, count, 1), -shift, shift + 1, jnp.int32)
+    rows = jnp.clip(jnp.arange(height) + down, 0, height - 1)
+    columns = jnp.clip(jnp.arange(width) + right, 0, width - 1)
+    return images[jnp.arange(count)[:, None, None], rows[:, :, None], columns[:, None, :]]
+
+
+class _Standardized(Dataset):
+    """Labeled images whose pixels are standardized when they are read, so that a memory-mapped file is not copied."""
+
+    def __init__(self, source: Dataset, mean: np.ndarray, deviation: np.ndarray) -> None:
+        self.source, self.mean, self.deviation = source, mean, deviation
+
+    def __len__(self) -> int:
+        return len(self.source)
+
+    def read(self, indices: np.ndarray, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
+        images, labels = self.source.read(indices)
+        return ((images - self.mean) / self.deviation).astype(np.float32), labels
+
+    @property
+    def array_bytes(self) -> int | None:
+        return self.source.array_bytes
+
+
+def image_classifier(
+    n: int,
+    *,
+    data: str | None = None,
+    labels: str | None = None,
+    validation: str | None = None,
+    validation_labels: str | None = None,
+    validation_fraction: float = 0.2,
+    channels: tuple[int, ...] = (16, 32),
+    dropout: float = 0.1,
+    shift: int = 1,
+    model_state: str = "average",
+    compute_dtype: str | None = None,
+    batch_size: int = 16,
+    accumulate: int = 1,
+    partition: str = "iid",
+    alpha: float = 1.0,
+    weights: str = "workers",
+    eval_samples: int = 2048,
+    seed: int = 0,
+) -> ModelProblem:
+    """Create an image classification problem for a convolutional neural network, on handwritten digits or your own images.
+
+    The model is a :class:`ConvNet`, with BatchNorm, dropout and random shifts of the images. The default data are scikit-learn's
+    1,797 handwritten digits of 8 x 8 pixels (Alpaydin and Kaynak 1998, UCI, CC BY 4.0). Each color channel is standardized with
+    the statistics of 256 training images.
+
+    Your own images must have the shape ``(samples, height, width)``. They may have an extra axis of up to 4 color channels,
+    either before the height or after the width. Labels are class indices that start at 0.
+
+    Args:
+        n: The number of workers.
+        data: The path of your own training images, in one of two formats:
+
+            - An ``.npz`` file holds images and labels, and is loaded into memory. The names of its two arrays must be
+              (``images``, ``labels``), (``x``, ``y``) or (``x_train``, ``y_train``).
+            - A ``.npy`` file holds only images, and is memory-mapped.
+
+        labels: The path of a ``.npy`` file of labels, if ``data`` is a ``.npy`` file.
+        validation: The path of the validation images, in the same form as ``data``. By default, a random part of ``data`` is
+            held out.
+        validation_labels: The path of the validation labels, if ``validation`` is a ``.npy`` file.
+        validation_fraction: The fraction of ``data`` that is held out if there is no ``validation`` file.
+        channels: The number of output channels of each convolutional block.
+        dropout: The dropout rate before the last layer.
+        shift: The largest random shift of a training image in pixels. With 0, there is no augmentation.
+        model_state: With ``"average"``, the BatchNorm statistics are sent and averaged with the model. With ``"local"``, each
+            worker keeps its own.
+        compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The parameters stay float32.
+        batch_size: The number of images in a micro-batch.
+        accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
+        alpha: The concentration of the Dirichlet partition. Small values give each worker few classes.
+        weights: With ``"workers"``, all workers have the same weight in the objective. With ``"samples"``, a worker's weight is
+            its share of the images.
+        eval_samples: The maximum number of validation images to evaluate. They are chosen at even intervals.
+        seed: The seed of the validation split and of the partition.
+
+    Returns:
+        The problem. Its metrics include ``validation_loss`` and ``validation_accuracy``.
+
+    Raises:
+        InvalidInput: An argument is out of range, or a file does not hold images and labels in one of these forms.
+
+    Example:
+        >>> from decentral.problem import image_classifier
+        >>> image_classifier(8, partition="dirichlet", alpha=0.3)
+        <ModelProblem image_classifier: 6,138 trainable parameters, 8 workers, 1,438 samples>
+    """
+    check_integer("problem.batch_size", batch_size)
+    if data is None and labels is None:
+        table = scikit_table("digits.csv.gz")
+        images, targets = table[:, :-1].reshape(-1, 8, 8, 1).astype(np.uint8), table[:, -1].astype(np.int32)
+    else:
+        images, targets = _labeled_images("problem.data", data, "problem.labels", labels)
+    training, classes = Arrays((images, targets), "problem.data"), int(targets.max()) + 1
+    if classes < 2:
+        raise Conflict("problem.data", "All labels are 0, but classification needs at least two classes.")
+    if validation is None and validation_labels is None:
+        order = random_generator(seed, "validation split").permutation(len(targets))
+        kept, others = map(np.sort, np.split(order, [training_size(len(targets), validation_fraction)]))
+        training, held_out, targets = Subset(training, kept), Subset(training, others), targets[kept]
+    else:
+        validation_data = _labeled_images(
+            "problem.validation", validation, "problem.validation_labels", validation_labels
+        )
+        # Another dtype usually means another range of pixel values, such as 0 to 1 instead of 0 to 255.
+        forms = [
+            f"{'float' if x.dtype.kind == 'f' else x.dtype} images of shape {x.shape[1:]}"
+            for x in (validation_data[0], images)
+        ]
+        if forms[0] != forms[1]:
+            message = f"The validation set has {forms[0]}, but the training set has {forms[1]}. Store both in the same format."
+            raise Conflict("problem.validation", message)
+        held_out, classes = (
+            Arrays(validation_data, "problem.validation"),
+            max(classes, int(validation_data[1].max()) + 1),
+        )
+    spaced = np.unique(np.arange(_STATISTICS_SAMPLES) * len(training) // _STATISTICS_SAMPLES)
+    pixels = training.read(spaced)[0]
+    mean, deviation = pixels.mean((0, 1, 2), np.float64), pixels.std((0, 1, 2), np.float64)
+    training, held_out = (
+        _Standardized(each, mean, np.where(deviation > 0, deviation, 1.0)) for each in (training, held_out)
+    )
+    parts = partitions.partition(
+        targets, n, partition, random_generator(seed, "partition"), alpha, at_least=batch_size
+    )
+    network = ConvNet(images.shape[1:], classes, channels, dropout, shift)
+    return ModelProblem(
+        shared_model(network, compute_dtype, network.initial_state()), training, partition=parts, batch_size=batch_size,
+        accumulate=accumulate, validation=held_out, model_state=model_state, weights=weights, eval_samples=eval_samples,
+        eval_batch_size=max(batch_size, 128), name="image_classifier",
+    )  # fmt: skip
+
+
+def _labeled_images(
+    name: str, path: str | None, labels_name: str, labels_path: str | None
+) -> tuple[np.ndarray, np.ndarray]:
+    """Load images ``(samples, height, width, colors)`` and their int32 labels from an ``.npz`` file or two ``.npy`` files.
+
+    ``name`` and ``labels_name`` are the settings that gave ``path`` and ``labels_path``, for error messages.
+    """
+    allowed = "an .npz file with the arrays images and labels, or a .npy file of images"
+    suffix = os.path.splitext(path or "")[1].lower()
+    if path is None or suffix not in (".npz", ".npy"):
+        raise InvalidInput(name, path, allowed, "Write one with numpy.savez(path, images=..., labels=...).")
+    if suffix == ".npz":
+        if labels_path is not None:
+            message = (
+                f"The labels are read from the .npz file {path}, so the separate label file {labels_path} would not be used. "
+                f"Remove {labels_name}."
+            )
+            raise Conflict(labels_name, message, got=labels_path)
+        with files.reading(path, name, allowed) as file, zipfile.ZipFile(file) as archive:
+            stored = [entry.removesuffix(".npy") for entry in archive.namelist()]
+        keys = next((pair for pair in ARRAY_NAMES if set(pair) <= set(stored)), None)
+        if keys is None:
+            raise InvalidInput(name, str(path), allowed, f"This file holds the arrays {stored} instead.")
+        arrays, labels_name = files.read_arrays(path, name, allowed, only=keys), name
+        images, labels = (arrays[key] for key in keys)
+    else:
+        allowed_labels = f"a .npy file with the labels of {path}"
+        if labels_path is None:
+            raise Conflict(
+                labels_name, f"A .npy file holds only the images. Set {labels_name} to {allowed_labels}."
+            )
+        with files.reading(path, name, allowed):
+            images = np.asarray(np.lib.format.open_memmap(path, "r"))
+        with files.reading(labels_path, labels_name, allowed_labels) as file:
+            labels = files.read_array(file, os.path.getsize(labels_path))
+    return _checked_images(name, images), _checked_labels(labels_name, labels, len(images))
+
+
+def _checked_images(name: str, given: np.ndarray) -> np.ndarray:
+    """Validate an array of images, and return a view of it with the shape ``(samples, height, width, colors)``."""
+    images = given[..., None] if given.ndim == 3 else given
+    if images.ndim == 4 and images.shape[1] <= MOST_COLORS < images.shape[3]:
+        images = np.moveaxis(images, 1, 3)
+    if (
+        images.ndim != 4
+        or images.shape[3] > MOST_COLORS
+        or images.dtype.kind not in "biuf"
+        or not images.size
+    ):
+        raise Conflict(
+            name,
+            f"The images must be a numeric array (samples, height, width), with an optional axis of at most {MOST_COLORS} "
+            f"color channels, but they are {given.dtype} with the shape {given.shape}.",
+        )
+    return images
+
+
+def _checked_labels(name: str, labels: np.ndarray, count: int) -> np.ndarray:
+    if labels.shape not in ((count,), (count, 1)) or labels.dtype.kind not in "biuf":
+        found = f"{labels.dtype} with the shape {labels.shape}"
+        raise Conflict(
+            name, f"Each of the {count} images needs one integer label, but the labels are {found}."
+        )
+    values = labels.reshape(-1).astype(np.float64)
+    if not (good := (values >= 0) & (values < MOST_CLASSES) & (values == np.floor(values))).all():
+        index = int(np.argmin(good))
+        allowed, advice = (
+            f"integer labels from 0 to {MOST_CLASSES - 1}",
+            f"Correct the label of image {index}.",
+        )
+        raise InvalidInput(name, labels.flat[index].item(), allowed, advice)
+    return values.astype(np.int32)

@@ -1,0 +1,76 @@
+"""Frozen dataclasses that are JAX pytrees, with traced fields and static fields."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from typing import Any, TypeVar, dataclass_transform
+
+import jax
+
+Class = TypeVar("Class", bound=type)
+
+PyTree = Any
+
+
+def static(default: Any = dataclasses.MISSING, *, kw_only: Any = dataclasses.MISSING) -> Any:
+    """Declare a field that stays an ordinary Python value when JAX traces the object.
+
+    A static field can be used as a size or in an ``if``. It must be hashable, and each new value compiles the program again.
+
+    Args:
+        default: The default value of the field. Without one, the field is required.
+        kw_only: Whether the field can only be passed by keyword, as in ``dataclasses.field``.
+
+    Returns:
+        A dataclass field for a class that is decorated with ``pytree``.
+    """
+    return dataclasses.field(default=default, metadata={"static": True}, kw_only=kw_only)
+
+
+def _is_static(field: dataclasses.Field) -> bool:
+    """Return whether a dataclass field stays a Python value instead of being traced by JAX.
+
+    An explicit ``"static"`` entry in the field's metadata decides. Otherwise, a field is static if its annotation consists only
+    of ``int``, ``bool`` and ``str``, which may be optional or in a tuple.
+    """
+    if "static" in field.metadata:
+        return field.metadata["static"]
+    # Annotations may be unevaluated strings, so all of them are compared as text.
+    text = field.type.__name__ if type(field.type) is type else str(field.type)
+    names = set(re.findall(r"\w+", text)) - {"typing", "Optional", "Union", "None", "tuple", "Tuple"}
+    return bool(names) and names <= {"int", "bool", "str"}
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(dataclasses.field, static))
+def pytree(cls: Class) -> Class:
+    """Make a class a frozen dataclass and register it as a JAX pytree.
+
+    Each field is either static or traced:
+
+    - A static field stays a Python value, and changing it compiles the program again. Fields that are declared with
+      :func:`static` are static. So are fields annotated as ``int``, ``bool`` or ``str``, including optional ones and tuples.
+    - All other fields are traced. They are the leaves of the pytree, and changing their values needs no new compilation.
+
+    To have a field traced although it is annotated as ``int``, declare it with ``dataclasses.field(metadata={"static": False})``.
+
+    The class may validate its fields in ``__post_init__``. That method never sees traced values, because it is skipped when JAX
+    rebuilds an object from its leaves. This is a difference from ``jax.tree_util.register_dataclass``.
+    """
+    cls = dataclasses.dataclass(frozen=True)(cls)
+    fields = dataclasses.fields(cls)
+    data = [field.name for field in fields if not _is_static(field)]
+    meta = [field.name for field in fields if _is_static(field)]
+
+    def flatten(instance):
+        children = [(jax.tree_util.GetAttrKey(name), getattr(instance, name)) for name in data]
+        return children, tuple(getattr(instance, name) for name in meta)
+
+    def unflatten(values, children):
+        instance = object.__new__(cls)
+        for name, value in (*zip(meta, values, strict=True), *zip(data, children, strict=True)):
+            object.__setattr__(instance, name, value)
+        return instance
+
+    jax.tree_util.register_pytree_with_keys(cls, flatten, unflatten)
+    return cls
