@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Literal, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import SingleDeviceSharding
+
+from decentral.engine.external import cut_at_calls, needed_equations, rewired
 
 QUICK_COMPILATION: dict[str, Any] = {"xla_backend_optimization_level": 0}
 """The compiler options for programs on very small arrays, whose optimization would take longer than all their calls."""
@@ -55,8 +57,11 @@ class Kernel:
     Args:
         function: A function of pytrees that returns a tuple of pytrees.
         *arguments: The shapes and dtypes of its arguments.
+        cut: Whether to remove the function's external calls. Their results and arguments then follow the function's own inputs
+            and outputs.
 
     Attributes:
+        cuts: The external calls that were removed, in the order in which they must run.
         argument_inputs: For each argument, the range of its input indices.
         result_outputs: For each result, the range of its output indices.
         result_shapes: The shapes and dtypes of the results.
@@ -66,16 +71,16 @@ class Kernel:
         effect_inputs: The set of inputs that side effects, such as ``jax.debug.print``, depend on.
     """
 
-    def __init__(self, function: Callable, *arguments: Any) -> None:
-        self._closed, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-        self.argument_inputs, self.result_outputs = _ranges(arguments), _ranges(self.result_shapes)
-        self.input_shapes, self.output_shapes = (
-            jax.tree.leaves(arguments),
-            jax.tree.leaves(self.result_shapes),
-        )
-        jaxpr = self._closed.jaxpr
+    def __init__(self, function: Callable, *arguments: Any, cut: bool = False) -> None:
+        closed, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+        self.argument_inputs = _ranges(arguments)
+        self.result_outputs = _ranges(self.result_shapes)
+        jaxpr, self.cuts = cut_at_calls(closed.jaxpr) if cut else (closed.jaxpr, [])
+        self._closed = ClosedJaxpr(jaxpr, closed.consts)
+        self.input_shapes = shapes_like(self._closed.in_avals)
+        self.output_shapes = shapes_like(self._closed.out_avals)
         masks = {variable: 1 << k for k, variable in enumerate(jaxpr.invars)}
-        # Side effects such as jax.debug.print run in every call, so every call needs their inputs.
+        # Side effects such as jax.debug.print run in every call that computes results, which thus needs their inputs.
         self.effect_inputs = 0
         for equation in jaxpr.eqns:
             mask = union(masks.get(v, 0) for v in equation.invars if not isinstance(v, Literal))
@@ -111,7 +116,9 @@ class Kernel:
         """
         return tuple(sorted({self.first_equal[output] for output in outputs if output not in self.forwarded}))
 
-    def call(self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]] = ()) -> Call:
+    def call(
+        self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]] = (), *, effects: bool = True
+    ) -> Call:
         """Return a version of this JAX function that computes only some of its output arrays. The result is cached.
 
         Args:
@@ -119,14 +126,17 @@ class Kernel:
                 removes duplicates and unchanged inputs.
             donors: The inputs whose memory may be overwritten (buffer donation), as pairs ``(output index, input index)``. A pair
                 is ignored if its output is not wanted or its input is not needed.
+            effects: Whether the side effects run too.
         """
-        key = outputs, tuple(donors)
+        key = outputs, tuple(donors), effects
         if key not in self._calls:
-            self._calls[key] = self._new_call(outputs, donors)
+            self._calls[key] = self._new_call(outputs, donors, effects)
         return self._calls[key]
 
-    def _new_call(self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]]) -> Call:
-        needed, wanted, donor_of = self.inputs_of(outputs) | self.effect_inputs, set(outputs), {}
+    def _new_call(self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]], effects: bool) -> Call:
+        needed = self.inputs_of(outputs) | (self.effect_inputs if effects else 0)
+        wanted = set(outputs)
+        donor_of = {}
         for output, donor in donors:
             if self.first_equal[output] in wanted and needed >> donor & 1:
                 donor_of.setdefault(self.first_equal[output], donor)
@@ -136,14 +146,11 @@ class Kernel:
         inputs = (*donor_of.values(), *(k for k in members(needed) if k not in donated))
 
         def compute(*values: Any) -> list[jax.Array]:
-            given = dict(zip(inputs, values, strict=True))
-            # The placeholders feed only outputs that are discarded, so they are removed before compilation.
-            arguments = [
-                given[k] if k in given else jnp.zeros(shape.shape, shape.dtype)
-                for k, shape in enumerate(self.input_shapes)
-            ]
-            results = jaxpr_as_fun(self._closed)(*arguments)
-            return [results[output] for output in outputs]
+            jaxpr = self._closed.jaxpr
+            results = [jaxpr.outvars[k] for k in outputs]
+            equations = needed_equations(jaxpr.eqns, results, keep_effects=effects)
+            part = rewired(jaxpr, [jaxpr.invars[k] for k in inputs], equations, results)
+            return jaxpr_as_fun(ClosedJaxpr(part, self._closed.consts))(*values)
 
         return Call(outputs, inputs, len(donated), compute, {}, {})
 

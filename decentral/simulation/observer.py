@@ -280,7 +280,7 @@ class _SeedObserver:
                 )
             program = self._layout.program
 
-            def compute(request, context, elapsed, state, *values):
+            def compute(context, elapsed, state, *values):
                 algorithm = program.algorithm_of(context, 0)
                 # The algorithm's continuous dynamics advance the state from its last update to the time of the query.
                 state = algorithm.flow(state, elapsed)

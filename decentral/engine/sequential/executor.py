@@ -21,11 +21,12 @@ import numpy as np
 from decentral.engine import instructions
 from decentral.engine.arrays import as_stored
 from decentral.engine.execute import KEPT_PROGRAMS, ExecutionContext, Program
+from decentral.engine.external import Cut, external_call
 from decentral.engine.instructions import Draw
 from decentral.engine.kernel import shapes_like
 from decentral.engine.ops import AVERAGE, RESET, Op
 from decentral.engine.sequential.clock import EventClock, GroupEvent
-from decentral.engine.sequential.runner import Routine, Runner
+from decentral.engine.sequential.runner import Routine, Runner, supplied_gradient
 from decentral.engine.sequential.store import HOST, Buffer, Element, Place, Store
 
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]
@@ -106,14 +107,10 @@ class EventInterpreter:
                 ``{1: 0, 4: None}`` means that result 0 may overwrite argument 1, and that argument 4 is simply released.
         """
         if key not in self._routines:
-            is_requested = self._gradient is not None
+            gradient = None if self._gradient is None else _external_gradient
 
-            def with_context(request: Callable, context: ExecutionContext, *values: Any) -> tuple:
-                # If gradients are computed in separately compiled code, `function` requests them through `context.gradient`.
-                def gradient(point, shards, shard, stream, count):
-                    return request(point, (shard, stream), count)
-
-                return function(context._replace(gradient=gradient) if is_requested else context, *values)
+            def with_context(context: ExecutionContext, *values: Any) -> tuple:
+                return function(context._replace(gradient=gradient or context.gradient), *values)
 
             self._routines[key] = Routine(with_context, [self._context_shapes, *arguments], consumed or {})
         return self._routines[key]
@@ -202,7 +199,7 @@ class EventInterpreter:
         return self.routine(op.name, compute, [*columns, *states], consumed)
 
     def _compute_gradient(
-        self, workers: Any, device: int, routine: Routine, index: int, inputs: list[Buffer]
+        self, workers: Any, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
     ) -> Element:
         """Compute a gradient that an event needs, in a separate call before the rest of the event is executed.
 
@@ -210,35 +207,32 @@ class EventInterpreter:
             workers: The workers of the event. They serve as the key under which their data shard and random key are cached.
             device: The index of the device that computes the gradient.
             routine: The function that computes the rest of the event. It supplies the parameters at which to differentiate.
-            index: The position of this gradient among those that the event needs.
+            cut: The external call that stands for the gradient.
             inputs: The input arrays of ``routine``.
 
         Returns:
             The leaves of the gradient, as reference-counted arrays (buffers).
         """
-        store, runner, request = self.store, self.runner, routine.requests[index]
-        point = runner.evaluate(routine, request.point, inputs, device)
-        if (routine, index, workers) not in self._sources:
-            source = runner.evaluate(routine, request.source, inputs, device)
+        store = self.store
+        runner = self.runner
+        point = runner.evaluate(routine, cut.argument(0), inputs, device)
+        # The shard and the key never change. With a copy on the CPU, reading data does not wait for an accelerator.
+        if (cut, workers) not in self._sources:
+            source = runner.evaluate(routine, cut.argument(1), inputs, device)
             values = [buffer.value for buffer in source]
             cpu = jax.devices("cpu")[0]
-            self._sources[routine, index, workers] = values if store.is_dry else jax.device_put(values, cpu)
+            self._sources[cut, workers] = values if store.is_dry else jax.device_put(values, cpu)
             store.release(source)
-        (count,) = runner.evaluate(routine, request.count, inputs, device)
-        sizes = [routine.output_bytes[k] for k in request.point]
-        store.reserve(device, sum(sizes), point)
-        values = store.values(point, device)
-        if not store.is_dry:
+        count = runner.evaluate(routine, cut.argument(2), inputs, device)
+
+        def compute(leaves: list) -> list:
             assert self._gradient is not None
-            shard, stream = self._sources[routine, index, workers]
-            runner.wait(device)
-            tree = routine.tree(len(routine.results) + 3 * index, values)
-            found = self._gradient(tree, int(shard), stream, np.asarray(count.value), store.devices[device])
-            runner.launched(device, found.loss)
-            values = jax.tree.leaves(found)
-        gradient = store.new(values, sizes, device)
-        store.release([*point, count])
-        return gradient
+            shard, stream = self._sources[cut, workers]
+            tree = cut.callee.argument_structure.children()[0].unflatten(leaves[:-1])
+            step = np.asarray(leaves[-1])
+            return jax.tree.leaves(self._gradient(tree, int(shard), stream, step, store.devices[device]))
+
+        return runner.call_external(cut, compute, point + count, device)
 
     # -- events of all workers -----------------------------------------------------------------------------------------
 
@@ -337,16 +331,19 @@ class EventInterpreter:
                 gradient_for = partial(self._compute_gradient, worker, device)
                 yield weight, runner.run(member, [self.context, actor, [], point], device, gradient_for)[0]
 
-        def mean_gradient(routine: Routine, index: int, inputs: list[Buffer]) -> Element:
-            point = runner.evaluate(routine, routine.requests[index].point, inputs, 0)
+        def mean_gradient(routine: Routine, cut: Cut, inputs: list[Buffer]) -> Element:
+            point = runner.evaluate(routine, cut.arguments, inputs, 0)
             total = self.weighted_sum(terms(point), point_shapes, 0)
             store.release(point)
             return total
 
-        def compute(request, context, scalars, state, members, point):
+        def compute(context, scalars, state, members, point):
             replica, worker, elapsed, count = scalars
             server = program.actor(context, state, worker, elapsed, count, replica=replica)
-            mean = partial(request, source=(), count=())
+
+            def mean(point):
+                return external_call(supplied_gradient, point, point)
+
             new = (
                 instructions.reduce(mean, server, members, point)
                 if closes
@@ -522,6 +519,10 @@ class _Uses:
         events = self.events.get(place, [])
         index = bisect.bisect_left(events, self.event)
         return events[index] if index < len(events) else math.inf
+
+
+def _external_gradient(point: Any, shards: Any, shard: Any, stream: Any, count: Any) -> Any:
+    return external_call(supplied_gradient, point, point, (shard, stream), count)
 
 
 def _member_gradient(actor: instructions.Actor, point: Any) -> tuple[Any]:

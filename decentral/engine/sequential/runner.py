@@ -1,21 +1,23 @@
 """Execution of JAX functions on the arrays of the sequential executor's :class:`~decentral.engine.sequential.store.Store`.
 
 If a result is an unchanged input, it shares that input's buffer. All other results are computed by one jitted call, which may
-overwrite the inputs that the caller no longer needs. If a gradient is not part of that call, a Python function computes it first.
+overwrite the inputs that the caller no longer needs. External calls (:mod:`decentral.engine.external`) run before that call.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.kernel import Call, Kernel, mask_of, union
+from decentral.engine.external import Cut
+from decentral.engine.kernel import Call, Kernel, mask_of, shapes_like
 from decentral.engine.sequential.store import Buffer, Element, Store, size_in_bytes
-from decentral.errors import Conflict
 
 SMALLEST_DONATED_BYTES = 2**19
 """The size in bytes of the smallest array that is updated in place (donated to JAX).
@@ -24,64 +26,36 @@ For smaller arrays, allocating a new result is faster than copying the input whe
 """
 
 
-class _MissingGradientError(Exception):
-    """An internal exception that restarts JAX's tracing of a function with one more gradient among its arguments.
-
-    Gradients can be computed outside a compiled function and passed to it as extra arguments. How many gradients the function
-    needs is discovered by tracing it. Whenever it asks for one more than it was given, this exception aborts the attempt.
-    """
-
-
-class Request(NamedTuple):
-    """A description of one gradient that must be computed outside a compiled function and then passed to it.
-
-    The gradient's own inputs, such as the parameters, are computed by that function and appended to its results. The first three
-    attributes locate them, as ranges of indices into the flattened results.
-
-    Attributes:
-        point: The indices of the parameters at which the gradient is computed.
-        source: The indices of the worker's shard number and random key, which stay the same throughout the run.
-        count: The index of the worker's step number.
-        is_used: Whether any result of the function depends on the gradient.
-    """
-
-    point: range
-    source: range
-    count: range
-    is_used: bool
-
-
 class Routine:
     """A JAX function, such as the computation of one event, prepared for the executor that runs events one at a time.
 
-    The function is traced once. It can leave its gradient computations to the executor, which runs them as separately compiled
-    code.
+    The function is traced once, and cut at its external calls.
 
     Args:
-        function: A function ``function(request, *arguments)`` that returns a tuple of pytrees. It obtains a gradient by calling
-            ``request(parameters, (shard, random_key), step_number)``.
-        arguments: The shapes and dtypes of the arguments after ``request``.
+        function: A function of pytrees that returns a tuple of pytrees.
+        arguments: The shapes and dtypes of its arguments.
         consumed: The arguments that the caller gives up, so that their memory can be reused. For example, ``{2: 0, 3: None}``
             means that result 0 may overwrite argument 2, and that argument 3 is simply released.
 
-    Raises:
-        InvalidInput: The function calls ``request`` inside a JAX transformation.
+    Attributes:
+        expired: For each external call, the intermediate values that are not needed after it, as indices of inputs.
     """
 
     def __init__(
         self, function: Callable, arguments: Sequence[Any], consumed: Mapping[int, int | None]
     ) -> None:
-        self.kernel = kernel = _traced(function, arguments)
-        gradients = kernel.argument_inputs[len(arguments) :]
-        self.results = kernel.result_outputs[: len(kernel.result_outputs) - 3 * len(gradients)]
+        self.kernel = kernel = Kernel(function, *arguments, cut=True)
+        self.results = kernel.result_outputs
         self.outputs = range(self.results[-1].stop)
-        parts = iter(kernel.result_outputs[len(self.results) :])
-        self.requests = [
-            Request(next(parts), next(parts), next(parts), bool(union(kernel.dependencies) & mask_of(inputs)))
-            for inputs in gradients
-        ]
         self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
-        self.consumed += [k for inputs in gradients for k in inputs]
+        needed = kernel.inputs_of(self.outputs) | kernel.effect_inputs
+        intermediates = [k for cut in kernel.cuts for k in cut.inputs]
+        self.consumed += [k for k in intermediates if needed >> k & 1]
+        self.expired: dict[Cut, list[int]] = {}
+        for cut in reversed(kernel.cuts):
+            last_used = (kernel.inputs_of(cut.arguments) | mask_of(cut.inputs)) & ~needed
+            self.expired[cut] = [k for k in intermediates if last_used >> k & 1]
+            needed |= last_used
         forwarded = {kernel.forwarded[k] for k in self.outputs if k in kernel.forwarded}
         self.donors = tuple(
             (output, donor)
@@ -100,50 +74,36 @@ class Routine:
             result: The position of the result in the tuple that the traced function returns.
             leaves: The arrays of that result.
         """
-        # The function's own results come first. Each requested gradient adds three more: the parameters, the data shard with
-        # its random key, and the step number.
         return jax.tree.structure(self.kernel.result_shapes[result]).unflatten(leaves)
 
 
-def _traced(function: Callable, arguments: Sequence[Any]) -> Kernel:
-    """Trace a function that asks for gradients, in a form that lets these gradients be computed outside the compiled code.
+def supplied_gradient(*arguments: Any) -> Any:
+    """Stand for the function of an external call whose result comes from the ``gradient_for`` of :meth:`Runner.run`.
 
-    Each requested gradient becomes an additional argument of the traced function. The inputs of that gradient, such as the
-    parameters, become additional results.
+    Runs with different data share their routines, so a routine cannot hold the function that computes a run's gradients.
     """
-    gradients: list[Any] = []
-
-    def with_gradients(*inputs: Any) -> tuple:
-        given, requests = iter(inputs[len(arguments) :]), []
-
-        def request(point: Any, source: Any, count: Any) -> Any:
-            requests.extend((point, source, count))
-            if len(requests) > 3 * len(gradients):
-                gradients.append(
-                    jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), point)
-                )
-                raise _MissingGradientError
-            return next(given)
-
-        return (*function(request, *inputs[: len(arguments)]), *requests)
-
-    while True:
-        try:
-            return Kernel(with_gradients, *arguments, *gradients)
-        except _MissingGradientError:
-            continue
-        except jax.errors.UnexpectedTracerError:
-            if not gradients:
-                raise
-            raise Conflict(
-                "algorithm",
-                "The algorithm calls local.gradient inside lax.cond, lax.scan, vmap or jit, but the sequential executor computes "
-                "a model's gradient outside the algorithm's compiled code. Move the call to the top level of the message method.",
-            ) from None
+    raise AssertionError("Only the sequential executor can supply this gradient.")
 
 
-GradientFunction = Callable[[Routine, int, list[Buffer]], Element]
-"""A function ``(routine, index, inputs)`` that computes a gradient which a routine requests. The caller holds the result."""
+GradientFunction = Callable[[Routine, Cut, list[Buffer]], Element]
+"""A function ``(routine, cut, inputs)`` that computes a :func:`supplied_gradient`. The caller holds the result."""
+
+
+def jit_between_calls(function: Callable) -> Callable:
+    """Compile a function of pytrees like ``jax.jit``, but run its external calls in Python between the compiled parts."""
+    routines: dict[Any, Routine] = {}
+
+    def compiled(*arguments: Any) -> Any:
+        arguments = jax.tree.map(jnp.asarray, arguments)
+        shapes, structure = jax.tree.flatten(shapes_like(arguments))
+        signature = (structure, *shapes)
+        if signature not in routines:
+            routines[signature] = Routine(lambda *values: (function(*values),), shapes_like(arguments), {})
+        store = Store(jax.local_devices()[:1])
+        (result,) = Runner(store).run(routines[signature], [store.adopt(arguments)], 0)
+        return routines[signature].tree(0, store.values(result, 0))
+
+    return compiled
 
 
 class Runner:
@@ -174,20 +134,23 @@ class Runner:
             routine: The function to call.
             arguments: One list of buffers per argument, with one buffer per pytree leaf.
             device: The index of the device.
-            gradient_for: A callback that computes the gradients that the function needs from outside its compiled code, if any.
+            gradient_for: The function that computes the external calls of :func:`supplied_gradient`, if there are any.
             known: Output arrays that need not be computed again, by their index in the flattened results.
 
         Returns:
             One list of buffers per result. The caller must release them later.
         """
         store, kernel, inputs = self.store, routine.kernel, list(itertools.chain(*arguments))
-        for index, request in enumerate(routine.requests):
-            assert gradient_for is not None
-            inputs += (
-                gradient_for(routine, index, inputs)
-                if request.is_used
-                else [Buffer(None) for _ in request.point]
-            )
+        for cut in kernel.cuts:
+            if cut.callee.function is supplied_gradient:
+                assert gradient_for is not None
+                inputs += self.evaluate(routine, cut.carried, inputs, device)
+                inputs += gradient_for(routine, cut, inputs)
+            else:
+                values = self.evaluate(routine, [*cut.carried, *cut.arguments], inputs, device)
+                inputs += values[: len(cut.carried)]
+                inputs += self.call_external(cut, cut.callee, values[len(cut.carried) :], device)
+            store.release(inputs[k] for k in routine.expired[cut])
         found = dict(known or {})
         call = kernel.call(tuple(k for k in routine.computed if k not in found), routine.donors)
         outputs = [inputs[kernel.forwarded[k]] if k in kernel.forwarded else None for k in routine.outputs]
@@ -206,6 +169,25 @@ class Runner:
         store.release(fresh)
         return [outputs[result.start : result.stop] for result in routine.results]  # type: ignore[misc]
 
+    def call_external(
+        self, cut: Cut, function: Callable[[list], list], arguments: Element, device: int
+    ) -> Element:
+        """Compute the result of an external call with a function of flat lists of arrays, and release the arguments."""
+        store = self.store
+        sizes = [size_in_bytes(shape) for shape in cut.callee.result_shapes]
+        store.reserve(device, sum(sizes), arguments)
+        values = store.values(arguments, device)
+        if store.is_dry:
+            results = [None] * len(sizes)
+        else:
+            self.wait(device)
+            with _computing_on(store.devices[device]):
+                results = function(values)
+            self.launched(device, results[int(np.argmin(sizes))])
+        buffers = store.new(results, sizes, device)
+        store.release(arguments)
+        return buffers
+
     def evaluate(
         self, routine: Routine, outputs: Sequence[int], inputs: list[Buffer], device: int
     ) -> Element:
@@ -214,7 +196,8 @@ class Runner:
         The inputs are neither overwritten nor released. The caller must release the returned buffers later.
         """
         kernel = routine.kernel
-        call = kernel.call(kernel.computed(outputs))
+        # A side effect may need the result of an external call that has not run yet.
+        call = kernel.call(kernel.computed(outputs), effects=not kernel.cuts)
         found = dict(zip(call.outputs, self._call(routine, call, inputs, device), strict=True))
         held = self.store.hold(
             inputs[kernel.forwarded[k]] if k in kernel.forwarded else found[kernel.first_equal[k]]
@@ -232,7 +215,7 @@ class Runner:
         example, all workers then share one copy of the global parameters and of the outer momentum.
 
         Args:
-            routine: The function to call. It must not need gradients from outside its compiled code.
+            routine: The function to call. It must not call :func:`supplied_gradient`.
             rows: The arguments of each call.
             devices: The index of the device for each call.
         """
@@ -243,7 +226,7 @@ class Runner:
             if any(one is not column[0] for one in column)
         )
         # A side effect that differs between the rows has to run for each of them.
-        may_share = len(rows) > 1 and not routine.kernel.effect_inputs & private
+        may_share = len(rows) > 1 and not routine.kernel.cuts and not routine.kernel.effect_inputs & private
         common = [k for k in routine.computed if may_share and not routine.kernel.dependencies[k] & private]
         known = (
             dict(zip(common, self.evaluate(routine, common, flat[0], devices[0]), strict=True))
@@ -301,6 +284,12 @@ class Runner:
             result = self._pending.pop(device, None)
             if isinstance(result, jax.Array) and not result.is_deleted():
                 result.block_until_ready()
+
+
+def _computing_on(device: Any) -> contextlib.AbstractContextManager:
+    """Make a device JAX's default, unless it already is, because the setting makes JAX compile its functions again."""
+    default = jax.config.jax_default_device or jax.local_devices()[0]  # pyright: ignore[reportAttributeAccessIssue]
+    return contextlib.nullcontext() if device == default else jax.default_device(device)
 
 
 def _is_deleted(value: Any) -> bool:
