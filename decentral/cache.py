@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentral.errors import Conflict, InvalidInput
+from decentral.host_memory import release_unused_memory, used_mapping_fraction
 
 if TYPE_CHECKING:
     import numpy as np
@@ -28,6 +29,8 @@ THRESHOLDS = {
 """The JAX options that make the compilation cache store small programs too, because a run compiles many of them."""
 LARGEST_BYTES = 2**30
 """The size limit of the default cache. The oldest files are deleted first."""
+LARGEST_MAPPING_FRACTION = 0.5
+"""The part of the limit on memory mappings above which compiled programs are unloaded."""
 
 
 def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path:
@@ -162,6 +165,19 @@ def kept(key: str, compute: Callable[[], np.ndarray]) -> np.ndarray:
     with contextlib.suppress(OSError), replacing(path) as file:
         np.savez(file, result=result)
     return result
+
+
+def unload_excess_programs() -> None:
+    """Empty JAX's caches in memory before their programs exhaust the memory mappings of this process.
+
+    Every compiled kernel takes a few mappings, and XLA aborts the process when none is left.
+    """
+    import jax
+
+    fraction = used_mapping_fraction()
+    if fraction is not None and fraction > LARGEST_MAPPING_FRACTION:
+        jax.clear_caches()
+        release_unused_memory()
 
 
 def cache_root() -> Path:

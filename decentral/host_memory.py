@@ -34,6 +34,16 @@ def release_unused_memory() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
+def used_mapping_fraction() -> float | None:
+    """Return the part of Linux's limit on memory mappings that this process uses, or None on other systems."""
+    try:
+        limit = int(Path("/proc/sys/vm/max_map_count").read_text())
+        mappings = Path("/proc/self/maps").read_bytes().count(b"\n")
+    except (OSError, ValueError):
+        return None
+    return mappings / limit
+
+
 def _address_bytes() -> float:
     """Return the bytes that remain under the address space limit (``ulimit -v``), which some batch systems set."""
     try:

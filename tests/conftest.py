@@ -11,7 +11,7 @@ for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("MPLBACKEND", "Agg")
 
-from decentral.cache import enable_compilation_cache
+from decentral.cache import enable_compilation_cache, unload_excess_programs
 from decentral.errors import InvalidInput
 
 with contextlib.suppress(InvalidInput):
@@ -39,6 +39,12 @@ def pytest_configure(config: pytest.Config) -> None:
     folder = config.getoption("--recorded-dir")
     if folder is not None and not any(folder.glob("*.npz")):
         raise pytest.UsageError(f"--recorded-dir: there is no .npz file in {folder}")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _bounded_programs() -> None:
+    """Many tests compile without starting a simulation, which would otherwise make this check."""
+    unload_excess_programs()
 
 
 @pytest.fixture(scope="session")

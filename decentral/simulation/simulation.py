@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
+from decentral.cache import unload_excess_programs
 from decentral.engine.batching import persistent_banks
 from decentral.engine.execute import BLOCKS, EVERYWHERE, ExecutionContext, Program
 from decentral.engine.instructions import FromWorker, Pair
@@ -64,6 +65,7 @@ class Simulation:
     """
 
     def __init__(self, setup: Setup, *, tolerant: bool = False, later_ops: Collection[Op] = ()) -> None:
+        unload_excess_programs()
         trace, is_batched = setup.events, setup.executor == BatchedExecutor.name
         assert trace is not None
         self.mesh: Mesh | None = (

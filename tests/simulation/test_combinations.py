@@ -9,7 +9,6 @@ import re
 import warnings
 from typing import Any
 
-import jax
 import numpy as np
 import optax
 import pytest
@@ -173,8 +172,6 @@ def check_warm_start(case: Case, result: decentral.Result) -> None:
 @example(Case("DiLoCo", n=16, cluster="distant", stop_s=80.0))
 @example(Case("HALoS", stop_s=20.0))
 def test_a_combination_learns_from_any_start_or_says_why_not(case):
-    if DRAWS > 50:
-        jax.clear_caches()  # Hundreds of compiled programs exceed the limit on memory mappings.
     try:
         result, messages = run(case, quadratic(case.n, 0.0))
     except decentral.InvalidInput:

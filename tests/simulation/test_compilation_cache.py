@@ -1,8 +1,11 @@
 """The next run reuses compiled programs from the cache, and the cache never breaks a run."""
 
+import contextlib
+import mmap
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import jax
 import pytest
@@ -166,3 +169,24 @@ def test_a_cached_kernel_follows_a_change_in_another_module(tmp_path):
     for value in (1, 22):
         (tmp_path / "inner.py").write_text(f"{header}@subroutine\ndef g(): return {value}")
         assert int(subprocess.check_output([sys.executable, tmp_path / "outer.py"], env=environment)) == value
+
+
+@pytest.mark.slow
+def test_programs_are_unloaded_before_they_exhaust_the_memory_mappings():
+    limit = Path("/proc/sys/vm/max_map_count")
+    if not limit.exists() or int(limit.read_text()) > 2**17:
+        pytest.skip("this system has no low limit on memory mappings")
+    traced_shapes = []
+
+    @jax.jit
+    def double(x):
+        traced_shapes.append(x.shape)
+        return 2 * x
+
+    double(1.0)
+    with contextlib.ExitStack() as mappings:
+        for _ in range(int(limit.read_text()) // 2 + 2000 - Path("/proc/self/maps").read_text().count("\n")):
+            mappings.enter_context(mmap.mmap(-1, 1))
+        decentral.simulate(problem.quadratic(n=2, d=2), "complete", decentral.Gossip(), stop=3.0)
+    double(1.0)
+    assert len(traced_shapes) == 2
