@@ -73,7 +73,7 @@ def _entries(category: str) -> dict[str, str]:
 
         registry = TOPOLOGIES | DIRECTED | {"network": network_graph}
     elif category == "optimizers":
-        from decentral.optimizer.base import optimizers
+        from decentral.optimizer import optimizers
 
         registry = optimizers()
     else:

@@ -27,7 +27,8 @@ from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_o
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
 from decentral.optical.feedback import as_feedback, check_feedback
-from decentral.optimizer.base import bound_to, own_noise
+from decentral.optimizer.base import bound_to
+from decentral.optimizer.noise import own_noise
 from decentral.problem import ModelProblem, Problem
 from decentral.protocol import Environment
 from decentral.simulation.shapes import Shapes, check_trains_model, shapes_of

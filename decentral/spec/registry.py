@@ -10,7 +10,7 @@ from decentral.algorithm.base import NAMED_METHODS
 from decentral.cluster.cluster import CLUSTERS
 from decentral.config.plugins import NAMED, registered, remember
 from decentral.errors import Conflict, check_choice
-from decentral.optimizer.base import optimizers
+from decentral.optimizer import optimizers
 from decentral.protocol import PROTOCOLS, STOPS
 from decentral.simulation.sharding import DEVICES
 from decentral.simulation.tables import ALL_PROBLEMS, ALL_TOPOLOGIES, RECORDS

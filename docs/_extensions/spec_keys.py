@@ -34,7 +34,7 @@ NESTED = {
         "An optax optimizer, selected by its name in optax, or a learned optimizer (``learned``).",
     ),
     "algorithm.optimizer.schedule": (
-        "decentral.optimizer.base",
+        "decentral.optimizer.schedules",
         "SCHEDULES",
         "The learning-rate schedule.",
     ),

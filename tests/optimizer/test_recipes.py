@@ -15,7 +15,7 @@ from decentral import Cluster, Federated, Links, Problem, Record, Rounds, StopAt
 from decentral.algorithm import COMPRESSORS, GASLoC, NoLoCo
 from decentral.algorithm.compression import decompress
 from decentral.cost import price
-from decentral.optimizer.base import LearningRateSchedule, Optimizer, optimizers
+from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
 from decentral.simulation.shapes import bytes_per_parameter, size_of
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid

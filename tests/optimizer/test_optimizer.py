@@ -15,7 +15,7 @@ import pytest
 from decentral import A2CiD2, Gossip, Record, Trace, problem, replay, simulate
 from decentral.algorithm import DiLoCo
 from decentral.engine.trace import merge
-from decentral.optimizer.base import LearningRateSchedule, Optimizer, as_optimizer, optimizers
+from decentral.optimizer import LearningRateSchedule, Optimizer, as_optimizer, optimizers
 from decentral.problem import moe
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec

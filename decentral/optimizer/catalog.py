@@ -1,0 +1,123 @@
+"""The optimizers that can be selected by name, and the checks of their arguments."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping
+from functools import cache
+from numbers import Integral, Real
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from decentral.errors import InvalidInput
+from decentral.optimizer.learned import learned
+from decentral.optimizer.meta_parameters import SHIPPED, MetaParameters, load_meta_parameters
+from decentral.optimizer.muon import muon
+from decentral.optimizer.noise import noisy_sgd
+from decentral.optimizer.recipe import check_hyperparameter
+from decentral.optimizer.schedules import times
+
+_CONSTANT_RATE = ("rprop", "sm3")
+"""The optimizers whose optax function accepts no learning-rate schedule. Their updates are multiplied by the schedule."""
+
+
+def scheduled(kind: str, schedule: Any, /, **arguments: Any) -> optax.GradientTransformation:
+    """Build the optax optimizer named ``kind``, with its learning rate multiplied by ``schedule`` unless that is None."""
+    function = optimizers()[kind]
+    if schedule is None:
+        return function(**arguments)
+    if kind in _CONSTANT_RATE:
+        return optax.chain(function(**arguments), optax.scale_by_schedule(schedule))
+    for name in ("learning_rate", "adam_learning_rate", "step_multiplier"):
+        if arguments.get(name) is not None:
+            arguments[name] = times(arguments[name], schedule)
+    return function(**arguments)
+
+
+def learned_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate the arguments of a learned optimizer, and return them as a complete dict.
+
+    Meta-parameters that are given by name or path are loaded, and ``step_multiplier`` gets its default if it is unset.
+    """
+    arguments = {"meta_parameters": None, "step_multiplier": None, **given}
+    meta = arguments["meta_parameters"]
+    if isinstance(meta, str | os.PathLike):
+        try:
+            meta = load_meta_parameters(meta)
+        except InvalidInput as error:
+            raise error.renamed(f"optimizer.{error.name}") from None
+    elif not isinstance(meta, MetaParameters):
+        raise InvalidInput(
+            "optimizer.meta_parameters", meta, "a MetaParameters object, the path of a saved one, or the name of a packaged one",
+            f"The packaged names are {', '.join(SHIPPED)}.",
+        )  # fmt: skip
+    arguments["meta_parameters"] = meta
+    if arguments["step_multiplier"] is None:  # The released optimizers use a larger default in µP.
+        arguments["step_multiplier"] = 0.01 if arguments.get("parametrization") == "mup" else 0.001
+    numeric = (
+        "step_multiplier",
+        "exponent_multiplier",
+        *(name for name in arguments if name.endswith("_epsilon")),
+    )
+    return arguments | {
+        name: check_hyperparameter(f"optimizer.{name}", arguments[name])
+        for name in numeric
+        if name in arguments
+    }
+
+
+def check_argument(name: str, value: Any, default: Any) -> None:
+    """Check the type and the range of one argument of an optax optimizer, because optax itself checks very little.
+
+    The expected type and range are inferred from the argument's ``name`` and from its ``default`` value in optax.
+    """
+    key = f"optimizer.{name}"
+    plain = isinstance(value, bool | int | float | str)
+    if "dtype" in name and value is not None:
+        try:
+            floating = isinstance(value, str | np.dtype | type) and jnp.issubdtype(value, jnp.floating)
+        except TypeError:
+            floating = False
+        if not floating:
+            raise InvalidInput(key, value, 'a floating type, such as "float32" or "bfloat16"')
+    elif name.endswith("mask") and plain and type(value) is not type(default):
+        raise InvalidInput(
+            key, value, "a function or a pytree", 'To decay only weight matrices, set decay = "matrices".'
+        )
+    elif plain and isinstance(value, bool) != isinstance(default, bool):
+        raise InvalidInput(key, value, "true or false" if isinstance(default, bool) else "a number")
+    elif isinstance(value, str) and not isinstance(default, str):
+        raise InvalidInput(key, value, "a number")
+    elif type(default) is int and not isinstance(value, Integral):
+        raise InvalidInput(key, value, "an integer")
+    elif isinstance(value, Real) and not isinstance(value, bool):
+        if not -float("inf") < value < float("inf"):
+            raise InvalidInput(key, value, "a finite number")
+        if name in ("momentum", "b1", "b2", "b3") and not 0 <= value < 1:
+            raise InvalidInput(key, value, "a number, at least 0 and below 1")
+
+
+@cache
+def optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
+    """Return a dict from the name of each supported optimizer to the function that builds it.
+
+    These are the learned optimizer (``"learned"``) and the optax optimizers that take a learning rate and do no line search.
+    """
+    functions = (
+        (name, getattr(optax, name)) for name in dir(optax) if not name.startswith(("_", "scale_by_"))
+    )
+    return (
+        {"learned": learned}
+        | {
+            name: function
+            for name, function in functions
+            if inspect.isfunction(function)
+            and "learning_rate" in inspect.signature(function).parameters
+            and name not in ("lbfgs", "optimistic_adam")  # optimistic_adam_v2 replaces the latter.
+        }
+        | {"noisy_sgd": noisy_sgd, "muon": muon}
+    )

@@ -1,0 +1,98 @@
+"""The base class of optimizers and schedules, which are stored as a name and arguments that JAX can trace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from numbers import Real
+from typing import Any
+
+import jax
+
+from decentral.errors import InvalidInput
+from decentral.optimizer.meta_parameters import MetaParameters
+
+
+class Recipe:
+    """The base class of optimizers and learning-rate schedules, which are stored as a function's name and its arguments.
+
+    An instance is a pytree whose leaves are the floating-point arguments, so JAX can trace and batch them.
+    """
+
+    kind: Any
+    arguments: dict[str, Any]
+    multipliers: Any = None
+    """The per-tensor µP factors as a pytree like the parameters, once an optimizer in µP has been bound to a problem."""
+
+    def tree_flatten_with_keys(self) -> tuple[list, tuple]:
+        """Flatten this optimizer or schedule as a JAX pytree, and return its children and its static data.
+
+        The children are the values that JAX may trace: the floating-point arguments, an optimizer's learning-rate schedule, and
+        the per-tensor factors of the maximal update parametrization (µP). Everything else is static data.
+        """
+        rest = {k: v for k, v in self.arguments.items() if _is_fixed(v)}
+        traced = {k: v for k, v in self.arguments.items() if k not in rest}
+        children = [(jax.tree_util.GetAttrKey(k), v) for k, v in traced.items()]
+        children.append((jax.tree_util.GetAttrKey("multipliers"), self.multipliers))
+        return children, (self.kind, tuple(traced), tuple(rest.items()))
+
+    @classmethod
+    def tree_unflatten(cls, fixed: tuple, children: Iterable) -> Any:
+        """Rebuild an optimizer or schedule from its flattened form, without validation because JAX may trace the values."""
+        recipe = object.__new__(cls)
+        recipe.kind, names, rest = fixed
+        *values, recipe.multipliers = children
+        recipe.arguments = {**dict(rest), **dict(zip(names, values, strict=True))}
+        return recipe
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return a dict with the name (under ``"kind"``) and the arguments of this optimizer or schedule."""
+        plain = {k: _plain(v) for k, v in self.arguments.items()}
+        return {"kind": self.kind if isinstance(self.kind, str) else repr(self.kind), **plain}
+
+    def __repr__(self) -> str:
+        arguments = "".join(f", {name}={value!r}" for name, value in self.arguments.items())
+        return f"{type(self).__name__}({self.kind!r}{arguments})"
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and (self.kind, self.arguments) == (other.kind, other.arguments)  # type: ignore[attr-defined]
+
+    __hash__ = None  # type: ignore[assignment]  # The arguments may be arrays.
+
+
+def _is_fixed(value: Any) -> bool:
+    """Return whether an argument of an optimizer or schedule is a compile-time constant instead of a value that JAX traces.
+
+    Strings, booleans, integers, tuples, None and plain functions are constants. Floats, arrays and nested schedules are traced.
+    """
+    return not isinstance(value, Recipe) and (
+        isinstance(value, str | bool | int | tuple | None) or callable(value)
+    )
+
+
+def _plain(value: Any) -> Any:
+    """Convert an argument of an optimizer or schedule to plain data that can be written to an experiment file.
+
+    A nested schedule becomes a dict, a tuple becomes a list, and a learned optimizer's weights are replaced by their name.
+    """
+    if isinstance(value, MetaParameters):
+        return value.name or repr(value)
+    return (
+        value.as_dict() if isinstance(value, Recipe) else list(value) if isinstance(value, tuple) else value
+    )
+
+
+def check_hyperparameter(key: str, value: Any) -> Any:
+    """Check that a hyperparameter is a finite, nonnegative number, and return it as a float.
+
+    Floats are traced by JAX, whereas ints are compiled into the program as constants. Converting an int to a float thus lets runs
+    with the values 1 and 0.1 share one compiled program.
+
+    If ``value`` is an array, it is returned without a check. ``key`` is the hyperparameter's name for error messages.
+    """
+    if isinstance(value, bool | str | list | tuple | Mapping) or value is None:
+        raise InvalidInput(key, value, "a finite number, at least 0")
+    if not isinstance(value, Real):
+        return value  # This is an array with one value per replica, or a traced value.
+    if not 0 <= value < float("inf"):
+        raise InvalidInput(key, value, "a finite number, at least 0")
+    return float(value)
