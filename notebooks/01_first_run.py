@@ -107,11 +107,11 @@ both
 both.plot("consensus_distance", against="bytes", title="Consensus at equal communication")
 
 # %% [markdown]
-# `time_to_target` returns the time at which the worst worker reaches 80% test accuracy, for each seed.
+# `time_to_target` returns the time at which the worst worker reaches 80% validation accuracy, for each seed.
 
 # %%
 for result in both:
-    when = result.time_to_target("test_accuracy_worst", 0.8, direction="above")
+    when = result.time_to_target("validation_accuracy_worst", 0.8, direction="above")
     print(f"{result.name:7s} {[f'{t:.0f} s' for t in when]}  (inf: not within {seconds:.0f} s)")
 
 # %% [markdown]
@@ -122,7 +122,9 @@ for result in both:
 # %%
 table = both.to_dataframe()
 final = table[table.record == table.record.max()]
-final.groupby("algorithm")[["test_accuracy", "test_accuracy_worst", "consensus_distance"]].mean().round(3)
+final.groupby("algorithm")[
+    ["validation_accuracy", "validation_accuracy_worst", "consensus_distance"]
+].mean().round(3)
 
 # %% [markdown]
 # The command below runs this comparison on a cluster with unequal speeds and link latencies. It writes a folder with the

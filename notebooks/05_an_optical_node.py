@@ -78,7 +78,7 @@ plt.show()
 # The baselines are a linear classifier on the raw images, and digital random Fourier features *of the same input bits*.
 
 # %%
-train, test, train_labels, test_labels = train_test_split(
+train, test, train_labels, validation_labels = train_test_split(
     images, labels, test_size=0.3, random_state=0, stratify=labels
 )
 sizes = (16, 64) if smoke else (32, 128, 512, 2048)
@@ -86,7 +86,7 @@ sizes = (16, 64) if smoke else (32, 128, 512, 2048)
 
 def accuracy(*steps):
     model = make_pipeline(*steps, RidgeClassifierCV([0.01, 0.1, 1.0]))
-    return model.fit(train, train_labels).score(test, test_labels)
+    return model.fit(train, train_labels).score(test, validation_labels)
 
 
 scores = {
@@ -102,7 +102,7 @@ for (name, values), style in zip(scores.items(), ({"color": "#bd1f01"}, {"color"
     axes.plot(sizes, [100 * value for value in values], marker="o", label=name, **style)
 axes.axhline(100 * plain, color="#717581", linestyle="--", label="raw pixels")
 axes.set_xscale("log", base=2)
-axes.set(xlabel="number of features", ylabel="test accuracy (%)")
+axes.set(xlabel="number of features", ylabel="validation accuracy (%)")
 axes.set_title("Digits (one split, one random matrix)")
 axes.legend()
 plt.show()
@@ -158,7 +158,7 @@ print(crossover(one, devices, against="hadamard").summary)
 workers, gradients, seeds = (4, 40, 2) if smoke else (8, 1500, 3)
 environment = problem.mlp(
     n=workers, hidden=(32, 32), activation="tanh", initialization="lecun_normal", scaling="range",
-    test_fraction=0.3, batch_size=16,
+    validation_fraction=0.3, batch_size=16,
 )  # fmt: skip
 kinds = {
     "backpropagation": {"kind": "backprop"},
@@ -183,7 +183,7 @@ trained = decentral.Comparison(
         for name, feedback in kinds.items()
     ]
 )
-trained.plot("test_accuracy", against="gradients", title=f"Digits on a ring of {workers} workers")
+trained.plot("validation_accuracy", against="gradients", title=f"Digits on a ring of {workers} workers")
 
 # %% [markdown]
 # Here, random feedback comes close to the accuracy of exact gradients, and far exceeds that of the last layer alone. This

@@ -100,7 +100,7 @@ def _changes(
             "activations to Problem.from_sample_loss.",
         )  # fmt: skip
     optimizer = optimizer.bound_to(problem)
-    probe = problem.held_out
+    probe = problem.validation
     if probe is None:
         probe = take(problem.measured(problem.shards), jnp.int32(0))["samples"]
     probe = jax.tree.map(lambda leaf: leaf[:SAMPLES], probe)

@@ -100,7 +100,7 @@ def recorder(program: Program, bank: str, per_problem: bool, evaluate: bool, nor
         own, models = states(banks, elapsed, context, targets)
         if not evaluate:
             return own
-        others = losses(models, context.shards, targets.held_out, targets.optimal_value)
+        others = losses(models, context.shards, targets.validation, targets.optimal_value)
         return Metrics(own.values + others.values, own.names + others.names)
 
     return record
@@ -110,7 +110,7 @@ def recorder(program: Program, bank: str, per_problem: bool, evaluate: bool, nor
 def loss_recorder(problem: Any, per_problem: bool, norm: bool):
     """Return a compiled function that evaluates models on a problem's data, which gives their losses and accuracies.
 
-    That function is ``losses(models, shards, held_out, optimal_value) -> Metrics``. ``per_problem`` is true if each seed has its
+    That function is ``losses(models, shards, validation, optimal_value) -> Metrics``. ``per_problem`` is true if each seed has its
     own data, and ``norm`` adds the squared norm of the gradient at the average model.
     """
     of_models = _of_models(problem, per_problem, norm)
@@ -148,9 +148,9 @@ def measures(program: Program, bank: str, per_problem: bool, evaluate: bool):
       states.
     * ``loss`` is the objective f at the average model, and ``suboptimality`` is that value minus f(x*).
     * ``loss_workers`` and ``loss_worst`` are the mean and the maximum of f over the recorded workers.
-    * Each score of the problem, such as ``accuracy``, gives ``train_accuracy`` and ``test_accuracy`` of the average model.
+    * Each score of the problem, such as ``accuracy``, gives ``train_accuracy`` and ``validation_accuracy`` of the average model.
       ``..._workers`` is the mean over the recorded workers, and ``..._worst`` is their worst value if the better direction is
-      known. For deep models (``is_deep``) with held-out data, the recorded workers get only the ``test_`` scores.
+      known. For deep models (``is_deep``) with held-out data, the recorded workers get only the ``validation_`` scores.
     * ``alignment_0``, ``alignment_1``, ... exist for algorithms with random feedback, one for each layer except the last. Each is
       the cosine between the feedback's gradient estimate and the exact gradient at the average model. Every evaluation uses the
       same samples, about ``AT_ONCE`` in total, from the start of the data shards. If each worker has its own random feedback
@@ -171,7 +171,7 @@ def measures(program: Program, bank: str, per_problem: bool, evaluate: bool):
         metrics, models = of_states(banks, elapsed, context, targets)
         if not evaluate:
             return metrics
-        return metrics | of_models(models, context.shards, targets.held_out, targets.optimal_value)
+        return metrics | of_models(models, context.shards, targets.validation, targets.optimal_value)
 
     return measure
 
@@ -179,11 +179,11 @@ def measures(program: Program, bank: str, per_problem: bool, evaluate: bool):
 def _of_models(problem: Any, per_problem: bool, norm: bool = False):
     """Return a function that computes the metrics that need data, such as losses and accuracies.
 
-    The function is ``losses(models, shards, held_out, optimal_value)``. It evaluates ``models`` on the training data ``shards``
-    and on the test data ``held_out``. ``optimal_value`` is the minimum of the objective, or None if it is unknown.
+    The function is ``losses(models, shards, validation, optimal_value)``. It evaluates ``models`` on the training data ``shards``
+    and on the test data ``validation``. ``optimal_value`` is the minimum of the objective, or None if it is unknown.
     """
 
-    def of_replica(models: Models, shards, held_out, optimal_value):
+    def of_replica(models: Models, shards, validation, optimal_value):
         # Deep models evaluate a few shards at a time, to avoid storing the activations of the whole data set.
         samples = max((leaf.shape[1] for leaf in jax.tree.leaves(shards) if leaf.ndim > 1), default=1)
         at_once = max(1, AT_ONCE // samples) if problem.is_deep else 0
@@ -195,13 +195,13 @@ def _of_models(problem: Any, per_problem: bool, norm: bool = False):
 
         def measured(model, of_one):
             values, scores = {}, {}
-            if not (of_one and problem.is_deep and held_out is not None):
+            if not (of_one and problem.is_deep and validation is not None):
                 losses = each_shard(lambda shard: problem.loss(model, shard), shards)
                 values["loss"] = problem.mean(losses, shards)
                 parts = each_shard(lambda shard: problem.train_metrics(model, shard), shards)
                 scores["train"] = _weighed(parts, problem.worker_weights(shards))
-            if held_out is not None:
-                scores["test"] = problem.evaluate(model, held_out)
+            if validation is not None:
+                scores["validation"] = problem.evaluate(model, validation)
             return values | {f"{split}_{name}": v for split, of in scores.items() for name, v in of.items()}
 
         # The map over workers encloses the map over shards, so that both fuse into one matrix product for a linear model.
@@ -218,12 +218,12 @@ def _of_models(problem: Any, per_problem: bool, norm: bool = False):
             metrics["squared_gradient_norm"] = sum(jnp.sum(leaf**2) for leaf in gradients)
         return metrics
 
-    def losses(models: Models, shards, held_out, optimal_value):
+    def losses(models: Models, shards, validation, optimal_value):
         replicas = len(jax.tree.leaves(models)[0])
         shared = 0 if per_problem else None
         if per_problem:
             shards = jax.tree.map(lambda leaf: leaf.reshape(replicas, -1, *leaf.shape[1:]), shards)
-        return jax.vmap(of_replica, (0, shared, shared, shared))(models, shards, held_out, optimal_value)
+        return jax.vmap(of_replica, (0, shared, shared, shared))(models, shards, validation, optimal_value)
 
     return losses
 

@@ -16,7 +16,7 @@ _BETTER = {
     "above": r"(.+_)?(accuracy|psnr)|alignment_\d+",
 }
 _OF = r"(_workers|_worst|_stored)?"
-DECIDING = ("suboptimality", "validation_loss", "loss", "test_accuracy")
+DECIDING = ("suboptimality", "validation_loss", "loss", "validation_accuracy")
 """The default metrics for ranking runs, in order of preference. The first one that was recorded is used."""
 
 

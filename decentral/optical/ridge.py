@@ -43,7 +43,7 @@ def random_features(
       optical processing unit (OPU), by ``OpticalRandomFeatures`` with ``encoder="thermometer"``.
     * t_ij is the target vector, which is 1 for the correct class and -1 for the others.
 
-    One fifth of the samples is held out for testing. If the workers use different OPUs, the test accuracy is averaged over the
+    One fifth of the samples is held out. If the workers use different OPUs, the validation accuracy is averaged over the
     OPUs.
 
     Args:
@@ -71,13 +71,13 @@ def random_features(
         return with_intercept(unit.set_params(device_id=device).transform(samples)).astype(real)
 
     shards = [{"features": project(i % len(devices), x), "target": y} for i, (x, y) in enumerate(parts)]
-    by_unit = np.stack([project(device, found.test_features) for device in devices], axis=1)
+    by_unit = np.stack([project(device, found.validation_features) for device in devices], axis=1)
     problem = from_sample_loss(
         partial(_squared_residual, classes=found.classes, l2=l2),
         np.zeros((components + 1, found.classes), real),
         shards,
         batch_size=batch_size,
-        held_out={"features": by_unit, "target": found.test_labels},
+        validation={"features": by_unit, "target": found.validation_labels},
         accuracy=softmax_accuracy,
         name=f"random_features, {units}",
     )

@@ -53,9 +53,8 @@ METRICS = {
     "consensus_distance": ("Consensus distance", r"mean of $\|x_i - \bar{x}\|^2$"),
     "consensus_distance_stored": ("Consensus distance, as stored", r"mean of $\|x_i - \bar{x}\|^2$"),
     "train_accuracy": ("Training accuracy", "accuracy"),
-    "test_accuracy": ("Test accuracy", "accuracy"),
-    "test_accuracy_workers": ("Test accuracy of the workers", "mean accuracy"),
-    "test_accuracy_worst": ("Test accuracy of the worst worker", "lowest accuracy"),
+    "validation_accuracy_workers": ("Validation accuracy of the workers", "mean accuracy"),
+    "validation_accuracy_worst": ("Validation accuracy of the worst worker", "lowest accuracy"),
 }
 """The panel title and the axis label of each metric. Any other metric has its key as its title."""
 
@@ -95,7 +94,7 @@ def plot_metric(
     against time then also shows the loss against the number of samples (or tokens). If that makes fewer than four panels, it
     shows the loss against the number of updates too.
 
-    The number of algorithms also affects the figure. With up to three, the overview's test accuracy panel includes the accuracy
+    The number of algorithms affects the figure. With up to three, the overview's validation accuracy panel includes the accuracy
     of the worst worker. With more than three, a few error bars replace each confidence band.
 
     Args:
@@ -139,7 +138,7 @@ def plot_metric(
         message = f"venue is {venue!r}, but no metric is given. The default overview figure is too wide for a paper."
         raise Conflict("venue", f"{message} Pass a metric, or omit venue.", venue)
     elif not (panels := overview_panels(results, x)):
-        allowed = "results with a metric that an overview shows, such as loss or test_accuracy"
+        allowed = "results with a metric that an overview shows, such as loss or validation_accuracy"
         raise InvalidInput(
             "results", sorted(there), allowed, "To plot one of the recorded metrics, pass its name as metric."
         )
@@ -211,7 +210,7 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
     there = {metric for metrics in results.values() for metric in metrics}
     quality: list[list[str]] = [["suboptimality"], ["validation_loss"], ["loss"]]
     accuracy = [
-        ["test_accuracy", "test_accuracy_worst"], ["validation_accuracy"], ["distance_to_optimum"], ["train_accuracy"],
+        ["validation_accuracy", "validation_accuracy_worst"], ["distance_to_optimum"], ["train_accuracy"],
         ["batch_loss"],
     ]  # fmt: skip
     choices = [(x, quality), (x, [["consensus_distance"]]), (x, accuracy)]
@@ -219,12 +218,12 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
     if {"consensus_distance", "samples", "updates"} <= there and not any(
         np.any(metrics.get("consensus_distance", 1)) for metrics in results.values()
     ):
-        there -= {"consensus_distance", "test_accuracy_worst"}
+        there -= {"consensus_distance", "validation_accuracy_worst"}
         if axis_metric(x)[0] == "time_s":
             data = "tokens" if all("tokens" in metrics for metrics in results.values()) else "samples"
             choices = [(x, quality), (data, quality), ("updates", quality), (x, accuracy)]
     if len(results) > MOST_WITH_BANDS:
-        there -= {"test_accuracy_worst"}
+        there -= {"validation_accuracy_worst"}
     if "squared_gradient_norm" in there:
         choices = [(x, [["squared_gradient_norm"]]), *choices[:2], choices[-1]]
     return [

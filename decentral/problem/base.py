@@ -40,7 +40,7 @@ class Problem(abc.ABC):
         dtype: The NumPy dtype of the parameters.
         shards: The workers' data, as a dict of arrays. The first axis of every array is the worker axis. Its length is 1 if all
             workers have the same data.
-        held_out: The test samples, as a pytree of arrays ``(samples, ...)``, or None.
+        validation: The validation samples, as a pytree of arrays ``(samples, ...)``, or None.
         initial_per_worker: Whether each worker draws its own initial parameters instead of starting from common ones.
         workers_per_model: The number of workers that hold one model together. It is 1, or the number of stages in a pipeline.
         roles: A pytree with one :class:`Role` per parameter tensor if the model uses the maximal update parametrization (µP),
@@ -63,7 +63,7 @@ class Problem(abc.ABC):
     name: str
     dtype: np.dtype
     shards: PyTree
-    held_out: PyTree | None
+    validation: PyTree | None
     initial_per_worker: bool
     workers_per_model: int = 1
     roles: PyTree | None = None
@@ -262,11 +262,11 @@ class Problem(abc.ABC):
         )
 
     def evaluate(self, params: PyTree, samples: PyTree) -> dict[str, jax.Array]:
-        """Evaluate a model on a set of samples, such as the test set.
+        """Evaluate a model on a set of samples, such as the validation set.
 
         Args:
             params: The model parameters.
-            samples: A pytree of arrays whose first axis counts the samples, such as the attribute ``held_out``.
+            samples: A pytree of arrays whose first axis counts the samples, such as the attribute ``validation``.
 
         Returns:
             A dict with the mean ``"loss"`` and, for a classifier, the ``"accuracy"``. It is empty if there are no samples.

@@ -18,7 +18,7 @@ def breast_cancer(
     partition: str = "iid",
     alpha: float = 1.0,
     weights: str = "workers",
-    test_fraction: float = 0.2,
+    validation_fraction: float = 0.2,
     l2: float = 0.01,
     batch_size: int | None = None,
     seed: int = 0,
@@ -38,7 +38,7 @@ def breast_cancer(
         partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
         alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
         weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
-        test_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
+        validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed of the train/test split and of the partition.
@@ -54,7 +54,7 @@ def breast_cancer(
         MissingExtra: scikit-learn is not installed.
     """
     table = scikit_table("breast_cancer.csv")
-    data = sets.DataSet.of(table[:, :-1], 2 * table[:, -1] - 1, 2, test_fraction, seed)
+    data = sets.DataSet.of(table[:, :-1], 2 * table[:, -1] - 1, 2, validation_fraction, seed)
     mean, deviation = data.train_features.mean(axis=0), data.train_features.std(axis=0)
     data = data.mapped(lambda x: with_intercept((x - mean) / deviation))
     return logistic_from_arrays(
@@ -62,7 +62,7 @@ def breast_cancer(
         l2=l2,
         batch_size=batch_size,
         weights=weights,
-        held_out=data.held_out,
+        validation=data.validation,
         dtype=dtype,
         initial=initial,
         name="breast_cancer",
@@ -75,7 +75,7 @@ def digits(
     partition: str = "iid",
     alpha: float = 1.0,
     weights: str = "workers",
-    test_fraction: float = 0.2,
+    validation_fraction: float = 0.2,
     l2: float = 1e-3,
     batch_size: int | None = None,
     seed: int = 0,
@@ -94,7 +94,7 @@ def digits(
         partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
         alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
         weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
-        test_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
+        validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed of the train/test split and of the partition.
@@ -113,10 +113,10 @@ def digits(
     Example:
         >>> import decentral
         >>> problem = decentral.problem.digits(n=8, partition="label", batch_size=16)
-        >>> problem.n_workers, problem.samples_per_epoch, problem.held_out["features"].shape
+        >>> problem.n_workers, problem.samples_per_epoch, problem.validation["features"].shape
         (8, 1438, (359, 65))
     """
-    data = sets.digits(test_fraction=test_fraction, seed=seed)
+    data = sets.digits(validation_fraction=validation_fraction, seed=seed)
     data = data.mapped(lambda x: with_intercept(x.reshape(-1, 64)))
     return softmax_from_arrays(
         *_partitioned(data, n, partition, alpha, seed),
@@ -124,7 +124,7 @@ def digits(
         l2=l2,
         batch_size=batch_size,
         weights=weights,
-        held_out=data.held_out,
+        validation=data.validation,
         dtype=dtype,
         initial=initial,
         name="digits",

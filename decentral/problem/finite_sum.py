@@ -51,7 +51,7 @@ class FiniteSum(Problem):
         start: The function ``key -> params`` that draws the initial parameters.
         sample_scores: A function ``(params, sample) -> {name: value}`` for further metrics such as the accuracy, or None.
         best_loss: The expected loss of the best possible predictor on new samples, or None if it is unknown.
-        derived: A function that takes the dict of mean metrics on the test set and computes further metrics from it, such as the
+        derived: A function that takes the dict of mean metrics on the validation set and computes further metrics from it, such as the
             loss in decibels.
         constants: A function that returns the strong convexity and smoothness constants ``(mu, L)``. Each is a float, an array
             with one value per worker, or None. It is called once, when the constants are first needed.
@@ -66,7 +66,7 @@ class FiniteSum(Problem):
     initial_per_worker: bool = False
     batch_size: int | None = None
     weights: str = "workers"
-    held_out: PyTree | None = None
+    validation: PyTree | None = None
     sampling: str = "replacement"
     sharing: int | None = None
     sample_scores: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None
@@ -340,7 +340,7 @@ def from_sample_loss(
     weights: str = "workers",
     sampling: str = "replacement",
     sharing: int | None = None,
-    held_out: PyTree | None = None,
+    validation: PyTree | None = None,
     accuracy: Callable[[PyTree, PyTree], jax.Array] | None = None,
     scores: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None,
     is_deep: bool = False,
@@ -377,7 +377,7 @@ def from_sample_loss(
             new random order in every epoch.
         sharing: The number of workers, if they all train on the same data set. ``data`` must then hold the data of a single
             worker. By default, each worker has its own data.
-        held_out: The test samples, in the format of ``data`` without the worker axis.
+        validation: The validation samples, in the format of ``data`` without the worker axis.
         accuracy: A function ``(params, sample) -> scalar`` whose mean is reported as the accuracy.
         scores: A function ``(params, sample) -> {name: scalar}`` for further metrics, whose means are reported.
         is_deep: Whether to save memory during evaluation, which is useful if the model's activations are much larger than its
@@ -385,7 +385,7 @@ def from_sample_loss(
 
             - The samples are evaluated in chunks.
             - The workers' models are evaluated one at a time.
-            - If there is a test set (``held_out``), the individual workers' models are not evaluated on the training data.
+            - If there is a validation set (``validation``), the individual workers' models are not evaluated on the training data.
 
         roles: A pytree like ``params`` with one :class:`Role` per array, for a model in the maximal update parametrization
             (µP). Optimizers with ``parametrization="mup"`` use it to scale their updates.
@@ -448,7 +448,7 @@ def from_sample_loss(
     if L is not None:
         check_number("L", L, low=mu or 0.0)
     problem = FiniteSum(
-        **data_fields(data, held_out, dtype, batch_size, weights, sampling),
+        **data_fields(data, validation, dtype, batch_size, weights, sampling),
         name=name,
         sample_loss=loss,
         start=lambda key: jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), drawn(key)),
@@ -526,13 +526,13 @@ def named_scores(accuracy: Callable | None, scores: Callable | None = None) -> C
 
 
 def data_fields(
-    data: PyTree, held_out: PyTree, dtype: np.dtype, batch_size: int | None, weights: str, sampling: str
+    data: PyTree, validation: PyTree, dtype: np.dtype, batch_size: int | None, weights: str, sampling: str
 ) -> dict[str, Any]:
     """Validate the data arguments of :func:`from_sample_loss`, and return them as keyword arguments for ``FiniteSum``."""
     shards = make_shards(data, dtype)
-    if held_out is not None:
-        held_out = as_columns("held_out", held_out)
-        held_out = jax.tree.map(jnp.asarray, check_samples("held_out", held_out, dtype, n_axes=1))
+    if validation is not None:
+        validation = as_columns("validation", validation)
+        validation = jax.tree.map(jnp.asarray, check_samples("validation", validation, dtype, n_axes=1))
     if batch_size is not None:
         which, pick = ("smallest", np.min) if sampling == "shuffle" else ("largest", np.max)
         most = int(pick(shards["count"]))
@@ -541,7 +541,7 @@ def data_fields(
             raise InvalidInput("problem.batch_size", batch_size, allowed, "Use a smaller batch size.")
     return {
         "shards": shards,
-        "held_out": held_out,
+        "validation": validation,
         "dtype": dtype,
         "batch_size": batch_size,
         "weights": check_choice("problem.weights", weights, WEIGHTS),

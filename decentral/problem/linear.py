@@ -99,7 +99,7 @@ def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any)
     Args:
         features: The matrices ``D_i``, as an array ``(n, m, d)`` or a list of ``n`` arrays ``(m_i, d)``.
         targets: The vectors ``b_i``, as an array ``(n, m)`` or a list of ``n`` arrays ``(m_i,)``.
-        **options: Further settings, such as ``batch_size``, ``held_out`` and ``dtype``. See :func:`logistic_from_arrays`.
+        **options: Further settings, such as ``batch_size``, ``validation`` and ``dtype``. See :func:`logistic_from_arrays`.
 
     Returns:
         A convex problem with parameters of shape ``(d,)``. It also supports algorithms that solve the dual problem, such as MSDA.
@@ -131,7 +131,7 @@ def logistic_from_arrays(features: Arrays, labels: Arrays, *, l2: float = 1.0, *
         **options: Further settings:
 
             - ``batch_size``, ``weights`` and ``name`` are described in :func:`from_sample_loss`.
-            - ``held_out`` is a pair ``(features, labels)`` of test samples.
+            - ``validation`` is a pair ``(features, labels)`` of validation samples.
             - ``dtype`` is ``"float32"`` or ``"float64"``. The default is ``"float64"``, which needs JAX's x64 mode.
             - ``initial`` gives the initial parameters: ``"zeros"`` (the default), ``"common"`` (one N(0, I) draw),
               ``"per_worker"`` (one draw per worker), or an array.
@@ -170,7 +170,7 @@ def softmax_from_arrays(
         labels: The class indices from 0 to ``classes - 1``, as an array ``(n, m)`` or a list of ``n`` arrays ``(m_i,)``.
         classes: The number of classes.
         l2: The nonnegative regularization coefficient. If it is 0, the minimizer is not unique and ``optimum`` is None.
-        **options: Further settings, such as ``batch_size``, ``held_out`` and ``dtype``. See :func:`logistic_from_arrays`.
+        **options: Further settings, such as ``batch_size``, ``validation`` and ``dtype``. See :func:`logistic_from_arrays`.
 
     Returns:
         A convex problem with parameters ``X`` of shape ``(d, classes)``.
@@ -199,7 +199,7 @@ def _linear(
     columns: int | None = None,
     batch_size: int | None = None,
     weights: str = "workers",
-    held_out: Any = None,
+    validation: Any = None,
     dtype: Any = None,
     initial: str | np.ndarray = "zeros",
 ) -> FiniteSum:
@@ -238,8 +238,8 @@ def _linear(
     else:
         data = samples(features, targets)
         features = data["features"]
-    held_out = None if held_out is None else samples(*held_out)
-    fields = data_fields(data, held_out, dtype, batch_size, weights, "replacement")
+    validation = None if validation is None else samples(*validation)
+    fields = data_fields(data, validation, dtype, batch_size, weights, "replacement")
     shards = fields["shards"]
     if shards["samples"]["features"].ndim != 3 or shards["samples"]["target"].ndim != 2:
         shapes = {k: leaf.shape for k, leaf in shards["samples"].items()}

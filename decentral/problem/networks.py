@@ -51,7 +51,7 @@ class Chain:
         loss: The function ``(model output, labels) -> scalar`` that returns the mean loss of a batch.
         recorded: The name of a value that the stages compute internally and that should be reported as a metric, or None. An
             example is the load of each expert in a mixture of experts.
-        derived: A function that computes additional metrics from the dict of mean test metrics, such as the peak signal-to-noise
+        derived: A function that computes additional metrics from the dict of mean validation metrics, such as the peak signal-to-noise
             ratio from the loss.
     """
 
@@ -158,7 +158,7 @@ def on_workers(
         pipeline=pipeline,
         batch_size=batch_size,
         loss=chain.loss,
-        held_out=samples.held_out,
+        validation=samples.validation,
         recorded=chain.recorded,
         derived=chain.derived,
         weights=weights,
@@ -488,7 +488,7 @@ def mlp(
             experiments of the A2CiD2 paper.
         alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
         weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
-        test_fraction: The fraction of the samples that is held out (0.2 by default), for data sets without a fixed test set.
+        validation_fraction: The fraction of the samples that is held out (0.2 by default), for data sets without a fixed validation set.
         batch_size: The number of samples per gradient. None gives full gradients, which pipelines and direct feedback
             alignment do not support.
         sampling: ``"replacement"`` draws each mini-batch with replacement. ``"shuffle"`` goes through a worker's samples in a
@@ -750,7 +750,7 @@ def transformer(
         concentration: The Dirichlet parameter of the transition probabilities. Smaller values make the text more predictable.
         length: The number of tokens per sequence.
         sequences: The number of training sequences.
-        test_sequences: The number of test sequences.
+        validation_sequences: The number of validation sequences.
         width: The model dimension, which must be a multiple of ``heads``. With ``reversible=True``, the activations are a pair of
             arrays, each of this width.
         heads: The number of attention heads.

@@ -25,7 +25,7 @@ from decentral.pytrees import PyTree
 GRAPHS = ("karate", "blocks")
 
 
-def nodes(*, graph: str = "karate", test_fraction: float = 0.5, seed: int = 0) -> DataSet:
+def nodes(*, graph: str = "karate", validation_fraction: float = 0.5, seed: int = 0) -> DataSet:
     """Return a data set for classifying the nodes of a graph.
 
     ``graph`` is ``"karate"`` for Zachary's karate club, or ``"blocks"`` for a stochastic block model.
@@ -40,7 +40,7 @@ def nodes(*, graph: str = "karate", test_fraction: float = 0.5, seed: int = 0) -
         labels[0, which] = node_labels
         return np.eye(len(classes))[None], labels
 
-    found = DataSet.of(np.arange(len(classes)), classes, int(classes.max()) + 1, test_fraction, seed)
+    found = DataSet.of(np.arange(len(classes)), classes, int(classes.max()) + 1, validation_fraction, seed)
     return dataclasses.replace(found, name=graph, joined=known)
 
 
@@ -74,7 +74,7 @@ def gcn(
         partition: The split of the labeled nodes among the workers, such as ``"iid"`` (see :func:`mlp` for the choices).
         alpha: The concentration parameter of the ``"dirichlet"`` partition.
         weights: The weighting of the objective. Only ``"workers"`` is supported, because each worker has one sample.
-        test_fraction: The fraction of the nodes whose labels are held out.
+        validation_fraction: The fraction of the nodes whose labels are held out.
         seed: The seed of the train/test split and of the partition.
     """
     edges = _graph(graph)[0]
@@ -124,7 +124,7 @@ def coordinates(
 ) -> Chain:
     """Create a regression problem in which an MLP learns to map a position in an image to the brightness at that position.
 
-    The image is synthetic. The training positions form a regular grid, and the test positions lie between them. The MLP receives
+    The image is synthetic. The training positions form a regular grid, and the validation positions lie between them. The MLP receives
     the coordinates ``x`` together with their positional encoding, ``sin(2^k pi x)`` and ``cos(2^k pi x)`` for several integers
     ``k``.
 
@@ -163,7 +163,7 @@ def clicks(
     items: int = 80,
     rank: int = 3,
     samples: int = 8000,
-    test_fraction: float = 0.2,
+    validation_fraction: float = 0.2,
     seed: int = 0,
 ) -> DataSet:
     """Generate a data set of (user, item) pairs, each labeled with whether the user likes the item.
@@ -178,7 +178,7 @@ def clicks(
         [rng.integers(size, size=check_integer("problem.samples", samples, 2)) for size in sizes], 1
     ).astype(np.int32)
     product = (factors[0][pairs[:, 0]] * factors[1][pairs[:, 1]]).sum(1)
-    return DataSet.of(pairs, product + 0.3 * rng.normal(size=samples) > 0, 2, test_fraction, seed)
+    return DataSet.of(pairs, product + 0.3 * rng.normal(size=samples) > 0, 2, validation_fraction, seed)
 
 
 @network(clicks, batch_size=64)

@@ -35,7 +35,7 @@ class Proxy(Problem):
     dtype: np.dtype
     shards: PyTree = field(compare=False)
     name = "proxy"
-    held_out = None
+    validation = None
     initial_per_worker = False
     is_stochastic = True  # type: ignore[assignment]
     mu = L = optimum = None  # type: ignore[assignment]

@@ -43,7 +43,7 @@ class Quadratic(Problem):
     dtype: np.dtype
     start: Callable[[jax.Array], jax.Array]
     initial_per_worker: bool
-    held_out: None = None
+    validation: None = None
 
     @classmethod
     def of(

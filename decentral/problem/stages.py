@@ -612,7 +612,7 @@ def from_stages(
     pipeline: bool = False,
     batch_size: int | None = None,
     loss: Callable[[jax.Array, jax.Array], jax.Array] = cross_entropy,
-    held_out: PyTree | None = None,
+    validation: PyTree | None = None,
     recorded: str | None = None,
     derived: Callable[[dict[str, jax.Array]], dict[str, jax.Array]] = lambda means: {},
     weights: str = "workers",
@@ -643,7 +643,7 @@ def from_stages(
             alignment do not support.
         loss: The function ``(model output, labels) -> scalar`` that returns the mean loss of a batch. During training it is
             applied to the whole batch. During evaluation it is applied to each sample, and the results are averaged.
-        held_out: The test data, as a pair ``(x, labels)``.
+        validation: The test data, as a pair ``(x, labels)``.
         recorded: The name of an intermediate value of the model to report as metrics, such as the load of each expert. A stage
             must return a value of this name from its function ``Stage.inside`` (see :class:`StagedProblem`).
         derived: A function that takes the dict of mean metrics on the test data, and computes further metrics from it.
@@ -662,8 +662,8 @@ def from_stages(
     models = models_of(n, len(order), pipeline)
     dtype = check_dtype(dtype)
     data = [*map(_named, data)] if isinstance(data, list) else _named(data)
-    held_out = None if held_out is None else _named(held_out)
-    fields = data_fields(data, held_out, dtype, batch_size, weights, sampling)
+    validation = None if validation is None else _named(validation)
+    fields = data_fields(data, validation, dtype, batch_size, weights, sampling)
     shards = fields["shards"]
     if len(shards["count"]) not in (1, models):
         raise Conflict(

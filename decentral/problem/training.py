@@ -90,7 +90,7 @@ class ModelProblem(Problem):
         InvalidInput: An argument is invalid, or the model cannot be trained on a batch of the data.
     """
 
-    initial_per_worker, held_out = False, None
+    initial_per_worker = False
     is_stochastic: Any = True
     is_deep: Any = True
     mu: Any = None

@@ -692,7 +692,6 @@ _SHOWN_METRICS = (
     "validation_accuracy",
     "loss",
     "suboptimality",
-    "test_accuracy",
     "consensus_distance",
     "time_s",
     "gradients",

@@ -188,7 +188,7 @@ class Sweep:
         2. The final suboptimality.
         3. The final validation loss.
         4. The final loss.
-        5. The final test accuracy.
+        5. The final validation accuracy.
 
         A run in which the algorithm diverged for some seed is never the best.
         """

@@ -20,8 +20,9 @@ from decentral.results.result import Result
 MAX_COLUMNS = 6
 """The number of columns, including that of the names, in a printed table for which no columns were requested."""
 PREFERRED = (
-    "time_s", "time_s_to_target", "goodput", "validation_accuracy", "test_accuracy", "bytes", "tokens", "gradients", "seeds",
-    "validation_perplexity", "consensus_distance", "test_accuracy_worst", "loss", "distance_to_optimum", "updates", "samples",
+    "time_s", "time_s_to_target", "goodput", "validation_accuracy", "bytes", "tokens", "gradients", "seeds",
+    "validation_perplexity", "consensus_distance", "validation_accuracy_worst", "loss", "distance_to_optimum", "updates",
+    "samples",
 )  # fmt: skip
 """The order in which default columns are chosen, after the metric by which the results are ranked."""
 BOLD = "bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple comparisons)"

@@ -180,12 +180,6 @@ def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, Trials]:
     if batches:  # A simulation checks more than a setup does, and no folder exists yet.
         name, trials = next(iter(batches.items()))
         deciding(tune, spec.record_object(), together(trials.batches[0], name).metric_names())
-    if (metric := tune.metric or spec.record.target_metric or "").startswith("test_"):
-        warnings.warn(
-            f"tune.metric = {metric!r} selects hyperparameters on the test set. The reported test results are then optimistic, "
-            "unless every seed draws its own split. Tune on the training or validation loss instead.",
-            stacklevel=2,
-        )
     return batches
 
 

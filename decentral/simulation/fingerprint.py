@@ -102,7 +102,7 @@ def _problem_digest(problem: Problem) -> str:
 
         with jax.enable_x64(bool(problem.dtype == np.float64)):
             program = jax.make_jaxpr(compute)(problem.shards, jax.random.key(0))
-        data = program.consts, problem.shards, problem.held_out
+        data = program.consts, problem.shards, problem.validation
         _problem_digests[id(problem)] = _tree_hash(
             (_ADDRESS.sub("", str(program.jaxpr)), jax.tree.leaves(data))
         )

@@ -236,7 +236,7 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
 class Targets(NamedTuple):
     """The reference values that metrics need: held-out samples, the workers to evaluate, and the optima if they are known."""
 
-    held_out: Any
+    validation: Any
     recorded: Any
     optimum: Any
     optimal_value: Any
@@ -299,7 +299,7 @@ def targets_of(
         found = [problem.weighted_optimum(of) for problem, of in zip(problems, rates, strict=True)]
         weighted = stacked(found, each=True)
     return Targets(
-        stacked([problem.held_out for problem in own], dtype=None),
+        stacked([None if hasattr(problem, "model") else problem.validation for problem in own], dtype=None),
         jnp.asarray(np.stack(chosen)),
         stacked([problem.optimum for problem in own]),
         stacked([problem.optimal_value for problem in own]),

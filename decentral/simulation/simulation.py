@@ -45,7 +45,7 @@ from decentral.simulation.shapes import model_state_rule, size_of, slot_shapes
 from decentral.simulation.sharding import as_devices, mesh_of, on_host, placed
 from decentral.simulation.worker_scales import worker_scales
 
-_SCORES = ("train_", "test_", "validation_", "batch_")
+_SCORES = ("train_", "validation_", "batch_")
 """The prefixes of metrics that may be NaN or infinite in a run that has not diverged, except for ``validation_loss``."""
 
 

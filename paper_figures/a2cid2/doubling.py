@@ -24,7 +24,7 @@ def measured(run, algorithm: str, measure: str) -> np.ndarray:
     """Return one of ``MEASURES`` for each seed."""
     if measure == "consensus":
         return run.metric(algorithm, "consensus_distance")[:, 1:].mean(1)
-    return 1 - final(run, algorithm, "test_accuracy")
+    return 1 - final(run, algorithm, "validation_accuracy")
 
 
 def both(run, measure: str) -> tuple[np.ndarray, np.ndarray]:

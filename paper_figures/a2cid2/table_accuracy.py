@@ -43,7 +43,7 @@ SMOKE_EXPERIMENTS = tuple(CASES[graph, SIZES[0]] for graph in ("ring", "complete
 def accuracy(runs, label: str, n: int) -> np.ndarray:
     """Return the final test accuracy of the averaged model for each seed."""
     graph, algorithm = ROWS[label]
-    return final(runs[CASES[graph, n]], algorithm, "test_accuracy")
+    return final(runs[CASES[graph, n]], algorithm, "validation_accuracy")
 
 
 def draw(runs):

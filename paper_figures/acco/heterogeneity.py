@@ -82,7 +82,7 @@ def ratio(method: str, slower: int) -> float:
 def when_acco_ends(run, name: str) -> np.ndarray:
     """Return a method's test loss at the time at which ACCO finishes, shape ``(seeds,)``."""
     ends = final(run, "acco", "time_s")
-    each = zip(ends, run.metric(name, "time_s"), run.metric(name, "test_loss"), strict=True)
+    each = zip(ends, run.metric(name, "time_s"), run.metric(name, "validation_loss"), strict=True)
     return np.array([np.interp(end, time_s, loss) for end, time_s, loss in each])
 
 
@@ -115,7 +115,7 @@ def draw(runs):
             for name, style in TRAINED.items()
         }
         for axes, x, equal in ((over_time, "time_s", "time"), (over_samples, "samples", "samples")):
-            curves(axes, run, "test_loss", counted, against=x, band="interval")
+            curves(axes, run, "validation_loss", counted, against=x, band="interval")
             axes.set(title=f"At equal {equal}", ylabel="test loss (nats)")
         over_time.legend(fontsize=8)
     return figure
@@ -153,7 +153,7 @@ def claims(runs):
     tuned = run.tuning["algorithms"]
     source = "our expectation before the first run"
     toy = {"source": source, "tier": "toy network", "undecided": edge_of_tuning(run, *tuned)}
-    loss = {name: final(run, name, "test_loss") for name in TRAINED}
+    loss = {name: final(run, name, "validation_loss") for name in TRAINED}
     ends = ", ".join(
         f"{TRAINED[name]['label']}: {loss[name].mean():.3f} after {final(run, name, 'samples')[0]:,.0f} samples, "
         f"{final(run, name, 'updates')[0]:.0f} updates and {final(run, name, 'time_s')[0]:,.0f} s at learning rate "

@@ -25,11 +25,11 @@ METHODS = {  # Name in the run -> label and color, in the expected order from be
 
 def loss(runs, rate: float, name: str) -> np.ndarray:
     """Return a method's final test loss at one learning rate, shape ``(seeds,)``."""
-    return final(runs[RUNS[rate]], name, "test_loss")
+    return final(runs[RUNS[rate]], name, "validation_loss")
 
 
 def over(runs, rate: float, name: str, other: str = "ddp") -> np.ndarray:
-    return above(runs[RUNS[rate]], name, other, "test_loss")
+    return above(runs[RUNS[rate]], name, other, "validation_loss")
 
 
 def at_end(runs, metric: str) -> list[float]:

@@ -12,10 +12,15 @@ from paper_figures._lib.runs import Experiment
 
 DIGITS, PARITY = Experiment("optical/dfa_digits"), Experiment("optical/dfa_parity")
 FAMILIES = {  # Family -> experiment, metric, axis label, scale factor.
-    "transformer": (Experiment("optical/dfa_transformer"), "test_loss", "test loss (nats)", 1),
-    "graph network": (Experiment("optical/dfa_graph"), "test_accuracy", "test accuracy (%)", 100),
-    "coordinates": (Experiment("optical/dfa_coordinates"), "test_psnr", "PSNR at held-out points (dB)", 1),
-    "recommender": (Experiment("optical/dfa_recommender"), "test_accuracy", "test accuracy (%)", 100),
+    "transformer": (Experiment("optical/dfa_transformer"), "validation_loss", "test loss (nats)", 1),
+    "graph network": (Experiment("optical/dfa_graph"), "validation_accuracy", "test accuracy (%)", 100),
+    "coordinates": (
+        Experiment("optical/dfa_coordinates"),
+        "validation_psnr",
+        "PSNR at held-out points (dB)",
+        1,
+    ),
+    "recommender": (Experiment("optical/dfa_recommender"), "validation_accuracy", "test accuracy (%)", 100),
 }
 RINGS = {kind: Experiment("optical/dfa_ring", (f"problem.partition={kind}",)) for kind in ("iid", "label")}
 EXPERIMENTS = (DIGITS, PARITY, *(family[0] for family in FAMILIES.values()), *RINGS.values())
@@ -48,7 +53,7 @@ RING = {
     "dfa-private": series("DFA, one OPU per worker", RED, marker="^"),
     "shallow": series("shallow", GRAY, marker="s"),
 }
-accuracy = partial(final, metric="test_accuracy")
+accuracy = partial(final, metric="validation_accuracy")
 
 
 def shown(runs, table: dict) -> dict:
@@ -56,7 +61,7 @@ def shown(runs, table: dict) -> dict:
     return {name: row for name, row in table.items() if not runs.smoke or name in ("graph network", "label")}
 
 
-def compare(axes, run, names, metric: str = "test_accuracy", factor: float = 100) -> None:
+def compare(axes, run, names, metric: str = "validation_accuracy", factor: float = 100) -> None:
     """Draw the final value of a metric for each method, with one marker per seed."""
     for place, name in enumerate(names):
         _, color, marker = METHODS[name]
@@ -138,7 +143,7 @@ def _ring(runs):
         for axes, (kind, experiment) in zip(row, rings.items(), strict=True):
             for name, style in RING.items():
                 rounds = runs[experiment].metric(name, "gradients") / 8
-                curve(axes, rounds, 100 * runs[experiment].metric(name, "test_accuracy"), **style)
+                curve(axes, rounds, 100 * runs[experiment].metric(name, "validation_accuracy"), **style)
             title = {"iid": "IID data", "label": "Non-IID data (split by label)"}[kind]
             axes.set(xlabel="rounds", ylabel="test accuracy (%)", title=title, ylim=(60, 100))
         axes.legend(loc="lower right")

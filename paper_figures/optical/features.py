@@ -144,10 +144,13 @@ def ridge(name: str, smoke: bool) -> dict:
     from sklearn.model_selection import train_test_split
 
     x, labels = data(name)
-    found, (each, held_out) = defaultdict(list), {"digits": (of_digits, 0.3), "MNIST": (of_mnist, 0.5)}[name]
+    found, (each, validation) = (
+        defaultdict(list),
+        {"digits": (of_digits, 0.3), "MNIST": (of_mnist, 0.5)}[name],
+    )
     for seed in range(1 if smoke else SPLITS[name]):
         train, test = train_test_split(
-            np.arange(len(labels)), test_size=held_out, random_state=seed, stratify=labels
+            np.arange(len(labels)), test_size=validation, random_state=seed, stratify=labels
         )
         for what, kernel in each(x, train, seed):
             guessed = kernels.kernel_ridge(kernel[train], labels[train], kernel[test], ALPHAS)

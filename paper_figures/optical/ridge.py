@@ -26,10 +26,10 @@ ONE_SHOT = {
     "private, weights": series("private OPUs: weights averaged", RED, marker="o"),
 }
 GOSSIP = (  # Experiment, algorithm, metric, line style.
-    (SHARED, "gossip", "test_accuracy", series("shared OPU, gossip", BLUE)),
-    (SHARED, "alone", "test_accuracy_workers", series("a worker alone", GRAY)),
-    (PRIVATE, "gossip", "test_accuracy", series("private OPUs, gossip", RED)),
-    (PRIVATE, "alone", "test_accuracy", series("private OPUs, no gossip, weights averaged", RED, ":")),
+    (SHARED, "gossip", "validation_accuracy", series("shared OPU, gossip", BLUE)),
+    (SHARED, "alone", "validation_accuracy_workers", series("a worker alone", GRAY)),
+    (PRIVATE, "gossip", "validation_accuracy", series("private OPUs, gossip", RED)),
+    (PRIVATE, "alone", "validation_accuracy", series("private OPUs, no gossip, weights averaged", RED, ":")),
 )
 
 

@@ -43,7 +43,7 @@ def accuracy(run, variant: str, k: int, learning_rate: float) -> np.ndarray:
     name = f"{variant}-{k}-{learning_rate}"
     if name not in run.algorithms:
         return np.full(seeds(run), np.nan)
-    return np.nan_to_num(final(run, name, "test_accuracy"), nan=0.1)
+    return np.nan_to_num(final(run, name, "validation_accuracy"), nan=0.1)
 
 
 def draw(runs):
@@ -80,7 +80,7 @@ def rates(runs):
 
 
 def errors(run, name: str) -> np.ndarray:
-    return 100 * (1 - run.metric(name, "test_accuracy"))
+    return 100 * (1 - run.metric(name, "validation_accuracy"))
 
 
 def times(runs):
@@ -106,7 +106,7 @@ def times(runs):
 
 def reached(run, name: str, level: float) -> float:
     """Return the simulated seconds until the mean test accuracy over seeds reaches ``level``."""
-    time_s, mean = (run.metric(name, metric).mean(0) for metric in ("time_s", "test_accuracy"))
+    time_s, mean = (run.metric(name, metric).mean(0) for metric in ("time_s", "validation_accuracy"))
     return float(time_to_target(time_s, mean, level, "above"))
 
 

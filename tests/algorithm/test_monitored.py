@@ -233,7 +233,7 @@ def test_named_changes(change):
 @pytest.mark.slow
 def test_where_nothing_is_to_be_predicted_nothing_is_after_a_drift():
     language = transformer(
-        2, sequences=16, test_sequences=2, length=6, width=4, heads=1, blocks=1, batch_size=4
+        2, sequences=16, validation_sequences=2, length=6, width=4, heads=1, blocks=1, batch_size=4
     )
     before, after = np.asarray(drifting(language).shards["data"]["samples"]["target"][0])
     np.testing.assert_array_equal(before < 0, after < 0)

@@ -173,29 +173,33 @@ def test_format_interval(mean, half_width, words):
 
 def test_tables():
     """Tables for reading are rounded, machine-readable ones keep every digit, and the JSON is strictly valid."""
-    gossip = {"test_accuracy": {"mean": 0.95123, "half_width": 0.0012}, "gradients": 12800, "paired": "trace"}
-    a2cid2 = {"test_accuracy": {"mean": NAN, "half_width": None}, "loss": 1e-5, "paired": "50 % & a_b"}
+    gossip = {
+        "validation_accuracy": {"mean": 0.95123, "half_width": 0.0012},
+        "gradients": 12800,
+        "paired": "trace",
+    }
+    a2cid2 = {"validation_accuracy": {"mean": NAN, "half_width": None}, "loss": 1e-5, "paired": "50 % & a_b"}
     summaries = {"gossip": gossip, "a2cid2": a2cid2}
     assert comparison_table(summaries) == (
-        "algorithm    test accuracy  gradients     pairing       loss\n"
+        "algorithm    validation accuracy  gradients     pairing       loss\n"
         "---------  ---------------  ---------  ----------  ---------\n"
         "gossip     0.9512 ± 0.0012      12800       trace          -\n"
         "a2cid2                 nan          -  50 % & a_b  1.000e-05\n"
     )
     assert comparison_table(summaries, "latex").splitlines()[2:6] == [
-        r"algorithm & test accuracy & gradients & pairing & loss \\",
+        r"algorithm & validation accuracy & gradients & pairing & loss \\",
         r"\midrule",
         r"gossip & $0.9512 \pm 0.0012$ & $12800$ & trace & -- \\",
         r"a2cid2 & nan & -- & 50 \% \& a\_b & $1.000 \times 10^{-5}$ \\",
     ]
     assert comparison_table(summaries, "csv").splitlines() == [
-        "algorithm,test_accuracy,test_accuracy_half_width,gradients,paired,loss",
+        "algorithm,validation_accuracy,test_accuracy_half_width,gradients,paired,loss",
         "gossip,0.95123,0.0012,12800,trace,",
         "a2cid2,nan,,,50 % & a_b,1e-05",
     ]
     first, second = json.loads(comparison_table(summaries, "json"), parse_constant=pytest.fail)
-    assert first["test_accuracy"] == gossip["test_accuracy"]
-    assert second["test_accuracy"] == {"mean": None, "half_width": None}
+    assert first["validation_accuracy"] == gossip["validation_accuracy"]
+    assert second["validation_accuracy"] == {"mean": None, "half_width": None}
     with raises_invalid("format", "'latex'"):
         comparison_table(summaries, "latx")
 
@@ -214,8 +218,10 @@ def results(seeds=3, records=40):
             "consensus_distance": (time > 0)
             * np.exp(-time / 9)
             * generator.uniform(0.5, 2, (seeds, records)),
-            "test_accuracy": 0.9 - 0.8 * np.exp(-time) + 0.01 * generator.uniform(size=(seeds, 1)),
-            "test_accuracy_worst": 0.8 - 0.7 * np.exp(-time) + 0.01 * generator.uniform(size=(seeds, 1)),
+            "validation_accuracy": 0.9 - 0.8 * np.exp(-time) + 0.01 * generator.uniform(size=(seeds, 1)),
+            "validation_accuracy_worst": 0.8
+            - 0.7 * np.exp(-time)
+            + 0.01 * generator.uniform(size=(seeds, 1)),
         }
         for name, rate in [("gossip", 0.2), ("a2cid2", 0.4)]
     }
@@ -243,7 +249,7 @@ def test_an_overview_has_a_panel_for_what_there_is():
     data = results()
     panels = plot_metric(data).axes
     titles = [axes.get_title(loc="left") for axes in panels]
-    assert titles == ["Suboptimality of the averaged model", "Consensus distance", "Test accuracy"]
+    assert titles == ["Suboptimality of the averaged model", "Consensus distance", "Validation accuracy"]
     assert [len(panel.lines) for panel in panels] == [2, 2, 4]
     mean, _, worst, _ = (line.get_linewidth() for line in panels[2].lines)
     assert worst < mean / 2

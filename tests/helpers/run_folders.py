@@ -27,7 +27,7 @@ def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a ru
             "time_s": np.tile(time_s, (seeds, 1)), "gradients": np.tile(6 * time_s, (seeds, 1)),
             "samples": np.tile(48 * time_s, (seeds, 1)), "updates": np.tile(6 * time_s, (seeds, 1)),
             "bytes": np.tile(1e5 * time_s, (seeds, 1)), "exchanges": np.tile(3 * time_s, (seeds, 1)),
-            "loss": loss, "consensus_distance": loss**2, "test_accuracy": 1 - loss / 2,
+            "loss": loss, "consensus_distance": loss**2, "validation_accuracy": 1 - loss / 2,
         }  # fmt: skip
     spec = {
         "name": title, "topology": {"kind": "ring", "n": 6}, "problem": {"kind": "digits", "partition": "label"},

@@ -20,8 +20,8 @@ OPTIMIZER = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 SMALL = {
     "mlp": {"hidden": (6, 5), "activation": "tanh", "batch_size": 8},
     "cnn": {"channels": (2, 3), "batch_size": 8},
-    "transformer": {"width": 8, "sequences": 32, "test_sequences": 8, "batch_size": 8},
-    "moe": {"width": 8, "sequences": 32, "test_sequences": 8, "batch_size": 8},
+    "transformer": {"width": 8, "sequences": 32, "validation_sequences": 8, "batch_size": 8},
+    "moe": {"width": 8, "sequences": 32, "validation_sequences": 8, "batch_size": 8},
     "gcn": {"hidden": (6, 5)},
     "coordinates": {"side": 8, "hidden": (6, 5), "batch_size": 8},
     "recommender": {"users": 9, "items": 7, "samples": 60, "embedding": 4, "hidden": (5,), "batch_size": 8},
@@ -297,7 +297,7 @@ def test_a_seed_has_the_same_opu_alone_and_in_a_batch(units):
 @pytest.mark.slow
 def test_private_opus_differ_and_shared_ones_do_not():
     """Two workers with the same full batch have the same first gradient of the first layer only if they share an OPU."""
-    task = mlp(partition="shared", batch_size=1437, sampling="shuffle", test_fraction=0.2)
+    task = mlp(partition="shared", batch_size=1437, sampling="shuffle", validation_fraction=0.2)
     for units, same in (("shared", True), ("private", False)):
         result = trained(Feedback(units=units), task, gradients=2, algorithm=DPSGD, states=True)
         first, second = np.asarray(final(result).optimizer[0].trace[0]["weight"])
@@ -317,7 +317,7 @@ def test_alignment_is_recorded_for_random_and_optical_feedback():
     result = trained(light, gradients=200)
     assert {name for name in result.metrics if name.startswith("alignment")} == {"alignment_0", "alignment_1"}
     assert np.abs(result.metrics["alignment_0"]).max() <= 1
-    assert result.metrics["test_accuracy"][0, -1] > 0.5
+    assert result.metrics["validation_accuracy"][0, -1] > 0.5
     assert not [name for name in trained(Feedback("shallow")).metrics if name.startswith("alignment")]
 
 
@@ -331,12 +331,12 @@ def test_digits_are_learned_and_the_shallow_control_is_far_below():
     The reference has 96.3 % for DFA, 97.2 % for backpropagation and 86.3 % for the shallow control. Our features are centered, so
     the control reaches 90.7 % and a margin of 5 points cannot be guaranteed.
     """
-    task = problem.mlp(2, hidden=(32, 32), test_fraction=0.3, batch_size=16, partition="shared", **TANH)
+    task = problem.mlp(2, hidden=(32, 32), validation_fraction=0.3, batch_size=16, partition="shared", **TANH)
     runs = {
         feedback.kind: trained(feedback, task, gradients=2 * 40 * 39, seeds=3)
         for feedback in (Feedback("backprop"), Feedback(), Feedback("shallow"))
     }
-    accuracy = {kind: float(run.metrics["test_accuracy"][:, -1].mean()) for kind, run in runs.items()}
+    accuracy = {kind: float(run.metrics["validation_accuracy"][:, -1].mean()) for kind, run in runs.items()}
     assert accuracy["dfa"] >= accuracy["backprop"] - 0.025
     assert accuracy["dfa"] >= accuracy["shallow"] + 0.03
     for layer in (0, 1):
@@ -348,7 +348,7 @@ def test_parity_needs_the_first_layer_and_intensity_does_not_teach_it():
     """DFA learns the parity of 3 of 20 bits, but the shallow control and the feedback |B e|^2 do not (claim T11)."""
     task = problem.mlp(2, data="parity", hidden=(128,), batch_size=16, partition="shared", **TANH)
     accuracy = {
-        kind: float(trained(Feedback(kind), task, gradients=6000).metrics["test_accuracy"][0, -1])
+        kind: float(trained(Feedback(kind), task, gradients=6000).metrics["validation_accuracy"][0, -1])
         for kind in ("dfa", "shallow", "intensity")
     }
     assert accuracy["dfa"] > 0.97

@@ -32,11 +32,11 @@ def test_what_eight_workers_may_average():
 
 @pytest.mark.slow
 def test_the_problem_with_shared_and_with_private_opus():
-    """With private OPUs, worker i's features come from device i, and the test features exist for every device."""
+    """With private OPUs, worker i's features come from device i, and the validation features exist for every device."""
     options = {"components": 16, "dtype": "float64"}
     shared, private = (random_features(3, units=units, **options) for units in ("shared", "private"))
-    assert shared.held_out["features"].shape[1:] == (1, 17)
-    assert private.held_out["features"].shape[1:] == (3, 17)
+    assert shared.validation["features"].shape[1:] == (1, 17)
+    assert private.validation["features"].shape[1:] == (3, 17)
     first, other = (np.asarray(p.shards["samples"]["features"]) for p in (shared, private))
     np.testing.assert_array_equal(first[0], other[0])
     assert np.abs(first[1] - other[1]).max() > 0.01
@@ -44,13 +44,13 @@ def test_the_problem_with_shared_and_with_private_opus():
     params = np.random.default_rng(0).standard_normal((17, 10))
     each = [
         random_features(3, **options).evaluate(
-            params, {**private.held_out, "features": private.held_out["features"][:, [i]]}
+            params, {**private.validation, "features": private.validation["features"][:, [i]]}
         )
         for i in range(3)
     ]
     for name in ("accuracy", "loss"):
         expected = np.mean([value[name] for value in each])
-        assert private.evaluate(params, private.held_out)[name] == pytest.approx(expected)
+        assert private.evaluate(params, private.validation)[name] == pytest.approx(expected)
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ def test_gossip_reaches_consensus_and_private_matrices_make_it_worthless():
         result = simulate(
             problem, named("complete", n=4), algorithm, Rounds(), stop=100.0, record=Record(count=2)
         )
-        found[units] = result.metrics["test_accuracy"][0, -1]
+        found[units] = result.metrics["validation_accuracy"][0, -1]
         assert result.metrics["consensus_distance"][0, -1] < 0.05
     assert found["shared"] > found["private"] + 0.1
 

@@ -145,7 +145,7 @@ def test_results_are_paired_by_what_they_ran_on_not_by_names():
 def test_which_side_of_a_metric_is_better():
     for side, metrics in {
         "below": ("loss_worst", "mean_distance_to_weighted_optimum", "time_s_to_target"),
-        "above": ("test_accuracy_workers", "test_psnr", "alignment_0"),
+        "above": ("validation_accuracy_workers", "validation_psnr", "alignment_0"),
         None: ("gradients", "test_f1"),
     }.items():
         assert {better_direction(metric) for metric in metrics} == {side}
@@ -155,7 +155,7 @@ def test_a_custom_score_needs_an_explicit_direction():
     """The parameter w moves from 0 to 1, so the score -|w - 1| rises from -1 to 0."""
     ones = np.ones((2, 3), np.float32)
     own = decentral.Problem.from_sample_loss(
-        lambda params, sample: (params["w"] - sample["y"]) ** 2, {"w": np.float32(0)}, {"y": ones}, held_out={"y": ones[0]},
+        lambda params, sample: (params["w"] - sample["y"]) ** 2, {"w": np.float32(0)}, {"y": ones}, validation={"y": ones[0]},
         scores=lambda params, sample: {"closeness": -abs(params["w"] - sample["y"])}, dtype="float32",
     )  # fmt: skip
     run = own, topology.named("path", n=2), decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1})

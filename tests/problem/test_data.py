@@ -29,17 +29,17 @@ from tests.helpers.errors import raises_invalid
 def test_sizes_and_standardization(name, train, test):
     loaded = getattr(data, name)()
     assert loaded.train_features.shape == train
-    assert loaded.test_features.shape == (test, *train[1:])
-    assert (len(loaded.train_labels), len(loaded.test_labels)) == (train[0], test)
-    assert loaded.train_labels.dtype == loaded.test_labels.dtype == np.int32
-    every = np.concatenate([loaded.train_labels, loaded.test_labels])
+    assert loaded.validation_features.shape == (test, *train[1:])
+    assert (len(loaded.train_labels), len(loaded.validation_labels)) == (train[0], test)
+    assert loaded.train_labels.dtype == loaded.validation_labels.dtype == np.int32
+    every = np.concatenate([loaded.train_labels, loaded.validation_labels])
     np.testing.assert_array_equal(np.unique(every), np.arange(loaded.classes))
     np.testing.assert_allclose(loaded.train_features.mean(0), 0, atol=1e-5)
     assert loaded.train_features.std() == pytest.approx(1, rel=1e-5)
     assert np.bincount(every).min() > 170
-    other = getattr(data, name)(seed=1, test_fraction=0.1)
-    assert len(other.test_labels) == round(0.1 * len(every))
-    assert not np.array_equal(other.test_labels[:100], loaded.test_labels[:100])
+    other = getattr(data, name)(seed=1, validation_fraction=0.1)
+    assert len(other.validation_labels) == round(0.1 * len(every))
+    assert not np.array_equal(other.validation_labels[:100], loaded.validation_labels[:100])
 
 
 # -- the language ------------------------------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ def test_entropy_of_two_states_is_the_textbooks():
 
 @pytest.mark.parametrize("order", [1, 2, 3])
 def test_contexts_are_stationary_and_the_rate_is_that_of_independent_tokens_if_they_are(order):
-    language = data.markov(vocabulary=3, order=order, sequences=1, test_sequences=0, seed=5).language
+    language = data.markov(vocabulary=3, order=order, sequences=1, validation_sequences=0, seed=5).language
     joint = language.contexts[..., None] * language.table
     np.testing.assert_allclose(joint.sum(0), language.contexts, atol=1e-14)
     assert language.contexts.sum() == pytest.approx(1)
@@ -97,7 +97,7 @@ def test_language_and_sequences_come_from_the_seed():
     one, again, other = (data.markov(sequences=20, seed=seed) for seed in (1, 1, 2))
     np.testing.assert_array_equal(one.train_features, again.train_features)
     assert not np.array_equal(one.language.table, other.language.table)
-    longer = data.markov(sequences=20, test_sequences=3, seed=1)
+    longer = data.markov(sequences=20, validation_sequences=3, seed=1)
     np.testing.assert_array_equal(one.train_features, longer.train_features)
 
 
@@ -122,7 +122,7 @@ def test_cifar10_is_read_plane_after_plane(tmp_path):
     assert loaded.train_features.dtype == np.float32
     train = np.concatenate([raw["data_batch_1"], raw["data_batch_2"]])
     np.testing.assert_array_equal(loaded.train_labels, train[:, 0])
-    np.testing.assert_array_equal(loaded.test_labels, raw["test_batch"][:, 0])
+    np.testing.assert_array_equal(loaded.validation_labels, raw["test_batch"][:, 0])
     # Standardization is the same affine map for every sample, so it preserves the ratios of differences.
     row, column, plane = 5, 7, 2
     pixel = train[:, 1 + 1024 * plane + 32 * row + column].astype(float)
@@ -147,12 +147,12 @@ def test_cifar10_errors_name_the_expected_format(tmp_path):
 def test_libsvm_files(tmp_path):
     path = tmp_path / "small.svm"
     path.write_text("".join(f"{'+1' if k % 2 else '-1'} 1:{k} 3:{k * k}\n" for k in range(10)))
-    loaded = data.libsvm(path=str(path), test_fraction=0.3, seed=4)
+    loaded = data.libsvm(path=str(path), validation_fraction=0.3, seed=4)
     train, test = data.split(10, 0.3, 4)
     dense = np.array([[k, 0, k * k] for k in range(10)], float)
     centered = dense - dense[train].mean(0)
     np.testing.assert_allclose(loaded.train_features, centered[train] / centered[train].std(), rtol=1e-12)
-    np.testing.assert_allclose(loaded.test_features, centered[test] / centered[train].std(), rtol=1e-12)
+    np.testing.assert_allclose(loaded.validation_features, centered[test] / centered[train].std(), rtol=1e-12)
     np.testing.assert_array_equal(loaded.train_labels, train % 2)
     assert loaded.classes == 2
 

@@ -6,7 +6,7 @@ from decentral.data.builtin import labeled
 
 
 def test_classes_are_balanced_means_of_eight_unit_centers_with_noise_of_one_half():
-    data = labeled(data="mixture", test_fraction=0.0)
+    data = labeled(data="mixture", validation_fraction=0.0)
     points, labels = data.train_features, data.train_labels
     assert points.shape == (32_000, 128)
     assert np.bincount(labels).tolist() == [8000] * 4

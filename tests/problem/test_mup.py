@@ -24,7 +24,7 @@ from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
 KEY = jax.random.key(0)
-LANGUAGE = {"sequences": 64, "test_sequences": 16, "batch_size": 8}
+LANGUAGE = {"sequences": 64, "validation_sequences": 16, "batch_size": 8}
 
 
 def student(width: int, parametrization: str = "mup"):
@@ -81,11 +81,11 @@ def test_the_mlp_begins_as_in_the_released_code():
 @pytest.mark.slow
 def test_the_teachers_classes_begin_with_the_same_score_and_none_is_most_of_them():
     problem = student(16)
-    sample = jax.tree.map(lambda leaf: leaf[:1], problem.held_out)
+    sample = jax.tree.map(lambda leaf: leaf[:1], problem.validation)
     np.testing.assert_allclose(problem.sample_loss(problem.initial(KEY), sample), np.log(8), rtol=1e-6)
     labels = problem.shards["samples"]["target"][0]
     assert len(labels) == 16384
-    assert len(problem.held_out["target"]) == 4096
+    assert len(problem.validation["target"]) == 4096
     shares = np.bincount(labels, minlength=8) / len(labels)
     assert 0.02 < shares.min() < shares.max() < 0.4
     again = student(16).shards["samples"]["features"]
@@ -167,7 +167,7 @@ def scaled(width: int):
         lambda w, x: jnp.sum(w * x) ** 2 / 2,
         np.ones(width),
         np.ones((1, 4)),
-        held_out=np.array([1.0, 3.0]),
+        validation=np.array([1.0, 3.0]),
         dtype="float32",
         activations=lambda w, x: {"z": w * x, "a": x * jnp.arange(width)},
     )

@@ -32,7 +32,7 @@ LANGUAGE = {
     "order": 1,
     "length": 8,
     "sequences": 128,
-    "test_sequences": 32,
+    "validation_sequences": 32,
     "width": 8,
     "blocks": 1,
 }
@@ -89,10 +89,10 @@ def test_at_first_every_class_is_about_as_likely(kind):
     assert problem.dtype == np.float32
     params, classes = problem.initial(KEY), 10 if kind in ("mlp", "cnn") else 4
     evaluate = jax.jit(problem.evaluate)
-    values = evaluate(params, problem.held_out)
-    target = problem.held_out["target"]
+    values = evaluate(params, problem.validation)
+    target = problem.validation["target"]
     losses = [
-        float(evaluate(params, problem.held_out | {"target": jnp.full_like(target, label)})["loss"])
+        float(evaluate(params, problem.validation | {"target": jnp.full_like(target, label)})["loss"])
         for label in range(classes)
     ]
     assert np.mean(losses) == pytest.approx(math.log(classes), abs=0.3)
@@ -207,11 +207,11 @@ def test_recorded_loads_add_up_and_balance_is_part_of_the_loss():
     weight = 0.5
     problem = small("moe", blocks=2, balance=weight)
     params = problem.initial(KEY)
-    values = jax.jit(problem.evaluate)(params, problem.held_out)
+    values = jax.jit(problem.evaluate)(params, problem.validation)
     loads = [float(values[f"load_expert_{e}"]) for e in range(6)]
     assert sum(loads[:3]) == pytest.approx(2, rel=1e-5)
     assert sum(loads[3:]) == pytest.approx(2, rel=1e-5)
-    inside = jax.jit(problem.stages.inside)(params, problem.held_out["features"])
+    inside = jax.jit(problem.stages.inside)(params, problem.validation["features"])
     balance = (inside["balance 1"] + inside["balance 2"]).mean() / 2
     extra = values["loss"] - values["prediction_loss"]
     assert float(extra) == pytest.approx(weight * float(balance), rel=1e-4)
@@ -432,12 +432,12 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
 def test_single_deep_models_are_recorded_on_held_out_data():
     graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
     for fraction in (None, 0.0):
-        problem = small("mlp", test_fraction=fraction, **SHUFFLED)
+        problem = small("mlp", validation_fraction=fraction, **SHUFFLED)
         metrics = decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1)).metrics
         of_one = {"loss_workers", "loss_worst", "train_accuracy_workers"}
         assert {"loss", "train_accuracy"} <= set(metrics)
         if fraction is None:
-            assert {"test_loss_workers", "test_accuracy_worst"} <= set(metrics)
+            assert {"validation_loss_workers", "validation_accuracy_worst"} <= set(metrics)
             assert not of_one & set(metrics)
         else:  # there are no held-out samples to evaluate
             assert of_one <= set(metrics)
@@ -478,7 +478,7 @@ def trained(problem, steps: int, learning_rate: float):
 def test_networks_read_digits(kind):
     wide = {"mlp": {"hidden": (32,)}, "cnn": {"channels": (8, 16)}}[kind]
     problem = PROBLEMS[kind](2, partition="shared", batch_size=32, sampling="shuffle", **wide)
-    values = jax.jit(problem.evaluate)(trained(problem, 400, 3e-3), problem.held_out)
+    values = jax.jit(problem.evaluate)(trained(problem, 400, 3e-3), problem.validation)
     assert float(values["loss"]) < 0.25  # from log(10) = 2.3
     assert float(values["accuracy"]) > 0.93
 
@@ -486,11 +486,11 @@ def test_networks_read_digits(kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["moe", "transformer"])
 def test_networks_learn_a_language_up_to_its_entropy_and_not_beyond(kind):
-    language = LANGUAGE | {"sequences": 1024, "test_sequences": 512, "width": 16, "concentration": 0.5}
+    language = LANGUAGE | {"sequences": 1024, "validation_sequences": 512, "width": 16, "concentration": 0.5}
     problem = PROBLEMS[kind](2, partition="shared", batch_size=16, sampling="shuffle", **language)
     params = trained(problem, 300, 1e-2)
-    losses = jax.jit(problem.sample_loss)(params, problem.held_out)
-    values = jax.jit(problem.evaluate)(params, problem.held_out)
+    losses = jax.jit(problem.sample_loss)(params, problem.validation)
+    values = jax.jit(problem.evaluate)(params, problem.validation)
     found = float(values["prediction_loss" if kind == "moe" else "loss"])
     # The tolerance is five standard errors of the mean of 512 sequences, which fails for one seed in two million.
     error = 5 * float(losses.std()) / np.sqrt(len(losses))
@@ -537,7 +537,7 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
     path.write_text(SPEC.format(kind=kind, arguments=SPECS[kind]))
     done = run(path, smoke=True, out=tmp_path / "out")
     metrics = done.results["a2cid2"].metrics
-    assert metrics["test_loss"].shape == (1, 3)
+    assert metrics["validation_loss"].shape == (1, 3)
     assert metrics["loss"][0, -1] < metrics["loss"][0, 0]
     if kind == "moe":
         loads = sum(metrics[f"test_load_expert_{e}"] for e in range(3))
@@ -558,7 +558,11 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
         ("mlp", {"data": "libsvm", "path": "nowhere.svm"}, raises_invalid("problem.path", got="nowhere.svm")),
         ("cnn", {"data": "cifar10", "path": "nowhere"}, raises_invalid("problem.path", got="nowhere")),
         ("mlp", {"path": "here"}, raises_invalid("problem.path", "'digits'", got="here")),
-        ("mlp", {"data": "cifar10", "test_fraction": 0.1}, raises_invalid("problem.test_fraction", got=0.1)),
+        (
+            "mlp",
+            {"data": "cifar10", "validation_fraction": 0.1},
+            raises_invalid("problem.validation_fraction", got=0.1),
+        ),
         ("mlp", {"partition": "share"}, raises_invalid("problem.partition", "'shared'")),
         ("mlp", {"sampling": "shuffled"}, raises_invalid("problem.sampling", "'shuffle'")),
         ("mlp", {"initialization": "he"}, raises_invalid("problem.initialization", got="he")),

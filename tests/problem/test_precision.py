@@ -21,7 +21,7 @@ KEY = jax.random.key(0)
 ROUNDED = PRECISIONS[1:]
 LARGE = ("transformer", "moe")
 blockwise = jax.jit(mxfp8, static_argnums=1)
-LANGUAGE = {"vocabulary": 4, "order": 1, "length": 6, "sequences": 64, "test_sequences": 16, "width": 8}
+LANGUAGE = {"vocabulary": 4, "order": 1, "length": 6, "sequences": 64, "validation_sequences": 16, "width": 8}
 SMALL = {
     "mlp": {"data": "clusters", "hidden": (8,)},
     "transformer": LANGUAGE | {"blocks": 1},

@@ -188,8 +188,8 @@ def test_linear_models_match_their_formulas():
 def test_softmax_of_two_classes_is_logistic_regression():
     rng = np.random.default_rng(0)
     a, labels = rng.normal(size=(2, 6, 3)), rng.integers(0, 2, (2, 6))
-    softmax = softmax_from_arrays(a, labels, classes=2, l2=0.0, held_out=(a[0], labels[0]))
-    log = logistic_from_arrays(a, 2 * labels - 1, l2=0.0, held_out=(a[0], 2 * labels[0] - 1))
+    softmax = softmax_from_arrays(a, labels, classes=2, l2=0.0, validation=(a[0], labels[0]))
+    log = logistic_from_arrays(a, 2 * labels - 1, l2=0.0, validation=(a[0], 2 * labels[0] - 1))
     x = rng.normal(size=3)
     both = jnp.stack([jnp.zeros(3), x], axis=1)
     np.testing.assert_allclose(
@@ -197,12 +197,12 @@ def test_softmax_of_two_classes_is_logistic_regression():
     )
     for key in ("loss", "accuracy"):
         np.testing.assert_allclose(
-            jax.jit(softmax.evaluate)(both, softmax.held_out)[key],
-            jax.jit(log.evaluate)(x, log.held_out)[key],
+            jax.jit(softmax.evaluate)(both, softmax.validation)[key],
+            jax.jit(log.evaluate)(x, log.validation)[key],
             rtol=1e-12,
         )
     right = np.mean((a[0] @ x > 0) == labels[0])
-    assert jax.jit(softmax.evaluate)(both, softmax.held_out)["accuracy"] == pytest.approx(right)
+    assert jax.jit(softmax.evaluate)(both, softmax.validation)["accuracy"] == pytest.approx(right)
 
 
 @pytest.mark.parametrize("name", SMALL)
@@ -216,7 +216,7 @@ def test_no_implicit_promotion_and_the_dtype_asked_for(name):
                     p.initial(key),
                     p.gradient(p.initial(key), p.shards, jnp.int32(1), key, jnp.uint32(0)),
                     p.loss(p.initial(key), row(p, 0)),
-                    p.evaluate(p.initial(key), p.held_out),
+                    p.evaluate(p.initial(key), p.validation),
                     p.train_metrics(p.initial(key), row(p, 0)),
                 ],
                 KEY,
@@ -268,7 +268,7 @@ def test_a_sample_takes_as_many_flops_however_unequal_the_workers_are():
 
 def test_a_sample_takes_as_many_flops_and_about_as_many_bytes_however_many_a_full_gradient_has():
     few, many = (
-        workload_of(PROBLEMS["mlp"](n, hidden=(32,), test_fraction=0.0)) for n in (8, 1)
+        workload_of(PROBLEMS["mlp"](n, hidden=(32,), validation_fraction=0.0)) for n in (8, 1)
     )  # 225 and 1,797 samples
     assert many.gradient_flops == pytest.approx(few.gradient_flops, rel=0.01)
     assert 0.5 < many.forward_bytes / few.forward_bytes < 2
@@ -646,7 +646,7 @@ def test_data_sets_are_standardized_by_the_training_set_and_hold_the_rest_out():
     counts = np.asarray(problem.shards["count"])
     features = np.asarray(problem.shards["samples"]["features"])
     train = np.concatenate([features[i, :m] for i, m in enumerate(counts)])
-    test = np.asarray(problem.held_out["features"])
+    test = np.asarray(problem.validation["features"])
     assert (len(train), len(test)) == (455, 114)
     np.testing.assert_allclose(train[:, :30].mean(0), 0, atol=1e-12)
     np.testing.assert_allclose(train[:, :30].std(0), 1, rtol=1e-12)
@@ -654,13 +654,13 @@ def test_data_sets_are_standardized_by_the_training_set_and_hold_the_rest_out():
     assert np.abs(test[:, :30].mean(0)).max() > 1e-3
     assert len(np.unique(np.concatenate([train, test]), axis=0)) == 569
     x = problem.optimum
-    assert jax.jit(problem.evaluate)(x, problem.held_out)["accuracy"] > 0.94
+    assert jax.jit(problem.evaluate)(x, problem.validation)["accuracy"] > 0.94
 
 
 @pytest.mark.slow
 def test_softmax_reads_digits():
     problem = digits(8)
-    assert jax.jit(problem.evaluate)(problem.optimum, problem.held_out)["accuracy"] > 0.94
+    assert jax.jit(problem.evaluate)(problem.optimum, problem.validation)["accuracy"] > 0.94
 
 
 # ------------------------------------------------------------------------------------------------ seeds and determinism
@@ -722,7 +722,7 @@ def test_starting_points():
 
 @pytest.mark.slow
 def test_from_loss_takes_a_network_and_learns():
-    problem = mlp(n=4, m=32, batch_size=8, held_out={"x": np.zeros((3, 2)), "y": np.zeros(3)})
+    problem = mlp(n=4, m=32, batch_size=8, validation={"x": np.zeros((3, 2)), "y": np.zeros(3)})
     params = problem.initial(KEY)
     step = jax.jit(
         lambda p, k: jax.tree.map(
@@ -735,7 +735,7 @@ def test_from_loss_takes_a_network_and_learns():
     for k in range(400):
         params = step(params, jnp.int32(k))
     assert objective(problem, params) < 0.2 * before
-    assert set(problem.evaluate(params, problem.held_out)) == {"loss"}
+    assert set(problem.evaluate(params, problem.validation)) == {"loss"}
     assert problem.dtype == np.float64
     assert gradient_noise(problem, params, KEY) > 0
     assert heterogeneity(problem, params) > 0
@@ -803,7 +803,11 @@ NAN = float("nan")
         ("logistic", {"l2": -0.1}, raises_invalid("problem.l2", got=-0.1)),
         ("logistic", {"l2": "small"}, raises_invalid("problem.l2", got="small")),
         ("breast_cancer", {"partition": "labels"}, raises_invalid("problem.partition", "'label'")),
-        ("breast_cancer", {"test_fraction": 1.0}, raises_invalid("problem.test_fraction", 1, got=1.0)),
+        (
+            "breast_cancer",
+            {"validation_fraction": 1.0},
+            raises_invalid("problem.validation_fraction", 1, got=1.0),
+        ),
         ("breast_cancer", {"n": 500}, raises_invalid("problem data", 455)),
         ("breast_cancer", {"partition": "dirichlet", "alpha": 0.0}, raises_invalid("problem.alpha", 0)),
         (

@@ -39,7 +39,7 @@ LANGUAGE = {
     "order": 1,
     "length": 8,
     "sequences": 128,
-    "test_sequences": 32,
+    "validation_sequences": 32,
     "width": 8,
     "blocks": 1,
     "reversible": True,
@@ -56,7 +56,9 @@ KINDS = ["mlp", "revnet", "transformer"]
 @functools.cache
 def two_workers():
     """A problem with 1,637 samples, so that each of two workers has more than one chunk and one has a sample fewer."""
-    return SMALL["mlp"](2, pipeline=False, stages=5, dtype="float64", batch_size=8, test_fraction=0.6803)
+    return SMALL["mlp"](
+        2, pipeline=False, stages=5, dtype="float64", batch_size=8, validation_fraction=0.6803
+    )
 
 
 def dense(inputs, outputs):
@@ -178,7 +180,7 @@ def test_a_tanh_network_of_unit_gain_is_reconstructed_in_float32(blocks):
 def test_the_whole_model_is_its_stages_one_after_the_other():
     problem = two_workers()
     model, params = problem.stages, problem.initial(KEY)
-    x = start = problem.held_out["features"][:8]
+    x = start = problem.validation["features"][:8]
     for j in range(len(model)):
         x = model.kinds[model.order[j]].apply(params[j], x)
         if j < len(model) - 1:
@@ -371,19 +373,19 @@ def test_losses_and_scores_are_means_over_the_samples_there_are():
 
     @jax.jit
     def measured(params):
-        held_out = problem.evaluate(params, problem.held_out)
-        return [of_worker(params, 0), of_worker(params, 1)], [held_out["loss"], held_out["accuracy"]]
+        validation = problem.evaluate(params, problem.validation)
+        return [of_worker(params, 0), of_worker(params, 1)], [validation["loss"], validation["accuracy"]]
 
     params, apply = problem.initial(KEY), jax.jit(problem.stages.apply)
-    by_worker, of_held_out = measured(params)
+    by_worker, of_validation = measured(params)
     for worker, (loss, (right, number)) in enumerate(by_worker):
         own = jax.tree.map(lambda leaf, w=worker: leaf[w, : counts[w]], problem.shards["samples"])
         scores = apply(params, own["features"])
         assert float(loss) == pytest.approx(float(cross_entropy(scores, own["target"])), rel=1e-12)
         assert (float(right), float(number)) == ((scores.argmax(1) == own["target"]).sum(), counts[worker])
-    scores, labels = apply(params, problem.held_out["features"]), problem.held_out["target"]
+    scores, labels = apply(params, problem.validation["features"]), problem.validation["target"]
     wanted = [float(cross_entropy(scores, labels)), np.mean(np.asarray(scores.argmax(1) == labels))]
-    np.testing.assert_allclose(of_held_out, wanted, rtol=1e-12)
+    np.testing.assert_allclose(of_validation, wanted, rtol=1e-12)
 
 
 @pytest.mark.slow
@@ -416,11 +418,11 @@ def test_real_valued_targets_have_no_accuracy():
     square = lambda scores, labels: jnp.mean((scores - labels) ** 2)  # noqa: E731
     problem = from_stages(
         {"in": dense(3, 4), "out": dense(4, 2)}, ("in", "out"), data,
-        n=2, batch_size=2, loss=square, held_out=data[0],
+        n=2, batch_size=2, loss=square, validation=data[0],
     )  # fmt: skip
     params = problem.initial(KEY)
     output = params[0]["W"].sum(0) @ params[1]["W"]
-    found = problem.evaluate(params, problem.held_out)
+    found = problem.evaluate(params, problem.validation)
     assert set(found) == {"loss"}
     assert float(found["loss"]) == pytest.approx(float(jnp.mean(output**2)), rel=1e-5)
 
@@ -478,6 +480,6 @@ def test_a_small_network_learns_the_clusters():
         (params, _), _ = jax.lax.scan(
             step, (params, optimizer.init(params)), jnp.arange(4000, dtype=jnp.uint32)
         )
-        return problem.evaluate(params, problem.held_out)["accuracy"]
+        return problem.evaluate(params, problem.validation)["accuracy"]
 
     assert float(trained(problem.initial(KEY))) > 0.965

@@ -184,11 +184,12 @@ def test_the_spec_is_resolved_and_runs_again_to_the_same_bytes(three, tmp_path):
 @pytest.mark.slow
 def test_targets(tmp_path):
     source = tables(
-        problem={"kind": "breast_cancer", "seed": 0}, record={"count": 4, "target_metric": "test_accuracy"}
+        problem={"kind": "breast_cancer", "seed": 0},
+        record={"count": 4, "target_metric": "validation_accuracy"},
     )
     for name, result in run(source, out=tmp_path / "accuracy").results.items():
         target = result.info["to_target"]  # reached from below
-        assert target["target"] > 0.9 > result.metrics["test_accuracy"][:, 0].max(), name
+        assert target["target"] > 0.9 > result.metrics["validation_accuracy"][:, 0].max(), name
         assert target["time_s"]["reached"] == 2
     # The step size exceeds 2 / L, so the loss only rises and every algorithm would reach its best value at 0 s.
     wild = {"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 10.0}}

@@ -103,8 +103,8 @@ def test_what_is_rejected(grid, tune, rejected):
 
 
 def test_a_metric_that_is_not_recorded_leaves_nothing_behind(tmp_path):
-    with raises_invalid("tune.metric", got="test_accuracy"):
-        decentral.run(tables(rates(0.1, 0.2), tune={"metric": "test_accuracy"}), out=tmp_path / "run")
+    with raises_invalid("tune.metric", got="validation_accuracy"):
+        decentral.run(tables(rates(0.1, 0.2), tune={"metric": "validation_accuracy"}), out=tmp_path / "run")
     assert not list(tmp_path.iterdir())
 
 
@@ -176,9 +176,9 @@ def test_time_to_a_target_decides(tmp_path):
 def test_more_is_better_where_it_is_accuracy(tmp_path):
     """Tuning on the held-out samples that are later reported causes a warning."""
     source = tables(
-        rates(0.0, 0.05), problem={"kind": "breast_cancer", "seed": 0}, tune={"metric": "test_accuracy"}
+        rates(0.0, 0.05), problem={"kind": "breast_cancer", "seed": 0}, tune={"metric": "validation_accuracy"}
     )
-    with pytest.warns(GridEdgeWarning), warns_with(UserWarning, "tune.metric", "'test_accuracy'"):
+    with pytest.warns(GridEdgeWarning), warns_with(UserWarning, "tune.metric", "'validation_accuracy'"):
         folder = decentral.run(source, out=tmp_path / "run").folder
     entry = tuning_of(folder)["algorithms"]["gossip"]
     assert entry["edges"] == [RATE]

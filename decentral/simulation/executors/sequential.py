@@ -476,7 +476,7 @@ class SequentialExecutor(Executor):
         models = Models(means, _stack(recorded), is_up)
         problem, norm = layout.program.problem, layout.setup.record.gradient_norm
         metrics = loss_recorder(problem, layout.per_problem, norm)(
-            models, context.shards, targets.held_out, targets.optimal_value
+            models, context.shards, targets.validation, targets.optimal_value
         ).as_dict()
         if layout.holder != "stage":
             cosines = alignments(problem, layout.per_problem, means, context, targets)

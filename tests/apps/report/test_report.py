@@ -66,7 +66,7 @@ def test_a_run(tmp_path):
         assert words in found.words, words
     assert found.words.index("too <few> exchanges") < found.words.index("Results")
     curves = found.data["curves"]
-    assert set(curves["metrics"]) == {"loss", "consensus_distance", "test_accuracy"}
+    assert set(curves["metrics"]) == {"loss", "consensus_distance", "validation_accuracy"}
     assert next(iter(curves["axes"])) == "time_s"
     assert [view["name"] for view in found.data["timelines"]] == ["gossip, a2cid2"]
     summary = json.loads((run / "summary.json").read_text())["algorithms"]
