@@ -15,6 +15,7 @@ import numpy as np
 from decentral.engine.arrays import unwrap_keys
 from decentral.errors import InvalidInput
 from decentral.model.flops import Operations
+from decentral.model.stages import Stages
 from decentral.pytrees import PyTree
 
 ADDRESS = re.compile(r"0x[0-9a-f]+")
@@ -32,11 +33,13 @@ class Model(abc.ABC):
         is_traceable: Whether JAX can trace the model, so that a simulation can compute gradients inside a compiled program.
         frozen_parameters: The number of parameters that are not trained.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
+        declares_stages: Whether the user has listed the model's stages, which are then checked when a problem is created.
     """
 
     dtype: np.dtype
     is_traceable: ClassVar[bool] = False
     frozen_parameters: int = 0
+    declares_stages: bool = False
     config: Mapping[str, Any] | None = None
 
     @abc.abstractmethod
@@ -105,6 +108,17 @@ class Model(abc.ABC):
         Args:
             batch: An example micro-batch, as a pytree of NumPy arrays.
         """
+
+    def stages(self, batch: PyTree) -> Stages | None:
+        """Return the model as a sequence of stages for pipelines and direct feedback alignment, or None if it has none.
+
+        Args:
+            batch: An example micro-batch, as a pytree of NumPy arrays.
+
+        Raises:
+            InvalidInput: The stages do not reproduce the model's loss on the batch.
+        """
+        return None
 
     @abc.abstractmethod
     def digest(self, batch: PyTree) -> str:

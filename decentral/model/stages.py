@@ -1,0 +1,457 @@
+"""The view of a model as a sequence of stages, which pipelines and direct feedback alignment train."""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+import itertools
+import math
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.engine.kernel import shapes_like
+from decentral.engine.ops import StageShape
+from decentral.errors import Conflict, InvalidInput
+from decentral.model.flops import Operations
+from decentral.pytrees import PyTree
+
+
+class StageOutput(NamedTuple):
+    """The result of a stage's forward pass.
+
+    Attributes:
+        output: The activations for the next stage, as a pytree of arrays.
+        auxiliary_loss: A scalar that is added to the training objective, such as the load-balancing loss of a router.
+        state: The stage's new non-trainable state.
+    """
+
+    output: PyTree
+    auxiliary_loss: Any = 0.0
+    state: PyTree = None
+
+
+class StageGradient(NamedTuple):
+    """The result of a stage's backward pass.
+
+    Attributes:
+        params: The gradient with respect to the stage's parameters.
+        inputs: The gradient with respect to its input, with None in place of integer and boolean arrays.
+        state: The non-trainable state that the recomputed forward pass leaves.
+    """
+
+    params: PyTree
+    inputs: PyTree
+    state: PyTree
+
+
+class OutputError(NamedTuple):
+    """The loss of a batch as a function of the model's output.
+
+    Attributes:
+        loss: The mean loss, without auxiliary losses.
+        weight: The weight of this mean, such as the number of labeled tokens. If it is 0, so are the loss and the error.
+        error: The gradient of the loss with respect to the output.
+    """
+
+    loss: jax.Array
+    weight: jax.Array
+    error: jax.Array
+
+
+class AbstractStage(abc.ABC):
+    """A layer or a block of a model in any framework. It processes a whole batch in training mode.
+
+    The methods take the stage's own parameters and non-trainable state, and must be callable while JAX traces. Equal random keys
+    give equal dropout masks.
+
+    Attributes:
+        name: The name in traces and messages, or ``""``. Stages with different names do not share a compiled program.
+        is_reversible: Whether the stage implements :meth:`inverse`.
+        has_frozen_parameters: Whether the stage has parameters that are not trained.
+    """
+
+    name: str = ""
+    is_reversible: bool = False
+    has_frozen_parameters: bool = False
+
+    @abc.abstractmethod
+    def forward(self, params: PyTree, state: PyTree, x: PyTree, key: jax.Array) -> StageOutput:
+        """Apply the stage to the input ``x``."""
+
+    @abc.abstractmethod
+    def backward(
+        self, params: PyTree, state: PyTree, x: PyTree, key: jax.Array, cotangent: PyTree, auxiliary_weight: Any
+    ) -> StageGradient:
+        """Repeat the forward pass, and differentiate ``<cotangent, output> + auxiliary_weight * auxiliary_loss``.
+
+        ``cotangent`` is like the output, with None in place of integer and boolean arrays.
+        """
+
+    def inverse(self, params: PyTree, state: PyTree, y: PyTree, key: jax.Array) -> PyTree:
+        """Reconstruct the input of a reversible stage from its output ``y``."""
+        raise Conflict("stages", "This stage is not reversible, so the algorithm must store its inputs.")
+
+    @abc.abstractmethod
+    def operations(self, params: PyTree, state: PyTree, x: PyTree) -> Operations:
+        """Return the operations of one forward and one backward pass. The arguments hold ``jax.ShapeDtypeStruct`` objects."""
+
+    def program(self, params: PyTree, state: PyTree, x: PyTree) -> Hashable:
+        """Return a value that is equal only for stages that compute the same function of arguments with these shapes."""
+        return id(self)
+
+
+class _Group(AbstractStage):
+    """Consecutive stages that act as one. Its parameters, its state and its key are lists with one entry per member."""
+
+    def __init__(self, members: Sequence[AbstractStage], inputs: Sequence[PyTree]) -> None:
+        self._members = members
+        self._input_shapes = inputs
+        self.name = members[0].name
+        self.is_reversible = all(member.is_reversible for member in members)
+
+    def forward(self, params, state, x, key):
+        total = 0.0
+        states = []
+        for j, member in enumerate(self._members):
+            x, auxiliary_loss, new_state = member.forward(params[j], state[j], x, key[j])
+            total += auxiliary_loss
+            states.append(new_state)
+        return StageOutput(x, total, states)
+
+    def backward(self, params, state, x, key, cotangent, auxiliary_weight):
+        inputs = [x]
+        for j, member in enumerate(self._members[:-1]):
+            inputs.append(member.forward(params[j], state[j], inputs[j], key[j])[0])
+        gradients = []
+        states = []
+        for j in reversed(range(len(inputs))):
+            gradient, cotangent, new_state = self._members[j].backward(
+                params[j], state[j], inputs[j], key[j], cotangent, auxiliary_weight
+            )
+            gradients.append(gradient)
+            states.append(new_state)
+        return StageGradient(gradients[::-1], cotangent, states[::-1])
+
+    def inverse(self, params, state, y, key):
+        for j in reversed(range(len(self._members))):
+            y = self._members[j].inverse(params[j], state[j], y, key[j])
+        return y
+
+    def operations(self, params, state, x):
+        total = Operations()
+        for j, member in enumerate(self._members):
+            total.add(member.operations(params[j], state[j], self._input_shapes[j]))
+        return total
+
+    def program(self, params, state, x):
+        return tuple(
+            member.program(params[j], state[j], self._input_shapes[j]) for j, member in enumerate(self._members)
+        )
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Partition:
+    """The assignment of the arrays of a model's parameters, or of its state, to stages.
+
+    Attributes:
+        shapes: The whole model's pytree, with ``jax.ShapeDtypeStruct`` leaves.
+        indices: For each stage, its own pytree, whose leaves are indices into the flattened ``shapes``.
+    """
+
+    shapes: PyTree
+    indices: Sequence[PyTree]
+
+    @classmethod
+    def of(cls, tree: PyTree, split: Callable[[PyTree], Sequence[PyTree]]) -> Partition:
+        """Create a partition from a function that rearranges the leaves of ``tree`` into one pytree per stage."""
+        structure = jax.tree.structure(tree)
+        return cls(shapes_like(tree), list(split(structure.unflatten(range(structure.num_leaves)))))
+
+    def split(self, tree: PyTree) -> list[PyTree]:
+        """Return each stage's part of a pytree with the model's structure."""
+        leaves = jax.tree.structure(self.shapes).flatten_up_to(tree)
+        return jax.tree.map(leaves.__getitem__, list(self.indices))
+
+    def join(self, parts: Sequence[PyTree], rest: PyTree = None, *, add: bool = False) -> PyTree:
+        """Assemble the stages' parts into the model's structure.
+
+        Args:
+            parts: One pytree per stage.
+            rest: A pytree with the model's structure that supplies the arrays of no stage.
+            add: Whether an array of several stages gets the sum of their values, instead of the last one.
+        """
+        values = {}
+        for index, leaf in zip(jax.tree.leaves(self.indices), jax.tree.leaves(parts), strict=True):
+            values[index] = values[index] + leaf if add and index in values else leaf
+        values = dict(enumerate(jax.tree.leaves(rest))) | values
+        return jax.tree.structure(self.shapes).unflatten(values[index] for index in range(len(values)))
+
+    def owners(self) -> dict[str, list[int]]:
+        """Return the stages that use each array, by the array's dotted name."""
+        paths = [path for path, _ in jax.tree.leaves_with_path(self.shapes)]
+        names = [jax.tree_util.keystr(path, simple=True, separator=".") for path in paths]
+        owners: dict[str, list[int]] = {name: [] for name in names}
+        for j, indices in enumerate(self.indices):
+            for index in jax.tree.leaves(indices):
+                owners[names[index]].append(j)
+        return owners
+
+
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class Stages:
+    """A model as a sequence of stages, followed by a loss.
+
+    Stages that compute the same function, such as the blocks of a transformer, are of one *kind*. A pipeline compiles each kind
+    once.
+
+    Attributes:
+        stages: The stages, from input to output.
+        params: The assignment of the trainable parameters to the stages.
+        state: The assignment of the non-trainable state.
+        batch: An example batch, whose shapes and dtypes all batches have.
+        inputs: The function ``batch -> x`` that selects the input of the first stage.
+        error: The function ``(output, batch) -> OutputError``.
+        streams: For each stage, the number that is folded into a batch's random key, or a list of them for a group of stages.
+            The default is the stage's position.
+
+    Raises:
+        InvalidInput: A trainable parameter belongs to no stage.
+    """
+
+    stages: Sequence[AbstractStage]
+    params: Partition
+    state: Partition
+    batch: PyTree
+    inputs: Callable[[PyTree], PyTree]
+    error: Callable[[jax.Array, PyTree], OutputError]
+    streams: Sequence[PyTree] = ()
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "batch", jax.eval_shape(lambda batch: batch, self.batch))
+        object.__setattr__(self, "streams", list(self.streams or range(len(self))))
+        if unused := [name for name, owners in self.params.owners().items() if not owners]:
+            raise Conflict(
+                "stages",
+                f"No stage uses the trainable parameters {', '.join(unused[:5])}. Add their layers to stages, or freeze them.",
+            )
+
+    def __len__(self) -> int:
+        """Return the number of stages."""
+        return len(self.stages)
+
+    def __getitem__(self, j: int) -> AbstractStage:
+        """Return stage ``j``, counted from 0."""
+        return self.stages[j]
+
+    def __repr__(self) -> str:
+        return f"<Stages: {len(self)} stages>"
+
+    def forward(self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array) -> StageOutput:
+        """Run a batch through all stages in training mode.
+
+        Returns:
+            The list of the model's input and every stage's output, the sum of the auxiliary losses, and the model's new state.
+        """
+        activations = [self.inputs(batch)]
+        total = 0.0
+        parts = self.params.split(params)
+        states = self.state.split(state)
+        for j, stage in enumerate(self.stages):
+            x = activations[j]
+            with reporting_errors(f"stages[{j}]", f"The stage failed for the input {shown(x)}"):
+                y, loss, states[j] = stage.forward(parts[j], states[j], x, stage_key(key, self.streams[j]))
+            activations.append(y)
+            total += loss
+        return StageOutput(activations, total, self.state.join(states, state))
+
+    def objective(self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array) -> jax.Array:
+        """Return the training loss of a batch, including the auxiliary losses."""
+        activations, auxiliary_loss, _ = self.forward(params, state, batch, key)
+        return self.error(activations[-1], batch)[0] + auxiliary_loss
+
+    @cached_property
+    def activations(self) -> list[PyTree]:
+        """The shapes of the model's input and of every stage's output, as pytrees of ``jax.ShapeDtypeStruct``."""
+        shapes = jax.eval_shape(self.forward, self.params.shapes, self.state.shapes, self.batch, key_shape()).output
+        if not isinstance(shapes[-1], jax.ShapeDtypeStruct) or not (shapes[-1].ndim and is_float(shapes[-1])):
+            raise Conflict(
+                "stages",
+                f"The last stage must return one floating-point array, such as logits, but it returns {shown(shapes[-1])}.",
+            )
+        return shapes_like(shapes)
+
+    @property
+    def boundaries(self) -> list[PyTree]:
+        """The shapes of the activations between consecutive stages."""
+        return self.activations[1:-1]
+
+    @property
+    def scores(self) -> jax.ShapeDtypeStruct:
+        """The shape of the model's output, such as its logits."""
+        return self.activations[-1]
+
+    @property
+    def widths(self) -> list[int]:
+        """For each stage but the last, the length of the feedback signal that it receives for one error vector."""
+        return [sum(feedback_widths(output, self.scores)) for output in self.boundaries]
+
+    @cached_property
+    def arguments(self) -> list[tuple[PyTree, PyTree, PyTree]]:
+        """The shapes of each stage's parameters, state and input."""
+        params = self.params.split(self.params.shapes)
+        return list(zip(params, self.state.split(self.state.shapes), self.activations[:-1], strict=True))
+
+    @cached_property
+    def operations(self) -> list[Operations]:
+        """The operations of each stage's forward and backward pass on one batch."""
+        first = {kind: self.kinds.index(kind) for kind in self.kinds}
+        counted = {kind: self[j].operations(*self.arguments[j]) for kind, j in first.items()}
+        return [counted[kind] for kind in self.kinds]
+
+    @cached_property
+    def kinds(self) -> list[str]:
+        """The name of each stage's kind. The first and the last stage read data, so each is the only one of its kind."""
+        names: dict[Hashable, str] = {}
+        kinds = []
+        for j, (stage, arguments) in enumerate(zip(self.stages, self.arguments, strict=True)):
+            identity: Hashable = j
+            if 0 < j < len(self) - 1:
+                identity = (stage.name, _signature(arguments), stage.program(*arguments))
+            if identity not in names:
+                name = stage.name or f"stage{j}"
+                while name in names.values():
+                    name += f"_{j}"
+                names[identity] = name
+            kinds.append(names[identity])
+        return kinds
+
+    @cached_property
+    def shapes(self) -> tuple[StageShape, ...]:
+        """Each stage's kind, and the names of the shapes of one sample of its input and its output, such as ``"8x8x4"``."""
+        names: dict[Hashable, str] = {}
+        for boundary in self.boundaries:
+            if _signature(boundary) not in names:
+                name = "+".join("x".join(map(str, leaf.shape[1:])) or "1" for leaf in jax.tree.leaves(boundary))
+                while name in names.values():  # The same shape occurs with another dtype or pytree structure.
+                    name += "'"
+                names[_signature(boundary)] = name
+        named = ["", *(names[_signature(boundary)] for boundary in self.boundaries), ""]
+        return tuple(map(StageShape, self.kinds, named, named[1:]))
+
+    def grouped(self, starts: Sequence[int]) -> Stages:
+        """Return the model with consecutive stages merged. ``starts`` holds the first stage of each group, beginning with 0."""
+        if len(starts) == len(self):
+            return self
+        spans = list(itertools.pairwise([*starts, len(self)]))
+
+        def group(items: Sequence[Any]) -> list[Any]:
+            return [list(items[start:end]) if end - start > 1 else items[start] for start, end in spans]
+
+        stages = [
+            _Group(members, inputs) if isinstance(members, list) else members
+            for members, inputs in zip(group(self.stages), group(self.activations), strict=True)
+        ]
+        return dataclasses.replace(
+            self,
+            stages=stages,
+            params=Partition(self.params.shapes, group(self.params.indices)),
+            state=Partition(self.state.shapes, group(self.state.indices)),
+            streams=group(self.streams),
+        )
+
+    def without_parameter_free(self) -> Stages:
+        """Return the model with each stage that has no parameters, such as a ReLU, merged into a neighbor."""
+        layers = [
+            j
+            for j, stage in enumerate(self.stages)
+            if stage.has_frozen_parameters or jax.tree.leaves(self.params.indices[j])
+        ]
+        # An activation function belongs to the layer before it, unless that layer would lose its inverse.
+        starts = [left + 1 if self[left].is_reversible else right for left, right in itertools.pairwise(layers)]
+        return self.grouped([0, *starts])
+
+    def balanced(self, count: int) -> Stages:
+        """Return the model in ``count`` groups of stages, such that the largest has as few FLOPs as possible."""
+        if count == len(self):
+            return self
+        before = np.cumsum([0, *(operations.flops + 1 for operations in self.operations)])
+        # best[end] holds the descending loads and the starts of the best grouping of the stages before ``end``.
+        best: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
+        for groups in range(1, count + 1):
+            best = {
+                end: min(
+                    (sorted([*loads, before[end] - before[start]], reverse=True), [*starts, start])
+                    for start, (loads, starts) in best.items()
+                    if start < end
+                )
+                for end in range(groups, len(self) + 1)
+            }
+        return self.grouped(best[len(self)][1])
+
+
+def check_same_loss(of_stages: Any, of_model: Any, compute_dtype: Any) -> None:
+    """Raise :class:`~decentral.InvalidInput` unless the stages' loss equals the model's up to rounding in ``compute_dtype``."""
+    tolerance = max(1e-5, 2 * float(jnp.finfo(compute_dtype).eps))
+    if not math.isclose(float(of_stages), float(of_model), rel_tol=tolerance, abs_tol=1e-7):
+        raise Conflict(
+            "stages",
+            f"The stages give the loss {float(of_stages):.7g} on a batch, but the model gives {float(of_model):.7g}. List "
+            "every step of the forward pass in stages, in order, including activation functions and skip connections.",
+        )
+
+
+def feedback_widths(output: PyTree, scores: Any) -> list[int]:
+    """Return the number of values per error vector in each array of a stage's output, or 0 for arrays such as masks."""
+    rows = scores.shape[:-1] or scores.shape
+    return [
+        math.prod(leaf.shape[len(rows) :]) if is_float(leaf) and leaf.shape[: len(rows)] == rows else 0
+        for leaf in jax.tree.leaves(output)
+    ]
+
+
+def stage_key(key: jax.Array, streams: PyTree) -> PyTree:
+    """Derive a stage's random key from that of the batch and from its entry of ``Stages.streams``."""
+    return jax.tree.map(lambda stream: jax.random.fold_in(key, stream), streams)
+
+
+def key_shape() -> jax.ShapeDtypeStruct:
+    """Return the shape and dtype of a random key."""
+    return jax.eval_shape(jax.random.key, 0)
+
+
+def is_float(leaf: Any) -> bool:
+    """Return whether an array has a gradient, unlike integer positions and boolean masks."""
+    return jnp.issubdtype(leaf.dtype, jnp.inexact)
+
+
+def floats(tree: PyTree) -> PyTree:
+    """Return a pytree with None in place of the arrays that have no gradient."""
+    return jax.tree.map(lambda leaf: leaf if is_float(leaf) else None, tree)
+
+
+def shown(tree: PyTree) -> str:
+    """Describe the arrays of a pytree for a message."""
+    leaves = jax.tree.leaves(tree)
+    return ", ".join(f"{leaf.dtype}[{','.join(map(str, leaf.shape))}]" for leaf in leaves) or "nothing"
+
+
+@contextmanager
+def reporting_errors(name: str, message: str) -> Iterator[None]:
+    """Report an exception from a user's function as invalid input for the argument ``name``."""
+    try:
+        yield
+    except InvalidInput:
+        raise
+    except Exception as error:
+        raise Conflict(name, f"{message}: {error}") from error
+
+
+def _signature(shapes: PyTree) -> Hashable:
+    leaves, structure = jax.tree.flatten(shapes)
+    return structure, tuple(leaves)
