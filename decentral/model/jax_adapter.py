@@ -19,6 +19,7 @@ from decentral.engine.kernel import Kernel, shapes_like
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key
 from decentral.model.flops import Operations, gradient_operations
+from decentral.model.stages import Stages
 from decentral.pytrees import PyTree
 
 
@@ -26,6 +27,8 @@ class JaxModel(Model):
     """A model that is given as pure JAX functions. The arguments are those of :func:`~decentral.problem.from_loss`."""
 
     is_traceable = True
+    find_stages: Callable[[PyTree], Stages | None] | None = None
+    """The function that builds the model's stages for an example batch, if it has any."""
 
     def __init__(
         self,
@@ -73,6 +76,9 @@ class JaxModel(Model):
 
     def initial_params(self, key: jax.Array) -> PyTree:  # noqa: D102
         return self._params if self._draw is None else _cast(self._draw(key), self.dtype)
+
+    def stages(self, batch: PyTree) -> Stages | None:  # noqa: D102
+        return self.find_stages(self.as_input(batch)) if self.find_stages else None
 
     def initial_state(self) -> PyTree:  # noqa: D102
         return self._state

@@ -86,7 +86,13 @@ class AbstractStage(abc.ABC):
 
     @abc.abstractmethod
     def backward(
-        self, params: PyTree, state: PyTree, x: PyTree, key: jax.Array, cotangent: PyTree, auxiliary_weight: Any
+        self,
+        params: PyTree,
+        state: PyTree,
+        x: PyTree,
+        key: jax.Array,
+        cotangent: PyTree,
+        auxiliary_weight: Any,
     ) -> StageGradient:
         """Repeat the forward pass, and differentiate ``<cotangent, output> + auxiliary_weight * auxiliary_loss``.
 
@@ -151,7 +157,8 @@ class _Group(AbstractStage):
 
     def program(self, params, state, x):
         return tuple(
-            member.program(params[j], state[j], self._input_shapes[j]) for j, member in enumerate(self._members)
+            member.program(params[j], state[j], self._input_shapes[j])
+            for j, member in enumerate(self._members)
         )
 
 
@@ -278,7 +285,9 @@ class Stages:
     @cached_property
     def activations(self) -> list[PyTree]:
         """The shapes of the model's input and of every stage's output, as pytrees of ``jax.ShapeDtypeStruct``."""
-        shapes = jax.eval_shape(self.forward, self.params.shapes, self.state.shapes, self.batch, key_shape()).output
+        shapes = jax.eval_shape(
+            self.forward, self.params.shapes, self.state.shapes, self.batch, key_shape()
+        ).output
         if not isinstance(shapes[-1], jax.ShapeDtypeStruct) or not (shapes[-1].ndim and is_float(shapes[-1])):
             raise Conflict(
                 "stages",
@@ -337,7 +346,9 @@ class Stages:
         names: dict[Hashable, str] = {}
         for boundary in self.boundaries:
             if _signature(boundary) not in names:
-                name = "+".join("x".join(map(str, leaf.shape[1:])) or "1" for leaf in jax.tree.leaves(boundary))
+                name = "+".join(
+                    "x".join(map(str, leaf.shape[1:])) or "1" for leaf in jax.tree.leaves(boundary)
+                )
                 while name in names.values():  # The same shape occurs with another dtype or pytree structure.
                     name += "'"
                 names[_signature(boundary)] = name
@@ -373,7 +384,9 @@ class Stages:
             if stage.has_frozen_parameters or jax.tree.leaves(self.params.indices[j])
         ]
         # An activation function belongs to the layer before it, unless that layer would lose its inverse.
-        starts = [left + 1 if self[left].is_reversible else right for left, right in itertools.pairwise(layers)]
+        starts = [
+            left + 1 if self[left].is_reversible else right for left, right in itertools.pairwise(layers)
+        ]
         return self.grouped([0, *starts])
 
     def balanced(self, count: int) -> Stages:
@@ -413,6 +426,15 @@ def feedback_widths(output: PyTree, scores: Any) -> list[int]:
         math.prod(leaf.shape[len(rows) :]) if is_float(leaf) and leaf.shape[: len(rows)] == rows else 0
         for leaf in jax.tree.leaves(output)
     ]
+
+
+def among_zeros(shapes: PyTree, indices: PyTree, values: PyTree) -> PyTree:
+    """Return a pytree like ``shapes`` with ``values`` at the flat ``indices``. The compiler removes the zeros elsewhere."""
+    given = dict(zip(jax.tree.leaves(indices), jax.tree.leaves(values), strict=True))
+    leaves, structure = jax.tree.flatten(shapes)
+    return structure.unflatten(
+        given[k] if k in given else jnp.zeros(leaf.shape, leaf.dtype) for k, leaf in enumerate(leaves)
+    )
 
 
 def stage_key(key: jax.Array, streams: PyTree) -> PyTree:

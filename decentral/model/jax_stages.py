@@ -1,0 +1,334 @@
+"""Stages that JAX differentiates, and their connection to the parameters and the loss of a JAX model."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Var, jaxpr_as_fun
+from jax.extend.random import define_prng_impl, threefry_prng_impl
+from jax.interpreters.partial_eval import dce_jaxpr
+
+from decentral.engine.external import needed_equations, rewired
+from decentral.engine.kernel import QUICK_COMPILATION
+from decentral.errors import Conflict, InvalidInput
+from decentral.model.flops import Operations, count_operations
+from decentral.model.jax_adapter import JaxModel
+from decentral.model.losses import sample_count, weighted, zero_if_weightless
+from decentral.model.stages import (
+    AbstractStage,
+    OutputError,
+    Partition,
+    StageGradient,
+    StageOutput,
+    Stages,
+    among_zeros,
+    check_same_loss,
+    floats,
+    is_float,
+    key_shape,
+    reporting_errors,
+    shown,
+)
+from decentral.pytrees import PyTree
+
+_INPUT_NAMES = ("x", "inputs", "input_ids", "features", "image", "images", "tokens")
+_UNSPLITTABLE = define_prng_impl(
+    key_shape=threefry_prng_impl.key_shape,
+    seed=threefry_prng_impl.seed,
+    split=lambda key, shape: jnp.broadcast_to(key, (*shape, *key.shape)),
+    random_bits=threefry_prng_impl.random_bits,
+    fold_in=lambda key, data: key,
+    name="unsplittable",
+)
+"""A generator whose derived keys all equal their parent. Dropout masks then do not depend on how a program splits its key."""
+
+
+class JaxStage(AbstractStage):
+    """A stage that is given as pure JAX functions.
+
+    Args:
+        forward: The function ``(params, state, x, key) -> (y, auxiliary loss, new state)``.
+        inverse: The function ``(params, state, y, key) -> x`` of a reversible stage.
+        name: A name that only stages with the same function share. Unnamed stages are compared by their traced programs.
+    """
+
+    def __init__(self, forward: Callable, inverse: Callable | None = None, name: str = "") -> None:
+        self._forward = forward
+        self._inverse = inverse or super().inverse
+        self.is_reversible = inverse is not None
+        self.name = name
+
+    def forward(self, params, state, x, key) -> StageOutput:  # noqa: D102
+        y, auxiliary_loss, new_state = self._forward(params, state, x, key)
+        pairs = zip(jax.tree.leaves(new_state), jax.tree.leaves(state), strict=True)
+        stored = [jnp.asarray(new, old.dtype) if is_float(old) else new for new, old in pairs]
+        return StageOutput(y, auxiliary_loss, jax.tree.structure(state).unflatten(stored))
+
+    def backward(self, params, state, x, key, cotangent, auxiliary_weight) -> StageGradient:  # noqa: D102
+        def differentiable(params, floating):
+            inputs = jax.tree.map(lambda fixed, varied: fixed if varied is None else varied, x, floating)
+            y, auxiliary_loss, new_state = self.forward(params, state, inputs, key)
+            return (floats(y), 1.0 * auxiliary_weight * auxiliary_loss), new_state
+
+        (_, auxiliary_loss), pull_back, new_state = jax.vjp(differentiable, params, floats(x), has_aux=True)
+        gradient, input_gradient = pull_back((cotangent, jnp.ones_like(auxiliary_loss)))
+        return StageGradient(gradient, input_gradient, new_state)
+
+    def inverse(self, params, state, y, key):  # noqa: D102
+        return self._inverse(params, state, y, key)
+
+    def operations(self, params, state, x) -> Operations:  # noqa: D102
+        def backward(*arguments):
+            return self.backward(*arguments, 1.0)
+
+        arguments = (params, state, x, key_shape())
+        forward, shapes = jax.make_jaxpr(self.forward, return_shape=True)(*arguments)
+        operations = count_operations(forward.jaxpr, [True] * len(jax.tree.leaves(x)) + [False])
+        both = jax.make_jaxpr(backward)(*arguments, floats(shapes.output))
+        operations.flops = count_operations(both.jaxpr).flops
+        return operations
+
+    def program(self, params, state, x) -> Hashable:  # noqa: D102
+        if self.name or self.has_frozen_parameters:
+            return self.name or id(self)
+
+        def passes(params, state, x, key):
+            y = self.forward(params, state, x, key).output
+            inputs = self.inverse(params, state, y, key) if self.is_reversible else None
+            return y, inputs, self.backward(params, state, x, key, floats(y), 1.0)
+
+        # Unlike a jaxpr, the lowered program shows all constants and custom derivatives.
+        text = jax.jit(passes, keep_unused=True).lower(params, state, x, key_shape()).as_text()
+        return hashlib.sha256(text.encode()).digest()
+
+
+def output_error(loss: Callable, output: jax.Array, batch: PyTree) -> OutputError:
+    """Differentiate ``loss(output, batch)``, which returns a scalar or a ``WeightedMean``, with respect to the output."""
+
+    def value_and_weight(output):
+        mean = weighted(loss(output, batch), sample_count(batch))
+        return mean.value, mean.weight
+
+    (value, weight), error = jax.value_and_grad(value_and_weight, has_aux=True)(output)
+    value, error = zero_if_weightless((value, error), weight)
+    return OutputError(value, jnp.asarray(weight, jnp.promote_types(value.dtype, jnp.float32)), error)
+
+
+def traced_stages(
+    model: JaxModel, functions: Sequence[JaxStage], batch: PyTree, output_loss: Callable | None = None
+) -> Stages:
+    """Turn functions of a model's whole parameters and whole state into its stages, and check them on a batch.
+
+    Tracing shows which arrays each function uses. The first function receives the entry of the batch, or else the whole batch,
+    with which the stages reproduce the model.
+
+    Args:
+        model: The model.
+        functions: The steps of the forward pass.
+        batch: An example batch.
+        output_loss: The function ``(output, batch) -> loss``. The default is the part of the model's loss after the last stage.
+
+    Raises:
+        InvalidInput: The functions fail, do not reproduce the model, or leave out parameters.
+    """
+    batch = model.as_input(batch)
+    entries: list[Any] = [0] if isinstance(batch, tuple | list) else []
+    if isinstance(batch, Mapping):
+        entries = sorted(batch, key=lambda name: name not in _INPUT_NAMES)
+    return first_success(
+        partial(_traced_stages, model, functions, batch, entry, output_loss) for entry in (*entries, None)
+    )
+
+
+def first_success(attempts: Iterable[Callable[[], Stages]]) -> Stages:
+    """Return the first result. If all attempts fail, raise the error of the one that got through the most stages."""
+    errors = []
+    for attempt in attempts:
+        try:
+            return attempt()
+        except InvalidInput as error:
+            errors.append(error)
+
+    def progress(error: InvalidInput) -> float:
+        position = re.fullmatch(r"stages\[(\d+)\]", error.key)
+        return int(position[1]) if position else np.inf
+
+    raise max(errors, key=progress)
+
+
+def _traced_stages(
+    model: JaxModel, functions: Sequence[JaxStage], batch: PyTree, entry: Any, output_loss: Callable | None
+) -> Stages:
+    def cast(tree: PyTree) -> PyTree:
+        dtype = model.compute_dtype or model.dtype
+        return jax.tree.map(lambda leaf: leaf.astype(dtype) if is_float(leaf) else leaf, tree)
+
+    def inputs(batch: PyTree) -> PyTree:
+        return cast(batch if entry is None else batch[entry])
+
+    params = jax.eval_shape(model.initial_params, key_shape())
+    state = jax.eval_shape(model.initial_state)
+    x = jax.eval_shape(inputs, batch)
+    parts = []
+    for j, function in enumerate(functions):
+        with reporting_errors(f"stages[{j}]", f"The stage failed for the input {shown(x)}"):
+            parts.append(_ModelPart(function, params, state, x, cast))
+        x = parts[j].output_shapes
+
+    def with_loss(loss: Any) -> Stages:
+        return Stages(
+            parts,
+            Partition(params, [part.param_indices for part in parts]),
+            Partition(state, [part.state_indices for part in parts]),
+            batch,
+            inputs,
+            partial(output_error, loss),
+        )
+
+    return with_loss(_checked_loss(model, with_loss(output_loss), batch, output_loss))
+
+
+class _ModelPart(JaxStage):
+    """A function of a model's whole parameters and state, as a stage that takes only the arrays which it uses."""
+
+    def __init__(self, whole: JaxStage, params: PyTree, state: PyTree, x: PyTree, cast: Callable) -> None:
+        def traced(params, state, x, key):
+            y, auxiliary_loss, new_state = whole.forward(cast(params), state, x, key)
+            return new_state, y, auxiliary_loss
+
+        closed, (_, self.output_shapes, _) = jax.make_jaxpr(traced, return_shape=True)(
+            params, state, x, key_shape()
+        )
+        jaxpr = closed.jaxpr
+        first = len(jax.tree.leaves(params))
+        states = range(len(jax.tree.leaves(state)))
+        is_computed = [
+            k not in states or var is not jaxpr.invars[first + k] for k, var in enumerate(jaxpr.outvars)
+        ]
+        _, is_read = dce_jaxpr(jaxpr, is_computed)
+        self.param_indices = tuple(k for k in range(first) if is_read[k])
+        self.state_indices = tuple(k for k in states if is_read[first + k] or is_computed[k])
+        self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed.consts))
+
+        def filled(own_params, own_state):
+            return cast(among_zeros(params, self.param_indices, own_params)), among_zeros(
+                state, self.state_indices, own_state
+            )
+
+        def forward(own_params, own_state, x, key):
+            y, auxiliary_loss, new_state = whole.forward(*filled(own_params, own_state), x, key)
+            leaves = jax.tree.leaves(new_state)
+            return y, auxiliary_loss, tuple(leaves[k] for k in self.state_indices)
+
+        def inverse(own_params, own_state, y, key):
+            return whole.inverse(*filled(own_params, own_state), y, key)
+
+        super().__init__(forward, inverse if whole.is_reversible else None, whole.name)
+
+
+def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: Callable | None) -> Callable:
+    """Compare the stages with the model on a batch, and return the loss as a function ``(output, batch)``."""
+    generator = np.random.default_rng(0)
+    # Weights that are initialized to zero could hide a mistake.
+    params = jax.tree.map(
+        lambda leaf: (np.asarray(leaf) + generator.normal(0, 0.01, leaf.shape)).astype(leaf.dtype),
+        model.initial_params(jax.random.key(0)),
+    )
+
+    def loss(params, state, batch, key):
+        return weighted(model._training_loss(params, state, batch, key, model.frozen)[0], sample_count(batch))
+
+    arguments = (params, model.initial_state(), batch, jax.random.key(0))
+    program = str(jax.make_jaxpr(loss)(*arguments))
+    # Rejection sampling would never end without fresh keys.
+    if "while[" not in program and "random_gamma" not in program:
+        arguments = (*arguments[:3], jax.random.key(0, impl=_UNSPLITTABLE))
+    size = stages.scores.size
+    activations, auxiliary_loss, _ = _run(stages.forward, *arguments)
+    dtype = model.compute_dtype or model.dtype
+    tolerance = float(jnp.finfo(dtype).eps) ** 0.5
+    _check_inverses(stages, activations, arguments, tolerance)
+    if output_loss is None:
+        cuts = _cuts(loss, arguments, size)
+        errors = [_relative_error(value.ravel(), activations[-1].ravel()) for value, _ in cuts]
+        if not min(errors, default=np.inf) <= tolerance:
+            raise Conflict(
+                "stages",
+                "The stages do not reproduce the model's loss on a batch. List every step of the forward pass in stages, in "
+                "order. The loss must depend on the parameters only through the output of the last stage, so move a penalty "
+                "on the weights to the optimizer's weight decay.",
+            )
+        output_loss = cuts[np.argmin(errors)][1]
+    with reporting_errors(
+        "output_loss", "output_loss(output, batch) must return the mean loss, but it failed"
+    ):
+        value = _run(partial(output_error, output_loss), activations[-1], batch).loss
+    check_same_loss(value + auxiliary_loss, _run(loss, *arguments).value, dtype)
+    return output_loss
+
+
+def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, Callable]]:
+    """Find the intermediate arrays of the given size from which the loss follows without the parameters, the state or the key.
+
+    Each result is the value of such an array, and the loss as a function of that array and the batch.
+    """
+    with jax.disable_jit():  # This inlines nested programs.
+        closed, result = jax.make_jaxpr(lambda *values: loss(*values), return_shape=True)(*arguments)
+    jaxpr = closed.jaxpr
+    data = jax.tree.leaves(jax.tree.structure(arguments).unflatten(jaxpr.invars)[2])
+
+    def evaluate(inputs, equations, outputs, *values):
+        part = ClosedJaxpr(rewired(jaxpr, inputs, equations, outputs), closed.consts)
+        return jaxpr_as_fun(part)(*jax.tree.leaves(values))
+
+    def tail(variable, equations, output, batch):
+        output = output.reshape(variable.aval.shape).astype(variable.aval.dtype)
+        return jax.tree.structure(result).unflatten(
+            evaluate([variable, *data], equations, jaxpr.outvars, output, batch)
+        )
+
+    tails = {}
+    for producer in jaxpr.eqns:
+        for variable in producer.outvars:
+            if variable.aval.size != size or not is_float(variable.aval):
+                continue
+            others = [equation for equation in jaxpr.eqns if equation is not producer]
+            equations = needed_equations(others, jaxpr.outvars, keep_effects=False)
+            read = {atom for equation in equations for atom in equation.invars if isinstance(atom, Var)}
+            if read.intersection([*jaxpr.invars, *producer.outvars]).difference(data) == {variable}:
+                tails[variable] = partial(tail, variable, equations)
+    values = _run(partial(evaluate, jaxpr.invars, jaxpr.eqns, list(tails)), *arguments)
+    return list(zip(values, tails.values(), strict=True))
+
+
+def _check_inverses(stages: Stages, activations: list[PyTree], arguments: tuple, tolerance: float) -> None:
+    params, state, _, key = arguments
+    for j, own in enumerate(zip(stages.params.split(params), stages.state.split(state), strict=True)):
+        if not stages[j].is_reversible:
+            continue
+        with reporting_errors(f"stages[{j}]", "The inverse must return the stage's input, but it failed"):
+            inputs = _run(stages[j].inverse, *own, activations[j + 1], jax.random.fold_in(key, j))
+            error = np.max(jax.tree.leaves(jax.tree.map(_relative_error, inputs, activations[j])))
+        if not error <= tolerance:  # The negation also catches NaN.
+            raise Conflict(
+                "stages",
+                f"The inverse of stage {j} reconstructs its input with a relative error of {error:.2g}, but at most "
+                f"{tolerance:.2g} is allowed. Correct the inverse, or remove it so that the stage stores its inputs.",
+            )
+
+
+def _relative_error(actual: Any, expected: Any) -> float:
+    actual = np.nan_to_num(np.asarray(actual, float), nan=np.inf)
+    expected = np.nan_to_num(np.asarray(expected, float))
+    return float(np.abs(actual - expected).max() / (np.abs(expected).max() or 1))
+
+
+def _run(function: Callable, *arguments: Any) -> Any:
+    return jax.jit(function, compiler_options=QUICK_COMPILATION)(*arguments)

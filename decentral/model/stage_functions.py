@@ -1,0 +1,198 @@
+"""The forms in which users of plain JAX write the stages of a model."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from decentral.errors import InvalidInput
+from decentral.model.jax_adapter import JaxModel
+from decentral.model.jax_stages import JaxStage, first_success, traced_stages
+from decentral.model.stages import StageOutput, Stages
+from decentral.pytrees import PyTree
+
+_OPTIONAL_ARGUMENTS = ("state", "key", "rng", "frozen", "train")
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Stage:
+    """A layer or a block in plain JAX, with an initialization or an inverse. Calling it calls ``apply``.
+
+    Attributes:
+        init: The function ``key -> params``. It may be None for :func:`from_loss`, which receives the parameters.
+        apply: The forward pass ``(params, x) -> y`` on a batch. ``x`` and ``y`` are arrays or pytrees of arrays.
+        inverse: The function ``(params, y) -> x`` that inverts ``apply`` up to rounding, or None. It is tested on one batch.
+    """
+
+    init: Callable[[jax.Array], PyTree] | None
+    apply: Callable
+    inverse: Callable | None = None
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        """Return ``apply(*arguments, **keywords)``."""
+        return self.apply(*arguments, **keywords)
+
+
+def reversible(branch: Callable, init: Callable[[jax.Array], PyTree] | None = None) -> Stage:
+    """Create the reversible residual block ``(x1, x2) -> (x2 + F(x1), x1)``, whose input a pipeline need not store.
+
+    The block takes a pair of arrays, or one array whose last axis holds the two halves. This form follows the code of PETRA
+    (Rivaud et al., ICLR 2025, https://arxiv.org/abs/2406.02052).
+
+    Args:
+        branch: The function ``F(params, x)``, which keeps the shape of ``x``. Like any stage of :func:`from_loss`, it may also
+            take a key and a state. The block has the same arguments.
+        init: The function ``key -> params``, which only :func:`from_stages` needs.
+    """
+    signature = inspect.signature(branch)
+    name = _data_arguments(branch)[-1]
+
+    def couple(is_inverse: bool, *arguments: Any, **keywords: Any) -> Any:
+        bound = signature.bind(*arguments, **keywords)
+        x = bound.arguments[name]
+        is_pair = isinstance(x, tuple | list)
+        first, second = x if is_pair else jnp.split(x, 2, axis=-1)
+        bound.arguments[name] = second if is_inverse else first
+        returned = branch(*bound.args, **bound.kwargs)
+        change, *rest = returned if isinstance(returned, tuple) else (returned,)
+        halves = (second, first - change) if is_inverse else (second + change, first)
+        y = type(x)(halves) if is_pair else jnp.concatenate(halves, axis=-1)
+        if is_inverse or not rest:
+            return y
+        return StageOutput(y, *rest) if isinstance(returned, StageOutput) else (y, *rest)
+
+    apply: Any = partial(couple, False)
+    inverse: Any = partial(couple, True)
+    apply.__signature__ = inverse.__signature__ = signature
+    return Stage(init, apply, inverse)
+
+
+def declare_stages(model: JaxModel, functions: Any, params: Any, output_loss: Callable | None) -> None:
+    """Give a model the stages that a user has passed to ``from_loss`` together with ``params``."""
+    leaves = jax.tree.leaves(functions)
+    if not isinstance(functions, list | tuple | Mapping) or not leaves or not all(map(callable, leaves)):
+        raise InvalidInput("stages", functions, "a list or a dictionary of functions stage(params, x)")
+
+    def find_stages(batch: PyTree) -> Stages:
+        # JAX sorts dictionaries, so their order must be read from the user's own object.
+        tree = (
+            params(jax.random.key(0)) if callable(params) and jax.tree.leaves(params) == [params] else params
+        )
+        paired = list(_with_paths(functions, tree, ()))
+        own = [_whole_model_stage(function, path, model.frozen) for function, path in paired]
+        whole = [_whole_model_stage(function, (), model.frozen) for function, _ in paired]
+        return first_success(partial(traced_stages, model, form, batch, output_loss) for form in (own, whole))
+
+    model.find_stages = find_stages
+    model.declares_stages = True
+
+
+def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[Callable, tuple]]:
+    """Pair each function with the path of its parameters, by name in a dictionary and by position in a list."""
+    if callable(functions):
+        yield functions, path
+        return
+    if isinstance(functions, Mapping):
+        for name, function in functions.items():
+            yield from _with_paths(function, _entry(params, (name,)), (*path, name))
+        return
+    paths = [(name,) for name in _names(params)]
+    takes_params = [not callable(function) or len(_data_arguments(function)) > 1 for function in functions]
+    if len(paths) < sum(takes_params):  # A list of blocks counts as one entry per block.
+        nested = [
+            [(*outer, k) for k in _names(blocks)]
+            if isinstance(blocks := _entry(params, outer), list)
+            else [outer]
+            for outer in paths
+        ]
+        paths = [inner for group in nested for inner in group]
+    remaining = iter(paths)
+    for function, has_entry in zip(functions, takes_params, strict=True):
+        inner = next(remaining, ()) if has_entry or len(paths) == len(functions) else ()
+        yield from _with_paths(function, _entry(params, inner), (*path, *inner))
+
+
+def _names(tree: PyTree) -> list:
+    if isinstance(tree, Mapping):
+        return list(tree)
+    return list(range(len(tree))) if isinstance(tree, list | tuple) else []
+
+
+def _entry(tree: PyTree, path: tuple, default: PyTree = None) -> PyTree:
+    for name in path:
+        if name not in _names(tree):
+            return default
+        tree = tree[name]
+    return tree
+
+
+def _whole_model_stage(function: Callable, path: tuple, frozen: PyTree) -> JaxStage:
+    """Wrap a function of the parameters at ``path``. It gets the state at that path, or the whole state if there is none."""
+    stage = function if isinstance(function, Stage) else Stage(None, function)
+
+    def call(function, params, state, x, key):
+        own_params = _entry(params, path, _entry(frozen, path))
+        return call_stage(function, own_params, x, state=_entry(state, path, state), key=key, frozen=frozen)
+
+    def forward(params, state, x, key):
+        returned = call(stage.apply, params, state, x, key)
+        if "state" not in inspect.signature(stage.apply).parameters:
+            return as_output(returned)._replace(state=state)
+        y, *auxiliary_loss, new_state = returned
+        leaves, structure = jax.tree.flatten(state)
+        indices = structure.unflatten(range(len(leaves)))
+        for index, leaf in zip(
+            jax.tree.leaves(_entry(indices, path, indices)), jax.tree.leaves(new_state), strict=True
+        ):
+            leaves[index] = leaf
+        return y, sum(auxiliary_loss, 0.0), structure.unflatten(leaves)
+
+    return JaxStage(forward, partial(call, stage.inverse) if stage.inverse else None)
+
+
+def call_stage(
+    function: Callable,
+    params: PyTree,
+    x: PyTree,
+    *,
+    key: jax.Array,
+    state: PyTree = None,
+    frozen: PyTree = None,
+    train: bool = True,
+) -> Any:
+    """Call ``function(params, x)`` or ``function(x)``, adding the optional arguments that its signature names."""
+    values = dict(zip(_OPTIONAL_ARGUMENTS, (state, key, key, frozen, train), strict=True))
+    values |= dict(zip(reversed(_data_arguments(function)), (x, params), strict=False))
+    signature = inspect.signature(function)
+    bound = signature.bind_partial()
+    bound.arguments.update({name: values[name] for name in signature.parameters if name in values})
+    return function(*bound.args, **bound.kwargs)
+
+
+def as_output(returned: Any) -> StageOutput:
+    """Complete the result of a stage without state, which may have an auxiliary loss."""
+    return returned if isinstance(returned, StageOutput) else StageOutput(returned)
+
+
+def _data_arguments(function: Callable) -> list[str]:
+    """Return the names of the arguments for the parameters, if there is one, and for the input."""
+    parameters = inspect.signature(function.apply if isinstance(function, Stage) else function).parameters
+    names = [
+        name
+        for name, parameter in parameters.items()
+        if parameter.default is parameter.empty
+        and parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+        and name not in _OPTIONAL_ARGUMENTS
+    ]
+    if len(names) not in (1, 2):
+        advice = f"Further arguments need a default or one of the names {', '.join(_OPTIONAL_ARGUMENTS)}."
+        raise InvalidInput(
+            "stages", list(parameters), "functions with the arguments (params, x) or (x)", advice
+        )
+    return names
