@@ -7,6 +7,7 @@ size of its arrays, and compressed messages can be batched and compiled like any
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import math
 from typing import Any
@@ -16,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 import scipy  # loads its parts when they are first used
 
-from decentral.algorithm.base import pytree, static
+from decentral.algorithm.base import Algorithm, pytree, static
 from decentral.cluster import optical_unit
 from decentral.config.kinds import made
 from decentral.errors import (
@@ -28,6 +29,7 @@ from decentral.errors import (
     check_integer,
     check_number,
 )
+from decentral.model.layouts import Labels, Layout, layouts_like
 from decentral.optical import PROJECTIONS, NotCalibrated, OpticalUnit, Projection
 from decentral.optical.projection import counters, fold, signs, threefry, words_of
 
@@ -41,6 +43,9 @@ class Compressor:
     A compressor is a frozen dataclass of Python values, stored in a static field of an algorithm. A subclass defines
     :meth:`encode`, :meth:`decode` and :meth:`delta`.
     """
+
+    layouts: Labels | None = None
+    """The layouts of the model's tensors, if the compressor depends on the order of their entries. A simulation sets them."""
 
     @property
     def reducible(self) -> bool:
@@ -93,17 +98,20 @@ class Compressor:
             A pytree of the same structure, with an :class:`Encoded` object in place of each tensor.
         """
         leaves, structure = jax.tree.flatten(tree)
+        layouts = jax.tree.leaves(layouts_like(self.layouts, tree))
         keys = jax.random.split(key, len(leaves))
+        # A tensor gets the same random numbers whatever a framework calls it.
+        ranks = np.argsort(np.argsort([layout.rank for layout in layouts], kind="stable")).tolist()
         sent = [
-            Encoded(self.encode(leaf, own), self, leaf.shape, leaf.dtype)
-            for leaf, own in zip(leaves, keys, strict=True)
+            Encoded(self.encode(layout.standardize(leaf), keys[rank]), self, layout, leaf.dtype)
+            for leaf, layout, rank in zip(leaves, layouts, ranks, strict=True)
         ]
         return jax.tree.unflatten(structure, sent)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the compressor's name (under ``"kind"``) and its settings as a dict, as written in an experiment file."""
         kind = next(kind for kind, cls in COMPRESSORS.items() if type(self) is cls)
-        fields = dataclasses.asdict(self)  # type: ignore[call-overload]
+        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.init}  # type: ignore[arg-type]
         return {"kind": kind, **{name: value for name, value in fields.items() if value is not None}}
 
 
@@ -114,18 +122,25 @@ class Encoded:
     Attributes:
         sent: The arrays that are transmitted.
         compressor: The compressor that produced these arrays and can decode them.
-        shape: The shape of the original tensor.
+        layout: The layout of the original tensor, whose standard form was encoded.
         dtype: The dtype of the original tensor.
     """
 
     sent: tuple[jax.Array, ...]
     compressor: Compressor = static()
-    shape: tuple[int, ...] = static()
+    layout: Layout = static()
     dtype: Any = static()
 
 
 @dataclasses.dataclass(frozen=True)
-class _Fraction(Compressor):
+class _Ordered(Compressor):
+    """The base class of compressors whose result can depend on the order of a model's tensors and of their entries."""
+
+    layouts: Labels | None = dataclasses.field(default=None, init=False, repr=False)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Fraction(_Ordered):
     """The base class of compressors that send a fixed fraction of each leaf's entries.
 
     Args:
@@ -213,10 +228,10 @@ class RandomK(_Fraction):
 
 
 @dataclasses.dataclass(frozen=True)
-class BlockTopK(Compressor):
+class BlockTopK(_Ordered):
     """Blockwise top-k sparsification of a leaf (tensor) or of its cosine transform, as in SparseLoCo and DeMo.
 
-    Each tensor is reshaped to a matrix by flattening all axes after the first, and a vector becomes a single row. The matrix is
+    Each tensor is reshaped to a matrix with one column per output unit, and a vector becomes a single row. The matrix is
     divided into blocks, and the largest entries of each block are sent. Along each axis, the block length is the largest divisor
     of the axis length that is at most ``side``, as in the code of SparseLoCo and DeMo. If the axis length is a prime above
     ``side``, the block length is therefore 1. A vector of such a length is not sparsified at all.
@@ -378,7 +393,7 @@ class BlockTopK(Compressor):
 
 
 def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
-    return (1, math.prod(shape)) if len(shape) < 2 else (shape[0], math.prod(shape[1:]))
+    return (1, math.prod(shape)) if len(shape) < 2 else (math.prod(shape[:-1]), shape[-1])
 
 
 def _cosines(size: int, dtype: Any) -> jax.Array:
@@ -424,7 +439,7 @@ class Sign(_Quantizer):
 
 
 @dataclasses.dataclass(frozen=True)
-class StochasticInt8(_Quantizer):
+class StochasticInt8(_Quantizer, _Ordered):
     """Unbiased random rounding to multiples of ``max|x| / 127``.
 
     Each tensor is sent as one byte per entry, plus one scale factor.
@@ -473,7 +488,7 @@ def _unpack_nibbles(packed: jax.Array, shape: tuple[int, ...]) -> jax.Array:
 
 
 @dataclasses.dataclass(frozen=True)
-class StochasticInt4(_Quantizer):
+class StochasticInt4(_Quantizer, _Ordered):
     """Unbiased random rounding to multiples of ``max|x| / 7``.
 
     Each tensor is sent as half a byte per entry, plus one scale factor.
@@ -768,6 +783,19 @@ def as_compressor(value: Any) -> Compressor | None:
     return None if value is None else made("compressor", value, COMPRESSORS, Compressor)
 
 
+def with_layouts(algorithm: Any, problem: Any) -> Any:
+    """Return a copy of an algorithm whose compressors, also in wrapped algorithms, know the layouts of the problem's model."""
+    bound = copy.copy(algorithm)
+    for name, value in vars(algorithm).items():
+        if isinstance(value, Algorithm):
+            object.__setattr__(bound, name, with_layouts(value, problem))
+        elif isinstance(value, _Ordered):
+            compressor = copy.copy(value)
+            object.__setattr__(compressor, "layouts", Labels.of(problem.layouts))
+            object.__setattr__(bound, name, compressor)
+    return bound
+
+
 def compress(compressor: Compressor | None, tree: Any, key: jax.Array) -> Any:
     """Return the compressed form of ``tree``, or ``tree`` itself if ``compressor`` is None."""
     return tree if compressor is None else compressor.compress(tree, key)
@@ -779,7 +807,8 @@ def decompress(payload: Any) -> Any:
     def dense(node: Any) -> Any:
         if not isinstance(node, Encoded):
             return node
-        return node.compressor.decode(node.sent, node.shape).astype(node.dtype)
+        decoded = node.compressor.decode(node.sent, node.layout.standard_shape)
+        return node.layout.restore(decoded).astype(node.dtype)
 
     return jax.tree.map(dense, payload, is_leaf=lambda node: isinstance(node, Encoded))
 

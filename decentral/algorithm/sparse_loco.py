@@ -11,6 +11,7 @@ from decentral.algorithm.base import pytree, static
 from decentral.algorithm.compression import BlockTopK, Encoded
 from decentral.algorithm.diloco import DiLoCo, DiLoCoState
 from decentral.errors import InvalidInput
+from decentral.model.layouts import layouts_like
 
 
 @pytree
@@ -68,16 +69,18 @@ class SparseLoCo(DiLoCo):
 
     def decode(self, message):
         def blocks(leaf):
-            return self.compressor.blocks(leaf.sent, leaf.shape)
+            return self.compressor.blocks(leaf.sent, leaf.layout.standard_shape)
 
         return message._replace(
             x=jax.tree.map(blocks, message.x, is_leaf=lambda node: isinstance(node, Encoded))
         )
 
     def receive(self, state, message, mine, weight) -> DiLoCoState:
-        def over_senders(means, like):
+        def over_senders(means, layout):
             values, sent = means
-            return self.compressor.joined(values / jnp.where(sent > 0, sent, 1), like.shape)
+            return layout.restore(
+                self.compressor.joined(values / jnp.where(sent > 0, sent, 1), layout.standard_shape)
+            )
 
-        change = jax.tree.map(over_senders, message.x, state.anchor)
+        change = jax.tree.map(over_senders, message.x, layouts_like(self.compressor.layouts, state.anchor))
         return super().receive(state, message._replace(x=change), mine, weight)

@@ -9,22 +9,22 @@ applies it to the outputs themselves instead of their change. The appendix numbe
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.engine.model_state import ModelTensors
 from decentral.errors import Conflict, InvalidInput, check_integer
-from decentral.optimizer.base import Optimizer
+from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.plotting.coordinate_check import CoordinateCheck
-from decentral.problem.base import Problem, take
+from decentral.problem.base import Problem
 from decentral.pytrees import PyTree
 
 __all__ = ["CoordinateCheck", "coordinate_check"]
-
-SAMPLES = 256
-"""The number of samples on which outputs are compared. They are held-out samples if possible, or else the first worker's."""
 
 
 def coordinate_check(
@@ -41,13 +41,12 @@ def coordinate_check(
     model is trained by a single worker, and its outputs before and after training are compared on a fixed set of samples.
 
     Args:
-        build: A function that returns the problem for a given width. The problem must expose the outputs of its layers. The
-            built-in problems ``mlp`` and ``transformer`` do. For your own model, pass ``activations`` to
-            ``Problem.from_sample_loss``.
+        build: A function that returns the problem for a given width. Any neural network works, and its layers are named after
+            their weights. A problem from ``Problem.from_sample_loss`` needs the argument ``activations``.
         widths: At least two widths, in increasing order.
         optimizer: A ``decentral.Optimizer`` with a learning rate, in either the standard parametrization or µP.
         steps: The numbers of steps after which the change is measured, in increasing order.
-        seeds: The number of seeds. Each seed draws its own initial parameters and mini-batches from the same data set.
+        seeds: The number of seeds. Each draws its own mini-batches, and its own initial parameters unless these are fixed.
 
     Returns:
         A ``CoordinateCheck``. It holds the standard deviation of the change in each layer's outputs, in an array of shape
@@ -68,6 +67,7 @@ def coordinate_check(
     """
     widths, steps = _increasing("widths", widths, 2), _increasing("steps", steps, 1)
     check_integer("seeds", seeds)
+    optimizer = as_optimizer(optimizer)
     if optimizer.needs_learning_rate:
         raise InvalidInput(
             "optimizer.learning_rate",
@@ -92,52 +92,49 @@ def _changes(
 
     Return the names of the layers, and the standard deviations of the changes with shape ``(steps, seeds, layers)``.
     """
-    activations = getattr(problem, "activations", None)
-    if activations is None:
-        raise Conflict(
-            "build",
-            f"The problem {problem.name} does not provide the outputs of its layers. Use mlp or transformer, or pass "
-            "activations to Problem.from_sample_loss.",
-        )  # fmt: skip
     optimizer = optimizer.bound_to(problem)
-    probe = problem.validation
-    if probe is None:
-        probe = take(problem.measured(problem.shards), jnp.int32(0))["samples"]
-    probe = jax.tree.map(lambda leaf: leaf[:SAMPLES], probe)
-    layers: list[str] = []
-
-    @jax.jit
-    def start(key: jax.Array) -> tuple[PyTree, PyTree]:
-        params = problem.initial(key)
-        return params, optimizer.transformation().init(params)
-
-    @jax.jit
-    def advance(state: PyTree, shards: PyTree, key: jax.Array, first: int, last: int) -> PyTree:
-        def step(count: jax.Array, state: PyTree) -> PyTree:
-            params, memory = state
-            gradient = problem.gradient(params, shards, jnp.int32(0), key, count)
-            return optimizer.descend(params, gradient, memory)
-
-        return jax.lax.fori_loop(jnp.uint32(first), jnp.uint32(last), step, state)
-
-    def outputs(params: PyTree, sample: PyTree) -> list[jax.Array]:
-        seen = activations(params, sample)
-        layers[:] = seen  # Keep the order of the layers, because JAX sorts the keys of a returned dictionary.
-        return list(seen.values())
-
-    @jax.jit
-    def change(params: PyTree, before: PyTree) -> list[jax.Array]:
-        now, then = (jax.vmap(outputs, (None, 0))(tree, probe) for tree in (params, before))
-        return [jnp.std(a - b) for a, b in zip(now, then, strict=True)]
-
-    found = []
+    descend = jax.jit(optimizer.descend)
+    gradient = _gradient_of(problem)
+    changes = []
+    before = {}
     for seed in range(seeds):
-        own, batches = jax.random.split(jax.random.key(seed))
-        state = before = start(own)
-        for first, last in itertools.pairwise((0, *steps)):
-            state = advance(state, problem.shards, batches, first, last)
-            found.append(change(state[0], before[0]))
-    return tuple(layers), np.array(found, float).reshape(seeds, len(steps), -1).swapaxes(0, 1)
+        initialization, batches = jax.random.split(jax.random.key(seed))
+        params = problem.initial(initialization)
+        state = optimizer.transformation().init(params)
+        before = problem.layer_outputs(params)
+        if not before:
+            raise Conflict(
+                "build",
+                f"The problem {problem.name} does not provide the outputs of its layers. Use a neural network, or pass "
+                "activations to Problem.from_sample_loss.",
+            )
+        for step in range(steps[-1]):
+            params, state = descend(params, gradient(params, batches, np.uint32(step)), state)
+            if step + 1 in steps:
+                after = problem.layer_outputs(params)
+                changes.append([_spread(before[layer], after.get(layer)) for layer in before])
+    return tuple(before), np.array(changes).reshape(seeds, len(steps), -1).swapaxes(0, 1)
+
+
+def _gradient_of(problem: Any) -> Callable:
+    """Return the first worker's gradient as a function of the parameters, the random stream and the step."""
+    if not hasattr(problem, "compute_gradient"):
+        return jax.jit(
+            lambda params, key, step: problem.gradient(params, problem.shards, jnp.int32(0), key, step)
+        )
+
+    def gradient(params: PyTree, key: jax.Array, step: Any) -> PyTree:
+        point = ModelTensors(params, problem.model.initial_state(), None, None)
+        return problem.compute_gradient(point, 0, key, step, jax.devices()[0]).tensors
+
+    return gradient
+
+
+def _spread(before: Any, after: Any) -> float:
+    """Return the standard deviation of a change, or NaN if the shape changed, as it can in a routed expert."""
+    if np.shape(before) != np.shape(after):
+        return math.nan
+    return float(np.std(np.asarray(after, float) - np.asarray(before, float)))
 
 
 def _increasing(name: str, values: Sequence[int], least: int) -> tuple[int, ...]:

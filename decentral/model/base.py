@@ -15,6 +15,7 @@ import numpy as np
 from decentral.engine.arrays import unwrap_keys
 from decentral.errors import InvalidInput
 from decentral.model.flops import Operations
+from decentral.model.layouts import Layout, Observation, leaf_names
 from decentral.model.stages import Stages
 from decentral.pytrees import PyTree
 
@@ -34,6 +35,7 @@ class Model(abc.ABC):
         frozen_parameters: The number of parameters that are not trained.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
         declares_stages: Whether the user has listed the model's stages, which are then checked when a problem is created.
+        roles: A pytree with each parameter tensor's role in the maximal update parametrization (µP), or None.
     """
 
     dtype: np.dtype
@@ -41,6 +43,7 @@ class Model(abc.ABC):
     frozen_parameters: int = 0
     declares_stages: bool = False
     config: Mapping[str, Any] | None = None
+    roles: PyTree | None = None
 
     @abc.abstractmethod
     def initial_params(self, key: jax.Array) -> PyTree:
@@ -131,6 +134,54 @@ class Model(abc.ABC):
         Args:
             batch: An example micro-batch. The computation is hashed for inputs of these shapes.
         """
+
+    def conventional_layouts(self) -> PyTree:
+        """Return the layout that the framework's convention gives each parameter tensor. :meth:`outline` may overrule it."""
+        shapes = jax.eval_shape(self.initial_params, jax.random.key(0))
+        return jax.tree.map(lambda leaf: Layout.conventional(leaf.shape), shapes)
+
+    def observe(self, params: PyTree, batch: PyTree) -> Observation:
+        """Run the model in evaluation mode, and record how it uses its parameters. By default, nothing is recorded.
+
+        Args:
+            params: The trainable parameters.
+            batch: A micro-batch, as a pytree of NumPy arrays.
+        """
+        return Observation()
+
+    def outline(self, batch: PyTree) -> Observation:
+        """Return the result of :meth:`observe` on ``batch`` at the initial parameters. Its arrays may be mere shapes."""
+        return self.observe(self.initial_params(jax.random.key(0)), batch)
+
+    def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, Any]:
+        """Return the outputs of the layers in order, for a coordinate check. Each is named after the layer's weight.
+
+        Args:
+            params: The trainable parameters.
+            batch: A micro-batch, as a pytree of NumPy arrays.
+        """
+        names = leaf_names(params)
+        roles = jax.tree.leaves(self.roles)
+        outputs = {}
+        for use in self.observe(params, batch).uses:
+            if use.output is not None:
+                name = names[use.leaf]
+                output = roles[use.leaf].unscaled(use.output) if roles else use.output
+                outputs[f"{name} (last use)" if name in outputs else name] = output
+        return outputs
+
+    def scale_initial_params(self, factors: PyTree) -> None:
+        """Multiply each initial parameter tensor by its entry in the pytree ``factors``, as ``mup_base`` requires."""
+        raise InvalidInput("mup_base", type(self).__name__, "a model that implements scale_initial_params")
+
+
+def scaled(params: PyTree, factors: PyTree) -> PyTree:
+    """Multiply each tensor by its factor, keeping its dtype."""
+
+    def product(tensor: jax.Array, factor: Any) -> jax.Array:
+        return tensor if np.all(factor == 1) else tensor * np.asarray(factor, tensor.dtype)
+
+    return jax.tree.map(product, params, factors)
 
 
 def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:

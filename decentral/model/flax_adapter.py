@@ -50,6 +50,24 @@ def make_model(
     return conventions.named_model(*_nnx_parts(module, output), frozen, **options)
 
 
+def with_variables(base: Any, module: Any, batch: Any) -> tuple[Any, Any]:
+    """Return the module and the variables of ``mup_base``, which is a narrower copy of ``module``, its variables, or both."""
+    if isinstance(base, tuple):
+        return base
+    if isinstance(base, Mapping):
+        return module, base
+    if not isinstance(base, linen.Module):
+        return base, None
+    try:
+        inputs = batch["x"] if isinstance(batch, Mapping) else batch[0]
+        return base, base.init(jax.random.key(0), inputs, **accepted(base.__call__, **mode_arguments(False)))
+    except (LookupError, TypeError, ValueError) as error:
+        message = (
+            f"The module cannot be initialized from a batch ({error}). Pass mup_base=(module, variables)."
+        )
+        raise Conflict("mup_base", message) from error
+
+
 def load_into(model: Any, params: Any, state: Any) -> Any:
     """Load trained parameters and non-trainable state into a Flax model.
 

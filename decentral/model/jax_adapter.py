@@ -6,6 +6,7 @@ import hashlib
 import inspect
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import jax
@@ -17,8 +18,10 @@ from decentral.data.checks import check_dtype
 from decentral.engine.arrays import is_key
 from decentral.engine.kernel import Kernel, shapes_like
 from decentral.errors import Conflict, InvalidInput
-from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key
+from decentral.model import jax_observation
+from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key, scaled
 from decentral.model.flops import Operations, gradient_operations
+from decentral.model.layouts import Observation
 from decentral.model.stages import Stages
 from decentral.pytrees import PyTree
 
@@ -237,6 +240,28 @@ class JaxModel(Model):
                 "evaluated in training mode, with dropout and batch statistics. Pass evaluate(params, state, batch).",
                 stacklevel=5,
             )
+
+    def observe(self, params: PyTree, batch: PyTree) -> Observation:  # noqa: D102
+        return self._observe(params, self.as_input(batch), self.frozen)
+
+    def outline(self, batch: PyTree) -> Observation:  # noqa: D102
+        params = jax.eval_shape(self.initial_params, jax.random.key(0))
+        return jax.eval_shape(self._observe, params, self.as_input(batch), self.frozen)
+
+    @cached_property
+    def _observe(self) -> Callable:
+        def observe(params: PyTree, batch: PyTree, frozen: PyTree) -> Observation:
+            return jax_observation.observe(
+                lambda params: self._metrics(params, self._state, batch, frozen), params
+            )
+
+        return jax.jit(observe)
+
+    def scale_initial_params(self, factors: PyTree) -> None:  # noqa: D102
+        if draw := self._draw:
+            self._draw = lambda key: scaled(draw(key), factors)
+        else:
+            self._params = scaled(self._params, factors)
 
     def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
         executable = self._executable(self._jitted_gradient, self._abstract_arguments(batches), device)

@@ -10,8 +10,10 @@ import dataclasses
 from typing import Any
 
 import jax
+import numpy as np
 
-from decentral.errors import Conflict, check_choice, check_integer
+from decentral.errors import Conflict, check_choice, check_integer, check_number
+from decentral.pytrees import PyTree
 
 PARAMETRIZATIONS = ("standard", "mup")
 """The ways to initialize a model and scale its updates: the standard one, or the maximal update parametrization (µP)."""
@@ -41,94 +43,117 @@ class Role:
 
         fan_in: The number of inputs of each output unit.
         fan_out: The number of output units, or the length of a vector.
+        base_fan_in: The fan-in in the narrower model ``mup_base``. Leave this and the following arguments out for a model that
+            is written in µP, and thus divides its logits by the fan-in itself.
+        base_fan_out: The fan-out in ``mup_base``.
+        scale: A multiplier that is folded into the tensor, such as the correction of the attention scale in a query weight.
+        query_axis: In a tensor that computes queries, keys and values, the axis to whose first third ``scale`` applies.
     """
 
     kind: str
     fan_in: int = 1
     fan_out: int = 1
+    base_fan_in: int | None = None
+    base_fan_out: int | None = None
+    scale: float = 1.0
+    query_axis: int | None = None
 
     def __post_init__(self) -> None:
         check_choice("role.kind", self.kind, KINDS)
         check_integer("role.fan_in", self.fan_in)
         check_integer("role.fan_out", self.fan_out)
+        check_number("role.scale", self.scale, above=True)
 
     @property
-    def multiplier(self) -> float:
-        """The factor on this tensor's updates under the maximal update parametrization (µP), if the optimizer is Adam-like.
-
-        An optimizer is Adam-like if the entries of its updates are of order 1, whatever the size of the gradient. For SGD,
-        ``gradient_multiplier`` applies instead.
-
-        The factor is ``1 / fan_in`` for the weights of a hidden layer, and 1 for all other tensors. ``fan_in`` is the layer's
-        actual number of inputs.
-
-        Some implementations of µP measure the width relative to a narrower base model. We use the actual width, as does the code
-        of µLO, a paper on learned optimizers (https://arxiv.org/abs/2406.00153).
-        """
-        return 1.0 / self.fan_in if self.kind == "hidden" else 1.0
+    def input_growth(self) -> float:
+        """The fan-in relative to the base model, or the fan-in itself if there is none."""
+        return self.fan_in / (self.base_fan_in or 1)
 
     @property
-    def gradient_multiplier(self) -> float:
-        """The factor on this tensor's updates under the maximal update parametrization (µP), if the optimizer is SGD.
+    def output_growth(self) -> float:
+        """The fan-out relative to the base model, or the fan-out itself if there is none."""
+        return self.fan_out / (self.base_fan_out or 1)
 
-        SGD's updates are proportional to the gradient, whose entries are of order ``1 / width`` in a wide neural network. The
-        factor compensates for this. It is:
+    def update_factor(self, optimizer: str) -> float:
+        """Return the factor on this tensor's learning rate.
 
-        - ``fan_out`` for the weights of the input layer and for vectors such as biases.
-        - 1 for the weights of a hidden layer.
-        - ``fan_in`` for the weights of the output layer.
+        The factors follow Yang et al. 2022, "Tensor Programs V", and ``MuAdam`` and ``MuSGD`` in https://github.com/microsoft/mup.
+        Adam-like optimizers divide the rate of hidden weights by the width. SGD multiplies the rate of all other tensors by it.
 
-        For Adam-like optimizers, ``multiplier`` applies instead.
+        Args:
+            optimizer: The name of the optimizer, such as ``"adam"``.
         """
-        return {"input": self.fan_out, "hidden": 1.0, "output": self.fan_in, "vector": self.fan_out}[
-            self.kind
-        ] * 1.0
+        if optimizer not in IN_PROPORTION:
+            return 1 / self._width(optimizer) if self.kind == "hidden" else 1.0
+        if self.kind == "hidden":
+            return 1.0 if self.base_fan_in is None else self.output_growth / self.input_growth
+        return self.input_growth if self.kind == "output" else self.output_growth
+
+    def folded_multiplier(self, optimizer: str, shape: tuple[int, ...]) -> Any:
+        """Return the multiplier of µP that the forward pass lacks, and that the stored tensor therefore includes.
+
+        Args:
+            optimizer: The name of the optimizer.
+            shape: The shape of the tensor, against which the result broadcasts.
+        """
+        lacks_division = self.kind == "output" and self.base_fan_in is not None
+        return self.folded_scale(shape) / (self._width(optimizer) if lacks_division else 1.0)
+
+    def folded_scale(self, shape: tuple[int, ...]) -> Any:
+        """Return ``scale`` as a number or an array that broadcasts against a tensor of this ``shape``."""
+        if self.query_axis is None:
+            return self.scale
+        indices = np.indices(shape, sparse=True)[self.query_axis]
+        return np.where(indices < shape[self.query_axis] // 3, self.scale, 1.0)
+
+    def unscaled(self, outputs: Any) -> np.ndarray:
+        """Return a layer's ``outputs`` as they would be if the attention scale were not folded into its queries."""
+        outputs = np.array(outputs, float, order="C")
+        if self.kind != "output" and self.scale != 1:
+            is_fused = self.query_axis is not None and outputs.size % self.fan_out == 0
+            queries = outputs.reshape(-1, 3, self.fan_out // 3)[:, 0] if is_fused else outputs
+            queries /= self.scale
+        return outputs
+
+    def _width(self, optimizer: str) -> float:
+        # A learned optimizer has no learning rate that was tuned on the base model. It was meta-trained with absolute widths.
+        return self.fan_in if optimizer == "learned" else self.input_growth
 
 
-def multipliers_of(problem: Any, kind: str) -> Any:
-    """Return the factor by which the maximal update parametrization (µP) scales the updates of each parameter tensor.
-
-    ``kind`` is the name of the optimizer, such as ``"adam"``. The result is a pytree of floats with the parameters' structure.
-
-    The factors assume that the model divides its logits by the fan-in of its output layer, as the built-in models do.
-
-    The factors follow Yang et al. 2022, "Tensor Programs V". Their dependence on the width is checked against ``MuAdam`` and
-    ``MuSGD`` in the authors' code (https://github.com/microsoft/mup).
-
-    Raises:
-        InvalidInput: The problem's model does not use µP, or is split into a pipeline.
-    """
-    if problem.workers_per_model > 1:
-        message = (
-            "The maximal update parametrization ('mup') is not supported with pipeline parallelism. "
-            "Use 'standard', or set problem.pipeline to false."
+def check_roles(roles: PyTree, params: PyTree) -> PyTree:
+    """Return ``roles`` in the structure of the parameters, or raise ``InvalidInput`` unless each tensor has a :class:`Role`."""
+    if isinstance(roles, dict) and isinstance(params, dict):
+        roles = roles | {name: None for name, value in params.items() if value is None}  # These are frozen.
+    others = [type(leaf).__name__ for leaf in jax.tree.leaves(roles) if not isinstance(leaf, Role)]
+    if others or jax.tree.structure(roles) != jax.tree.structure(params):
+        fault = (
+            f"contains a value of type {others[0]}"
+            if others
+            else f"has the structure {jax.tree.structure(roles)}"
         )
-        raise Conflict("optimizer.parametrization", message, got="mup")
+        raise Conflict(
+            "roles",
+            f"The argument roles {fault}, but it must hold one decentral.problem.Role for each parameter array, "
+            f"in the structure of the parameters: {jax.tree.structure(params)}.",
+        )
+    return roles
+
+
+def roles_of(problem: Any) -> PyTree:
+    """Return the roles of a problem's tensors, or raise ``InvalidInput`` if its model is not in µP."""
     if problem.roles is None:
         raise Conflict(
             "optimizer.parametrization",
             f"The optimizer uses the maximal update parametrization ('mup'), but the model of the problem {problem.name} "
-            "does not. Set problem.parametrization = 'mup' (for mlp and transformer), pass roles= to from_sample_loss, "
-            "or use 'standard' for the optimizer.",
+            "does not. Pass a narrower copy of your model as mup_base=, or set problem.parametrization = 'mup' (for mlp and "
+            "transformer), or use an optimizer in the 'standard' parametrization.",
             got="mup",
         )
-    name = "gradient_multiplier" if kind in IN_PROPORTION else "multiplier"
-    return jax.tree.map(lambda role: getattr(role, name), problem.roles)
+    return problem.roles
 
 
-def check_mup(kind: str, weight_decay: Any) -> None:
-    """Check that an optimizer and its weight decay can be used with the maximal update parametrization (µP).
-
-    ``kind`` is the name of the optimizer. µP supports an optimizer only if it is known how the optimizer's updates scale with the
-    model's width. This scaling is unknown, for example, for optimizers that use norms of whole tensors or compare gradients with
-    a constant.
-
-    Weight decay must be zero, because µP has no clear rule for it. An L2 term that is added to the gradient does not shrink with
-    the width as the gradient does. For decoupled weight decay, as in AdamW, conventions differ.
-
-    Raises:
-        InvalidInput: The optimizer is not supported, or its weight decay is nonzero.
-    """
+def check_mup(kind: str) -> None:
+    """Raise ``InvalidInput`` unless it is known how the updates of the optimizer named ``kind`` scale with the width."""
     if kind not in (*IN_PROPORTION, *OF_ORDER_1):
         known = ", ".join((*IN_PROPORTION, *OF_ORDER_1))
         raise Conflict(
@@ -136,11 +161,4 @@ def check_mup(kind: str, weight_decay: Any) -> None:
             f"The optimizer {kind} does not support the maximal update parametrization ('mup'). "
             f"Use 'standard', or one of these optimizers: {known}.",
             got="mup",
-        )
-    if weight_decay not in (None, 0.0):
-        raise Conflict(
-            "optimizer.weight_decay",
-            f"parametrization = 'mup' does not support weight decay, but weight_decay is {weight_decay!r}. "
-            f"Set it to 0 explicitly, because {kind} may have a nonzero default.",
-            got=weight_decay,
         )

@@ -22,9 +22,10 @@ import torch
 from decentral.data.checks import check_dtype
 from decentral.data.datasets import seeded_globally
 from decentral.errors import Conflict, InvalidInput
-from decentral.model import conventions, torch_profile
-from decentral.model.base import Model, array_digest, check_compute_dtype
+from decentral.model import conventions, torch_observation, torch_profile
+from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
 from decentral.model.flops import Operations
+from decentral.model.layouts import Observation
 from decentral.pytrees import PyTree
 
 PROBE_SAMPLES = 2
@@ -336,6 +337,23 @@ class TorchModel(Model):
         self._state = {
             name: jnp.array(self._stored(name, self._buffers[name])) for name in sorted(self._state_names)
         }
+
+    def conventional_layouts(self) -> PyTree:  # noqa: D102
+        return {
+            name: torch_observation.conventional_layout(self._module, name, array.shape)
+            for name, array in self._params.items()
+        }
+
+    def observe(self, params: PyTree, batch: PyTree) -> Observation:  # noqa: D102
+        device = _torch_device(_default_device())
+        tensors = self._tensors(batch, device)
+        with self._bound(params, self._all_buffers(), device, 0, training=False):
+            return torch_observation.observe(
+                lambda: self._metrics(tensors, device), self._trainable, self.conventional_layouts()
+            )
+
+    def scale_initial_params(self, factors: PyTree) -> None:  # noqa: D102
+        self._params = scaled(self._params, factors)
 
     def _all_buffers(self) -> dict[str, np.ndarray]:
         """Return the initial values of all buffers of the PyTorch module, as a dict of NumPy arrays by name.

@@ -21,7 +21,7 @@ _COSTLY = re.compile(
     r"mm$|matmul|conv(?!ert)|attention|rnn|trilinear|fft|dist|linalg_(?!vector_norm)|solve|cholesky"
 )
 """The names of PyTorch's own operators that do much more than one pass over their operands."""
-_PRODUCTS = {
+PRODUCTS = {
     "mm": 0,
     "bmm": 0,
     "mv": 0,
@@ -130,8 +130,8 @@ class Profile(TorchDispatchMode):
         name = func.overloadpacket.__name__.removesuffix("_")
         operations = self.operations
         operations.has_routing |= name == "topk"
-        if func.namespace == "aten" and name in _PRODUCTS:
-            left, right = args[_PRODUCTS[name] :][:2]
+        if func.namespace == "aten" and name in PRODUCTS:
+            left, right = args[PRODUCTS[name] :][:2]
             outputs = right.shape[-1] if right.ndim > 1 else 1
             product = Product(left.shape[:-1].numel(), left.shape[-1], outputs)
             if name == "_grouped_mm" and left.ndim > right.ndim:  # Each column meets only its group's matrix.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from numbers import Real
 from typing import Any
 
@@ -16,10 +16,12 @@ import optax
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.step.optimizers import learned as learned_cost
 from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest
-from decentral.model.mup import PARAMETRIZATIONS, check_mup, multipliers_of
+from decentral.model.layouts import Labels
+from decentral.model.mup import PARAMETRIZATIONS, check_mup, roles_of
+from decentral.optimizer.binding import Binding, in_mup, in_standard_form, needs_layouts
 from decentral.optimizer.catalog import check_argument, learned_arguments, optimizers
 from decentral.optimizer.learned import LearnedState
-from decentral.optimizer.meta_parameters import MetaParameters
+from decentral.optimizer.meta_parameters import MetaParameters, parametrization_for
 from decentral.optimizer.muon import check_shape_scaling
 from decentral.optimizer.recipe import Recipe, check_hyperparameter
 from decentral.optimizer.schedules import as_schedule
@@ -73,7 +75,7 @@ class Optimizer(Recipe):
               ``step_multiplier`` of a learned optimizer.
             - ``parametrization``: ``"standard"`` (the default), or ``"mup"`` for the maximal update parametrization (µP). µP
               scales the update of each tensor so that a learning rate transfers between model widths. The model must use µP too
-              (see ``decentral.model.mup``). µP cannot be combined with weight decay. It supports "sgd" and
+              (see ``decentral.model.mup``). Learned weights select their own parametrization. It supports "sgd" and
               optimizers whose updates do not scale with the gradient, such as Adam.
             - ``shape_scaling``, only for "muon": The factor that scales the update of a matrix of shape (inputs, outputs). The
               default, ``"at_least_one"``, is ``sqrt(max(1, outputs / inputs))``, as in optax and the original Muon. ``"ratio"``
@@ -139,8 +141,7 @@ class Optimizer(Recipe):
         if "parametrization" in arguments:
             check_choice("optimizer.parametrization", arguments["parametrization"], PARAMETRIZATIONS)
         if arguments.get("parametrization") == "mup":
-            own = accepted["weight_decay"].default if "weight_decay" in accepted else None
-            check_mup(kind, arguments.get("weight_decay", own))
+            check_mup(kind)
         check_decay(kind, arguments, accepted)
         check_shape_scaling(arguments)
         self.arguments = arguments
@@ -149,6 +150,11 @@ class Optimizer(Recipe):
     def needs_learning_rate(self) -> bool:
         """Whether the learning rate is unset, so that the algorithm must provide a default."""
         return self.arguments.get("learning_rate", 0.0) is None
+
+    @property
+    def parametrization(self) -> str:
+        """``"mup"`` if the optimizer uses the maximal update parametrization (µP), and otherwise ``"standard"``."""
+        return self.arguments.get("parametrization", "standard")
 
     @property
     def clips(self) -> bool:
@@ -186,15 +192,16 @@ class Optimizer(Recipe):
                 f"{self.kind!r} and the argument is {shown(meta_parameters)}.",
                 meta_parameters,
             )
-        other = jax.tree.map(lambda leaf: leaf, self)  # This copy keeps the µP multipliers.
+        parametrization_for(meta_parameters, self.parametrization)
+        other = copy.copy(self)
         other.arguments = {**self.arguments, "meta_parameters": meta_parameters}
         return other
 
     def bound_to(self, problem: Any) -> Optimizer:
-        """Return a copy of the optimizer that knows the µP scaling factors of the problem's model.
+        """Return a copy of the optimizer that knows the layouts and the µP roles of the problem's tensors, if it needs them.
 
-        Under µP (the maximal update parametrization), the update of each tensor is multiplied by its own factor, so that a
-        learning rate transfers between model widths. An optimizer without ``parametrization="mup"`` is returned unchanged.
+        Muon, Adafactor and learned optimizers then see every weight as ``(..., inputs, outputs)``, however the model stores it.
+        Under µP (the maximal update parametrization), the update of each tensor is multiplied by its own factor.
 
         Args:
             problem: The problem whose model is trained.
@@ -202,11 +209,21 @@ class Optimizer(Recipe):
         Raises:
             InvalidInput: The optimizer uses µP, but the problem's model does not.
         """
-        if self.arguments.get("parametrization") != "mup":
-            return self
-        bound = Optimizer(self.kind, **self.arguments)
-        bound.multipliers = multipliers_of(problem, self.kind)
+        roles = roles_of(problem) if self.parametrization == "mup" else None
+        is_oriented = not self.needs_learning_rate and needs_layouts(self._transformation())
+        bound = copy.copy(self)
+        bound.binding = Binding(Labels.of(problem.layouts if is_oriented else None), Labels.of(roles))
         return bound
+
+    def for_part(self, part: Callable[[Any], Any]) -> Optimizer:
+        """Return a copy of a bound optimizer that trains a part of the model, such as a pipeline stage.
+
+        Args:
+            part: A function that extracts the part from any pytree with the structure of the model's parameters.
+        """
+        other = copy.copy(self)
+        other.binding = self.binding.select(part)
+        return other
 
     def transformation(self) -> optax.GradientTransformation:
         """Return this optimizer as an optax transformation, including its clipping, weight decay and learning-rate schedule.
@@ -214,21 +231,13 @@ class Optimizer(Recipe):
         The method can be called inside ``jax.jit`` or ``jax.grad``, where the optimizer's hyperparameters are traced values.
         """
         transformation = self._transformation()
-        if self.arguments.get("parametrization") == "mup":
-            transformation = optax.chain(transformation, optax.stateless(self._scaled))
+        if self.binding.layouts is not None:
+            transformation = in_standard_form(transformation, self.binding.layouts)
+        if self.parametrization == "mup":
+            transformation = in_mup(transformation, self.binding.roles, self.kind)
         if _STEP_SCALE in self.arguments:
             transformation = _scale_steps(transformation, self.arguments[_STEP_SCALE])
         return transformation
-
-    def _scaled(self, updates: Any, params: Any = None) -> Any:
-        if self.multipliers is None:
-            raise Conflict(
-                "optimizer.parametrization",
-                "An optimizer with parametrization = 'mup' needs per-tensor factors that depend on the model. Call "
-                "optimizer.bound_to(problem) first. simulate and replay do this automatically.",
-                "mup",
-            )
-        return jax.tree.map(lambda update, factor: factor * update, updates, self.multipliers)
 
     def _transformation(self) -> optax.GradientTransformation:
         if not isinstance(self.kind, str):
@@ -376,10 +385,9 @@ def given_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
 
 
 def bound_to(algorithm: Any, problem: Any) -> Any:
-    """Return a copy of the algorithm whose optimizers know the µP scaling factors of the problem's model.
+    """Return a copy of the algorithm whose optimizers are bound to the problem (see :meth:`Optimizer.bound_to`).
 
-    Under µP (the maximal update parametrization), the update of each tensor is multiplied by its own factor. Optimizers that do
-    not use µP are unchanged. The optimizers of wrapped (inner) algorithms are included.
+    The optimizers of wrapped (inner) algorithms are included.
     """
     return jax.tree.map(
         lambda node: node.bound_to(problem) if _is_optimizer(node) else node, algorithm, is_leaf=_is_optimizer

@@ -15,7 +15,12 @@ import optax
 
 from decentral.errors import InvalidInput
 from decentral.optimizer.learned import learned
-from decentral.optimizer.meta_parameters import SHIPPED, MetaParameters, load_meta_parameters
+from decentral.optimizer.meta_parameters import (
+    SHIPPED,
+    MetaParameters,
+    load_meta_parameters,
+    parametrization_for,
+)
 from decentral.optimizer.muon import muon
 from decentral.optimizer.noise import noisy_sgd
 from decentral.optimizer.recipe import check_hyperparameter
@@ -56,6 +61,8 @@ def learned_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
             f"The packaged names are {', '.join(SHIPPED)}.",
         )  # fmt: skip
     arguments["meta_parameters"] = meta
+    if parametrization_for(meta, arguments.get("parametrization")) == "mup":
+        arguments["parametrization"] = "mup"
     if arguments["step_multiplier"] is None:  # The released optimizers use a larger default in µP.
         arguments["step_multiplier"] = 0.01 if arguments.get("parametrization") == "mup" else 0.001
     numeric = (

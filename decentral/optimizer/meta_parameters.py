@@ -13,7 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral import files
-from decentral.errors import Conflict, InvalidInput, check_integer, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
+from decentral.model.mup import PARAMETRIZATIONS
 from decentral.pytrees import pytree, static
 
 __all__ = [
@@ -33,6 +34,13 @@ _FOLDER = Path(__file__).parent / "data"
 SHIPPED = (HAND_MADE, *sorted(path.stem for path in _FOLDER.glob("*.npz")))
 """The names of the meta-parameters that are included in the package."""
 _ADVICE = "Repeat the meta-training, or see decentral.optimizer.meta_parameters.save_meta_parameters for the format."
+_PYLO_LAYERS = ("network.input", "network.linear_0", "network.output")
+_PYLO_DECAYS = {
+    "momentum_decays": (0.15216392, 0.14245212, 0.06812963),
+    "rms_decays": (0.01079706,),
+    "adafactor_decays": (0.18621896, -0.10864615, -0.06185547),
+}
+"""The learned offsets of µLO's decay rates. PyLO has them as default arguments of ``AdafacLO_naive``, and not in its file."""
 
 
 @pytree
@@ -55,6 +63,8 @@ class MetaParameters:
         adafactor_decays: The offsets for the row and column averages of the squared gradient, shape ``(3,)``. The base rates are
             0.9, 0.99 and 0.999.
         name: The name or path from which the meta-parameters can be loaded, or an empty string.
+        parametrization: ``"mup"`` or ``"standard"``, whichever they were meta-trained in. An ``Optimizer`` adopts it. None means
+            that they suit both.
 
     Raises:
         InvalidInput: An array has the wrong shape, or a NumPy array contains NaN or infinity.
@@ -65,8 +75,11 @@ class MetaParameters:
     rms_decays: Any
     adafactor_decays: Any
     name: str = static("")
+    parametrization: str | None = static(None)
 
     def __post_init__(self) -> None:
+        if self.parametrization is not None:
+            check_choice("meta_parameters.parametrization", self.parametrization, PARAMETRIZATIONS)
         if len(self.layers) != 3:
             message = f"The optimizer's network needs 3 layers, each a pair (weight, bias), but {len(self.layers)} were given."
             raise Conflict("meta_parameters.layers", message)
@@ -126,7 +139,12 @@ def _arrays(meta: MetaParameters) -> dict[str, Any]:
 def _from_arrays(arrays: Mapping[str, Any], name: str = "") -> MetaParameters:
     layers = tuple((arrays[f"w{k}"], arrays[f"b{k}"]) for k in range(3))
     return MetaParameters(
-        layers, arrays["momentum_decays"], arrays["rms_decays"], arrays["adafactor_decays"], name
+        layers,
+        arrays["momentum_decays"],
+        arrays["rms_decays"],
+        arrays["adafactor_decays"],
+        name,
+        arrays.get("parametrization"),
     )
 
 
@@ -176,7 +194,9 @@ def load_meta_parameters(name_or_path: str | os.PathLike) -> MetaParameters:
 
     Args:
         name_or_path: The name of meta-parameters that come with decentral, such as ``"hand_made"``, or the path of a file that
-            :func:`save_meta_parameters` wrote. The constant ``SHIPPED`` in this module lists the names.
+            :func:`save_meta_parameters` wrote. The constant ``SHIPPED`` in this module lists the names. It may also be a
+            ``.safetensors`` file of µLO weights in the format of PyLO (https://github.com/Belilovsky-Lab/pylo), such as
+            ``model.safetensors`` of ``btherien/mulo`` on the Hugging Face Hub, or the folder that contains that file.
 
     Raises:
         InvalidInput: There is no such name or file, or the file's arrays are missing, have the wrong shapes or are not finite.
@@ -184,7 +204,7 @@ def load_meta_parameters(name_or_path: str | os.PathLike) -> MetaParameters:
     if name_or_path == HAND_MADE:
         return hand_made()
     arrays, _ = _read(name_or_path)
-    return _from_arrays({name: arrays[name] for name in _shapes(1)}, os.fspath(name_or_path))
+    return _from_arrays(arrays, os.fspath(name_or_path))
 
 
 def provenance(name_or_path: str | os.PathLike) -> dict[str, Any]:
@@ -212,7 +232,7 @@ def save_meta_parameters(
     Args:
         path: The path of the file, which must end in ``.npz``.
         meta: The meta-parameters. They are stored in float32 as ``w0``, ``b0``, ``w1``, ``b1``, ``w2``, ``b2``,
-            ``momentum_decays``, ``rms_decays`` and ``adafactor_decays``.
+            ``momentum_decays``, ``rms_decays`` and ``adafactor_decays``, together with their ``parametrization``.
         provenance: A JSON-serializable dict that describes how the meta-parameters were obtained, for example with the
             meta-training's settings, seed, commit and cost.
 
@@ -224,15 +244,19 @@ def save_meta_parameters(
         raise InvalidInput("path", str(path), "a file name that ends in .npz")
     arrays = {name: np.asarray(array, np.float32) for name, array in _arrays(meta).items()}
     _from_arrays(arrays)  # The constructor validates the arrays.
+    if meta.parametrization is not None:
+        arrays["parametrization"] = np.asarray(meta.parametrization)
     text = np.asarray(json.dumps(dict(provenance), sort_keys=True))
     # The write is atomic, because a resumed meta-training overwrites the file of the previous step.
     with files.replacing(path) as file:
         np.savez(file, **(arrays | {"provenance": text}))  # type: ignore[arg-type]  # No key collides with an argument of savez.
 
 
-def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, Any]]:
     source = os.fspath(name_or_path) if isinstance(name_or_path, str | os.PathLike) else name_or_path
     path = _FOLDER / f"{source}.npz" if source in SHIPPED else Path(str(source))
+    if source and os.path.isfile(path / "model.safetensors"):
+        path /= "model.safetensors"
     if not os.path.isfile(path):
         raise InvalidInput(
             "meta_parameters", source, "the name of packaged meta-parameters, or a file that save_meta_parameters wrote",
@@ -240,6 +264,11 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, np.ndarray], dict[
             if os.path.isdir(path) and str(source)
             else suggest(str(source), SHIPPED),
         )  # fmt: skip
+    if path.suffix == ".safetensors":
+        return _read_pylo(path), {"source": f"µLO weights in PyLO's format, from {path}"}
+    if path.suffix in (".pt", ".pth", ".bin", ".pkl", ".pickle"):
+        advice = "Pickled files are not loaded, because they can run code. PyLO's save_pretrained writes model.safetensors."
+        raise InvalidInput("meta_parameters", str(path), "an .npz or .safetensors file", advice)
     arrays = files.read_arrays(path, "meta_parameters", "an .npz file")
     with files.blaming(path, "meta_parameters", "an .npz file"):
         origin = dict(json.loads(str(arrays.pop("provenance", "{}"))))
@@ -252,4 +281,38 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, np.ndarray], dict[
             allowed,
             f"These arrays are missing or not floating-point: {wrong}. {_ADVICE}",
         )
-    return {name: np.asarray(arrays[name], np.float32) for name in _shapes(1)}, origin
+    contents: dict[str, Any] = {name: np.asarray(arrays[name], np.float32) for name in _shapes(1)}
+    if "parametrization" in arrays:
+        contents["parametrization"] = str(arrays["parametrization"])
+    return contents, origin
+
+
+def _read_pylo(path: Path) -> dict[str, Any]:
+    """Read the state dict of PyLO's ``MetaMLP``, whose input features are in the same order as ours."""
+    from safetensors.numpy import load_file
+
+    with files.blaming(path, "meta_parameters", "a .safetensors file"):
+        tensors = load_file(path)
+    expected = [f"{layer}.{part}" for layer in _PYLO_LAYERS for part in ("weight", "bias")]
+    if set(tensors) != set(expected):
+        allowed = f"a file with the tensors of PyLO's MetaMLP, {', '.join(expected)}"
+        raise InvalidInput(
+            "meta_parameters", str(path), allowed, f"Its tensors include {sorted(tensors)[:8]}."
+        )
+    contents: dict[str, Any] = {name: np.array(offsets, np.float32) for name, offsets in _PYLO_DECAYS.items()}
+    for index, layer in enumerate(_PYLO_LAYERS):
+        contents[f"w{index}"] = np.ascontiguousarray(tensors[f"{layer}.weight"].T, np.float32)
+        contents[f"b{index}"] = tensors[f"{layer}.bias"].astype(np.float32)
+    return contents | {"parametrization": "mup"}
+
+
+def parametrization_for(meta: MetaParameters, requested: str | None) -> str:
+    """Return the parametrization in which an optimizer runs these weights, and reject a request for another one."""
+    if requested and meta.parametrization and requested != meta.parametrization:
+        raise Conflict(
+            "optimizer.parametrization",
+            f"{meta.name or 'The learned optimizer'} was meta-trained in the parametrization {meta.parametrization!r}, and does "
+            f"not work in {requested!r}. Leave parametrization out, or choose other meta_parameters.",
+            requested,
+        )
+    return requested or meta.parametrization or "standard"

@@ -9,6 +9,7 @@ from typing import Any
 import jax
 
 from decentral.errors import InvalidInput
+from decentral.optimizer.binding import Binding
 from decentral.optimizer.meta_parameters import MetaParameters
 
 
@@ -20,28 +21,26 @@ class Recipe:
 
     kind: Any
     arguments: dict[str, Any]
-    multipliers: Any = None
-    """The per-tensor µP factors as a pytree like the parameters, once an optimizer in µP has been bound to a problem."""
+    binding: Binding = Binding()
+    """The layouts and the µP roles of the tensors, once an optimizer has been bound to a problem."""
 
     def tree_flatten_with_keys(self) -> tuple[list, tuple]:
         """Flatten this optimizer or schedule as a JAX pytree, and return its children and its static data.
 
-        The children are the values that JAX may trace: the floating-point arguments, an optimizer's learning-rate schedule, and
-        the per-tensor factors of the maximal update parametrization (µP). Everything else is static data.
+        The children are the values that JAX may trace: the floating-point arguments and an optimizer's learning-rate schedule.
+        Everything else is static data.
         """
         rest = {k: v for k, v in self.arguments.items() if _is_fixed(v)}
         traced = {k: v for k, v in self.arguments.items() if k not in rest}
         children = [(jax.tree_util.GetAttrKey(k), v) for k, v in traced.items()]
-        children.append((jax.tree_util.GetAttrKey("multipliers"), self.multipliers))
-        return children, (self.kind, tuple(traced), tuple(rest.items()))
+        return children, (self.kind, tuple(traced), tuple(rest.items()), self.binding)
 
     @classmethod
     def tree_unflatten(cls, fixed: tuple, children: Iterable) -> Any:
         """Rebuild an optimizer or schedule from its flattened form, without validation because JAX may trace the values."""
         recipe = object.__new__(cls)
-        recipe.kind, names, rest = fixed
-        *values, recipe.multipliers = children
-        recipe.arguments = {**dict(rest), **dict(zip(names, values, strict=True))}
+        recipe.kind, names, rest, recipe.binding = fixed
+        recipe.arguments = {**dict(rest), **dict(zip(names, children, strict=True))}
         return recipe
 
     def as_dict(self) -> dict[str, Any]:

@@ -30,6 +30,7 @@ def from_torch(
     compute_dtype: Any = None,
     *,
     state_buffers: Any = None,
+    mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
     """Create a problem from a PyTorch module. This function is also available as ``Problem.from_torch``.
@@ -63,6 +64,8 @@ def from_torch(
             in float32. This is the default for a module with bfloat16 parameters.
         state_buffers: The names, or shell-style patterns, of further buffers that belong to each worker's non-trainable state.
             Buffers that change in the first batch are detected automatically, so list only those that change later.
+        mup_base: A narrower copy of the model. It puts the model in the maximal update
+            parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
 
     Returns:
@@ -75,6 +78,8 @@ def from_torch(
             TorchScript, quantized, lazily initialized or in float16.
     """
     model = _adapter("torch", "from_torch").TorchModel(module, loss, evaluate, compute_dtype, state_buffers)
+    if mup_base is not None:
+        options["mup_base"] = lambda _: type(model)(mup_base, loss, evaluate, compute_dtype, None)
     return ModelProblem(model, data, **options)
 
 
@@ -87,6 +92,7 @@ def from_flax(
     *,
     variables: Any = None,
     frozen: Any = None,
+    mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
     """Create a problem from a Flax NNX or Linen module. This function is also available as ``Problem.from_flax``.
@@ -115,6 +121,8 @@ def from_flax(
         variables: For a Linen module, the dictionary that ``module.init`` returns.
         frozen: The parameters that are not trained, as a shell-style pattern such as ``"encoder.*"``, a list of patterns, or
             a function of the dotted name.
+        mup_base: A narrower copy of the model, or a Linen pair (module, variables). It puts the model in the maximal update
+            parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
 
     Returns:
@@ -127,6 +135,13 @@ def from_flax(
     """
     adapter = _adapter("flax", "from_flax")
     model = adapter.make_model(module, loss, evaluate, variables, frozen, compute_dtype=compute_dtype)
+
+    def narrow(batch: Any) -> Any:
+        base, base_variables = adapter.with_variables(mup_base, module, batch)
+        return adapter.make_model(base, loss, evaluate, base_variables, frozen)
+
+    if mup_base is not None:
+        options["mup_base"] = narrow
     return ModelProblem(model, data, **options)
 
 
@@ -139,6 +154,7 @@ def from_equinox(
     *,
     state: Any = None,
     frozen: Any = None,
+    mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
     """Create a problem from an Equinox model. This function is also available as ``Problem.from_equinox``.
@@ -163,6 +179,8 @@ def from_equinox(
         state: The ``eqx.nn.State`` of a model with stateful layers such as BatchNorm.
         frozen: The parameters that are not trained, as a shell-style pattern such as ``"layers.0.*"``, a list of patterns, or
             a function of the dotted name.
+        mup_base: A narrower copy of the model, or a pair of it and its state. It puts the model in the maximal update
+            parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
 
     Returns:
@@ -175,6 +193,9 @@ def from_equinox(
     """
     adapter = _adapter("equinox", "from_equinox")
     adapted = adapter.make_model(model, loss, evaluate, state, frozen, compute_dtype=compute_dtype)
+    if mup_base is not None:
+        base, base_state = mup_base if isinstance(mup_base, tuple) else (mup_base, state)
+        options["mup_base"] = lambda _: adapter.make_model(base, loss, evaluate, base_state, frozen)
     return ModelProblem(adapted, data, **options)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -19,6 +19,8 @@ WEIGHTS = ("workers", "samples")
 """The ways to weight the objective: all workers equally, or all samples equally (each worker by its number of samples)."""
 PROBLEMS: dict[str, Callable[..., Problem]] = {}
 """The function that builds each problem, by its ``kind`` in a spec. Use ``decentral.register`` to add your own."""
+PROBED_SAMPLES = 256
+"""The largest number of samples in ``layer_outputs``. They are validation samples if possible, or else the first worker's."""
 
 
 class Problem(abc.ABC):
@@ -43,6 +45,7 @@ class Problem(abc.ABC):
         validation: The validation samples, as a pytree of arrays ``(samples, ...)``, or None.
         initial_per_worker: Whether each worker draws its own initial parameters instead of starting from common ones.
         workers_per_model: The number of workers that hold one model together. It is 1, or the number of stages in a pipeline.
+        layouts: A pytree that tells the input and output axes of each parameter tensor, or None for the JAX convention.
         roles: A pytree with one :class:`Role` per parameter tensor if the model uses the maximal update parametrization (µP),
             and otherwise None.
         stages: The model as a sequence of pipeline stages (:class:`Stages`), or None.
@@ -67,6 +70,7 @@ class Problem(abc.ABC):
     initial_per_worker: bool
     workers_per_model: int = 1
     roles: PyTree | None = None
+    layouts: PyTree | None = None
     stages: Any = None
     tokens_per_sample: int | None = None
 
@@ -312,6 +316,10 @@ class Problem(abc.ABC):
             samples. This default implementation returns ``(shards, worker)``.
         """
         return shards, worker
+
+    def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:
+        """Return the outputs of the model's layers at ``params`` on fixed samples, in order, for a coordinate check."""
+        return {}
 
     def worker_weights(self, shards: PyTree) -> jax.Array | None:
         """Return the weight of each worker in the global objective, or None if all weights are 1.

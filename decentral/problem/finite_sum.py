@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
@@ -15,8 +16,8 @@ from decentral.data.checks import check_dtype, check_workers
 from decentral.data.conversion import as_columns, is_list_of_workers, listed_by_worker, with_common_dtypes
 from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
-from decentral.model.mup import Role
-from decentral.problem.base import WEIGHTS, Problem, pad, take
+from decentral.model.mup import check_roles
+from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, pad, take
 from decentral.problem.optimum import LARGEST, Minimizer
 from decentral.pytrees import PyTree
 
@@ -101,6 +102,17 @@ class FiniteSum(Problem):
     def samples_per_epoch(self) -> int:
         """The number of training samples of all workers together. Data that the workers share count once."""
         return int(np.sum(self.measured(self.shards)["count"]))
+
+    def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:
+        activations = self.activations
+        if activations is None:
+            return {}
+        samples = self.validation
+        if samples is None:
+            samples = take(self.measured(self.shards), jnp.int32(0))["samples"]
+        samples = jax.tree.map(lambda leaf: leaf[:PROBED_SAMPLES], samples)
+        # JAX would sort the keys of a plain dictionary.
+        return jax.vmap(lambda sample: OrderedDict(activations(params, sample)))(samples)
 
     def worker_weights(self, shards: PyTree) -> jax.Array | None:
         """Return each worker's weight in the global objective, or None if all workers have the same weight.
@@ -442,7 +454,7 @@ def from_sample_loss(
     if not is_function and not all(np.isfinite(leaf).all() for leaf in leaves):
         raise Conflict("params", "The initial parameters contain NaN or infinity. All values must be finite.")
     if roles is not None:
-        _check_roles(roles, jax.eval_shape(drawn, jax.random.key(0)))
+        check_roles(roles, jax.eval_shape(drawn, jax.random.key(0)))
     if mu is not None:
         check_number("mu", mu)
     if L is not None:
@@ -497,21 +509,6 @@ def check_scalar(name: str, returned: Any, per: str) -> None:
         expected = "floating-point scalar" if name == "loss" else "scalar"
         raise Conflict(
             name, f"The {name} function must return one {expected} per {per}, but it returns {returned}."
-        )
-
-
-def _check_roles(roles: PyTree, params: PyTree) -> None:
-    others = [type(leaf).__name__ for leaf in jax.tree.leaves(roles) if not isinstance(leaf, Role)]
-    if others or jax.tree.structure(roles) != jax.tree.structure(params):
-        found = (
-            f"contains a value of type {others[0]}"
-            if others
-            else f"has the structure {jax.tree.structure(roles)}"
-        )
-        raise Conflict(
-            "roles",
-            f"The argument roles {found}, but it must hold one decentral.problem.Role for each parameter array, "
-            f"in the structure of params: {jax.tree.structure(params)}.",
         )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -18,11 +18,14 @@ from decentral.data.shards import Shard, make_shards
 from decentral.engine.instructions import Draw, worker_keys
 from decentral.engine.kernel import QUICK_COMPILATION
 from decentral.engine.model_state import MODEL_ORACLE, ModelTensors
-from decentral.errors import Conflict, check_choice, check_flag, check_integer
+from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
 from decentral.model.base import Model, array_digest
 from decentral.model.flops import Operations
 from decentral.model.jax_adapter import JaxModel
-from decentral.problem.base import WEIGHTS, Problem, pad, take
+from decentral.model.layouts import observed_layouts
+from decentral.model.mup import check_roles
+from decentral.model.mup_inference import convert_to_mup
+from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, pad, take
 from decentral.pytrees import PyTree
 
 MODEL_STATES = ("average", "local")
@@ -83,6 +86,10 @@ class ModelProblem(Problem):
         tokens_per_sample: The number of tokens in a sample. If it is known, results also report the perplexity and can be plotted
             against the number of tokens. It is inferred for a :class:`Tokens` data set, and for data with a field ``input_ids``
             whose sequences all have the same length.
+        roles: A pytree with one :class:`Role` per parameter tensor, for a model that is already written in the maximal update
+            parametrization (µP). Its initialization, output multiplier and attention scale are left as they are.
+        mup_base: A function that builds a narrower model from an example batch, relative to which ``model`` is converted to µP.
+            The functions such as ``from_torch`` take the narrower model itself.
         seed: The seed of the IID partition. Batches and dropout depend on the seed of the run instead.
         name: The name of the problem in tables and files.
 
@@ -115,6 +122,8 @@ class ModelProblem(Problem):
         eval_samples: int | None = None,
         evaluate_training: bool | None = None,
         tokens_per_sample: int | None = None,
+        roles: PyTree = None,
+        mup_base: Callable[[PyTree], Model] | None = None,
         seed: int = 0,
         name: str = "model",
     ) -> None:
@@ -161,6 +170,38 @@ class ModelProblem(Problem):
                 got=False,
             )
         model.check(self._example_batch)
+        self._set_roles(roles, mup_base)
+
+    def _set_roles(self, roles: PyTree, mup_base: Callable[[PyTree], Model] | None) -> None:
+        if roles is not None and mup_base is not None:
+            raise Conflict("roles", "mup_base determines the roles. Remove either roles or mup_base.")
+        if roles is not None:
+            self.model.roles = check_roles(
+                roles, jax.eval_shape(self.model.initial_params, jax.random.key(0))
+            )
+        if mup_base is not None:
+            try:
+                base = mup_base(self._example_batch)
+            except InvalidInput as error:
+                raise error.renamed("mup_base") from None
+            convert_to_mup(self.model, base, self._example_batch)
+        self.roles = self.model.roles
+
+    @cached_property
+    def layouts(self) -> PyTree:  # type: ignore[override]
+        """The input and output axes of each parameter tensor, as observed on one batch."""
+        with jax.core.eval_context():
+            return observed_layouts(
+                self.model.outline(self._example_batch).uses, self.model.conventional_layouts()
+            )
+
+    def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:  # noqa: D102
+        shard = (
+            self.data[0] if self.validation is None else Shard(self.validation, range(len(self.validation)))
+        )
+        # All outputs are kept, so a much larger batch than in training might not fit in memory.
+        count = min(len(shard), PROBED_SAMPLES, 4 * self.batch_size)
+        return self.model.named_activations(params, shard.read(np.arange(count)))
 
     def __repr__(self) -> str:
         return (
@@ -277,6 +318,7 @@ class ModelProblem(Problem):
             [dataset.digest() for dataset in datasets],
             indices,
             settings,
+            *jax.tree.leaves(self.roles),
         )
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
@@ -587,6 +629,7 @@ def from_loss(
     evaluate: Callable | None = None,
     dtype: Any = None,
     compute_dtype: Any = None,
+    mup_base: PyTree | Callable[[jax.Array], PyTree] = None,
     **options: Any,
 ) -> ModelProblem:
     """Create a problem from a JAX loss on mini-batches. This function is also available as ``Problem.from_loss``.
@@ -608,6 +651,8 @@ def from_loss(
         compute_dtype: The precision of the forward and backward passes. With ``"bfloat16"``, the parameters and the
             floating-point data are cast to bfloat16 before ``loss`` is called. The stored parameters, the optimizer and the
             non-trainable state still use ``dtype``. If ``params`` are bfloat16, the default is ``"bfloat16"``.
+        mup_base: A narrower copy of the model's ``params``. It puts the model in the maximal update
+            parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
 
     Returns:
@@ -632,6 +677,10 @@ def from_loss(
     model = JaxModel(
         loss, params, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype, compute_dtype=compute_dtype
     )
+    if mup_base is not None:
+        options["mup_base"] = lambda _: JaxModel(
+            loss, mup_base, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype
+        )
     return ModelProblem(model, data, **options)
 
 

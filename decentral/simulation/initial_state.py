@@ -14,6 +14,7 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.compression import with_layouts
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
@@ -540,7 +541,7 @@ def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | 
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=as_feedback(algorithm.feedback))
         check_feedback(algorithm.feedback, algorithm.oracle, name_in_messages(algorithm), problem)
-    return bound_to(algorithm.resolve(problem, environment), problem)
+    return with_layouts(bound_to(algorithm.resolve(problem, environment), problem), problem)
 
 
 def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm, bool]:

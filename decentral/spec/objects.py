@@ -70,7 +70,11 @@ def _settings(component: Any) -> Mapping[str, Any]:
     if isinstance(component, Optimizer | LearningRateSchedule):
         return {"kind": component.kind, **component.arguments}
     if dataclasses.is_dataclass(component):
-        return {field.name: getattr(component, field.name) for field in dataclasses.fields(component)}
+        return {
+            field.name: getattr(component, field.name)
+            for field in dataclasses.fields(component)
+            if field.init
+        }
     return {}
 
 

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from decentral import Gossip, Trace, problem, replay
 from decentral.engine.trace import merge
@@ -354,3 +355,35 @@ def test_a_spec_takes_it_with_overrides_and_a_grid():
     assert load_spec(spec | {"tune": grid}).grids() == {"gossip": {"optimizer.step_multiplier": [0.1, 0.2]}}
     with raises_invalid("algorithm.gossip.optimizer.meta_parameters", "'hand_made'"):
         load_spec(spec, overrides=["algorithm.gossip.optimizer.meta_parameters=hand-made"])
+
+
+# -- parametrization and published weights -----------------------------------------------------------------------------
+
+
+def test_weights_carry_their_parametrization(tmp_path):
+    save_meta_parameters(tmp_path / "copy.npz", load_meta_parameters("mulo_small"), {})
+    for source in ("mulo_small", tmp_path / "copy.npz"):
+        assert Optimizer("learned", meta_parameters=source) == Optimizer(
+            "learned", meta_parameters=source, parametrization="mup"
+        )
+    for source, other in (("mulo_small", "standard"), ("lo_small", "mup")):
+        with raises_invalid("optimizer.parametrization", source):
+            Optimizer("learned", meta_parameters=source, parametrization=other)
+    with raises_invalid("optimizer.parametrization"):
+        as_optimizer(TABLE).with_meta_parameters(load_meta_parameters("mulo_small"))
+
+
+def test_a_file_in_the_format_of_pylo(tmp_path):
+    """The published file was not available, so this one holds the recorded weights in its layout."""
+    tensors = {}
+    layers = [(recorded[f"sp32_theta_w{k}"], recorded[f"sp32_theta_b{k}"]) for k in range(3)]
+    for name, (weight, bias) in zip(("input", "linear_0", "output"), layers, strict=True):
+        tensors |= {f"network.{name}.weight": weight.T.copy(), f"network.{name}.bias": bias}
+    save_file(tensors, tmp_path / "model.safetensors")
+    meta = load_meta_parameters(tmp_path)
+    close(meta.layers, layers, 0)
+    assert meta.parametrization == "mup"
+    assert 1 - 0.1 * np.exp(10 * meta.momentum_decays[0]) == pytest.approx(0.542, abs=1e-3)
+    save_file(tensors | {"network.linear_1.bias": layers[1][1]}, tmp_path / "deeper.safetensors")
+    with raises_invalid("meta_parameters", "linear_1"):
+        load_meta_parameters(tmp_path / "deeper.safetensors")

@@ -14,7 +14,6 @@ from scipy import stats
 import decentral
 from decentral import Optimizer
 from decentral.apps.coordinate_check import coordinate_check
-from decentral.model.mup import multipliers_of
 from decentral.model.zoo import layers
 from decentral.plotting import plot_coordinate_check
 from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure
@@ -61,7 +60,7 @@ def test_the_mlp_is_that_of_the_released_code(width):
     np.testing.assert_allclose(scores, recorded[f"y_{width}"], rtol=0, atol=1e-6)
     assert np.abs(recorded[f"y_{width}"]).max() > 0.1
     roles = jax.tree.leaves(model.roles)
-    own = jax.tree.map(lambda role: role.multiplier, model.roles)
+    own = jax.tree.map(lambda role: role.update_factor("learned"), model.roles)
     assert own == jax.tree.map(lambda name: float(recorded[f"mult_{name}"]), names)
     assert [role.kind for role in roles if role.kind != "vector"] == ["input", "hidden", "hidden", "output"]
 
@@ -146,7 +145,6 @@ def test_a_users_own_roles_reach_the_optimizer():
     params = {"a": np.ones((3, 4)), "b": np.float64(1)}
     roles = {"a": Role("hidden", 4, 3), "b": Role("vector")}
     problem = from_sample_loss(loss, params, np.ones((2, 5, 4)), dtype="float32", roles=roles)
-    assert multipliers_of(problem, "learned") == {"a": 0.25, "b": 1.0}
     optimizer = Optimizer("sign_sgd", learning_rate=0.1, parametrization="mup")
     ring = decentral.topology.named("ring", n=2)
     result = decentral.simulate(problem, ring, decentral.Gossip(optimizer), stop=3.0)
@@ -267,8 +265,6 @@ OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "d
          raises_invalid("problem.initialization", got="he_normal")),
         (lambda: speaker(8, initialization="he_normal"), raises_invalid("problem.initialization", got="he_normal")),
         (lambda: Optimizer("lamb", **ADAM), raises_invalid("optimizer.parametrization", "'standard'", "lamb", got="mup")),
-        (lambda: Optimizer("adamw", **ADAM), raises_invalid("optimizer.weight_decay", got=0.0001)),
-        (lambda: Optimizer("sgd", weight_decay=0.1, **ADAM), raises_invalid("optimizer.weight_decay", got=0.1)),
         (lambda: Optimizer("adam", **ADAM).bound_to(student(8, "standard")),
          raises_invalid("optimizer.parametrization", "mlp_teacher", got="mup")),
         (lambda: Role("inner"), raises_invalid("role.kind", got="inner")),

@@ -69,6 +69,11 @@ class ProblemTask:
             object.__setattr__(self, "shards", self.problem.shards)
         object.__setattr__(self, "name", self.name or self.problem.name)
 
+    @property
+    def parametrization(self) -> str:
+        """The parametrization of the optimizer, which the trained meta-parameters record."""
+        return self.optimizer.parametrization
+
     def start(self, meta: PyTree, key: jax.Array) -> PyTree:
         """Start an episode (inner training run) with a freshly initialized model and a randomly chosen data set.
 
@@ -132,6 +137,13 @@ class TraceTask:
         The run's events are divided into this many chunks, and each step executes one chunk.
         """
         return self.unroll.n_chunks
+
+    @property
+    def parametrization(self) -> str | None:
+        """The parametrization of the learned optimizers, which the trained meta-parameters record, or None if they differ."""
+        nodes = jax.tree.leaves(self.unroll.algorithm, is_leaf=_is_learned)
+        used = {node.parametrization for node in nodes if _is_learned(node)}
+        return used.pop() if len(used) == 1 else None
 
     def start(self, meta: MetaParameters, key: jax.Array) -> tuple[Moment, jax.Array]:
         """Start an episode, which is one distributed training run with the learned optimizer.

@@ -252,6 +252,9 @@ class MetaTraining:
                 allowed = f"lengths of at most {task.max_steps} steps, the limit of the task {task.name}"
                 advice = "Shorten the episodes (inner training runs), or create the task with more steps."
                 raise InvalidInput("episode_steps", list(pes.episode_steps), allowed, advice)
+        if isinstance(meta, MetaParameters):
+            used = {getattr(task, "parametrization", None) for task in tasks}
+            meta = dataclasses.replace(meta, parametrization=used.pop() if len(used) == 1 else None)
         available = jax.devices()
         if devices is None:
             devices = max(k for k in range(1, len(available) + 1) if pes.pairs % k == 0)

@@ -1,0 +1,148 @@
+"""Observation of how a JAX function uses its parameters, by interpreting its jaxpr."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend import core
+
+from decentral.model.layouts import Attention, Layout, Observation, Use
+from decentral.pytrees import PyTree
+
+_CALLS = ("jit", "pjit", "closed_call", "checkpoint", "remat2", "custom_jvp_call", "custom_vjp_call")
+_KEEP_AXES = ("convert_element_type", "copy", "rev", "slice", "split", "sharding_constraint")
+
+
+@dataclasses.dataclass(frozen=True)
+class _View:
+    """A value that is a rearranged parameter tensor. ``axes`` holds the stored axis behind each of its axes."""
+
+    leaf: int
+    shape: tuple[int, ...]
+    axes: tuple[int, ...]
+
+    def stored(self, axes: Sequence[int]) -> tuple[int, ...]:
+        return tuple(self.axes[axis] for axis in axes)
+
+    def others(self, axes: Sequence[int]) -> tuple[int, ...]:
+        return tuple(stored for axis, stored in enumerate(self.axes) if axis not in axes)
+
+
+class _Value(NamedTuple):
+    array: Any
+    view: _View | None = None
+
+
+def observe(function: Callable[[PyTree], Any], params: PyTree) -> Observation:
+    """Run ``function(params)``, and record its uses of the parameters. Of a scan, the first iteration is recorded."""
+    values = [
+        _Value(array, _View(leaf, array.shape, tuple(range(array.ndim))))
+        for leaf, array in enumerate(jax.tree.leaves(params))
+    ]
+    interpreter = _Interpreter()
+    interpreter.run(jax.make_jaxpr(function)(params), values)
+    return interpreter.observation
+
+
+class _Interpreter:
+    def __init__(self) -> None:
+        self.observation = Observation()
+        self._pending: Attention | None = None
+        """The last product if both its operands were activations, until a softmax confirms that it is attention."""
+
+    def run(self, program: Any, arguments: Sequence[_Value]) -> list[_Value]:
+        jaxpr = getattr(program, "jaxpr", program)
+        values = dict(zip(jaxpr.invars, arguments, strict=True))
+        values.update(zip(jaxpr.constvars, map(_Value, getattr(program, "consts", ())), strict=True))
+
+        def read(variable: Any) -> _Value:
+            return _Value(variable.val) if isinstance(variable, core.Literal) else values[variable]
+
+        for equation in jaxpr.eqns:
+            results = self._apply(equation, list(map(read, equation.invars)))
+            values.update(zip(equation.outvars, results, strict=True))
+        return list(map(read, jaxpr.outvars))
+
+    def _apply(self, equation: Any, operands: list[_Value]) -> list[_Value]:
+        name = equation.primitive.name
+        settings = equation.params
+        if name in _CALLS:
+            return self.run(settings.get("jaxpr") or settings["call_jaxpr"], operands)
+        arrays = [operand.array for operand in operands]
+        results = _evaluate(equation, arrays)
+        if view := _rearranged(equation, operands):
+            return [_Value(result, view) for result in results]
+        if name == "scan":
+            sliced = settings["num_consts"] + settings["num_carry"]
+            self.run(settings["jaxpr"], operands[:sliced] + list(map(_first_slice, operands[sliced:])))
+            return list(map(_Value, results))
+        uses = [
+            _use(equation, position, operand.view, results[0])
+            for position, operand in enumerate(operands)
+            if operand.view and results
+        ]
+        self.observation.uses.extend(uses)
+        if name == "dot_general":
+            (summed, _), (batched, _) = settings["dimension_numbers"]
+            self._pending = None
+            if not uses and len(summed) == 1 and batched:
+                sizes = tuple(array.size for array in (*arrays, *results))
+                self._pending = Attention(None, arrays[0].shape[summed[0]], len(self.observation.uses), sizes)
+        elif name == "reduce_max" and self._pending and arrays[0].size == self._pending.sizes[-1]:
+            self.observation.attentions.append(dataclasses.replace(self._pending, scores=arrays[0]))
+            self._pending = None
+        elif name in ("mul", "div") and jnp.ndim(arrays[1]) == 0:
+            self.observation.add_scaling(
+                arrays[1] if name == "mul" else jnp.divide(1, arrays[1]), results[0].size
+            )
+        elif name == "mul" and jnp.ndim(arrays[0]) == 0:
+            self.observation.add_scaling(arrays[0], results[0].size)
+        return list(map(_Value, results))
+
+
+def _evaluate(equation: Any, arrays: list) -> list:
+    with equation.ctx.manager:
+        results = equation.primitive.bind(*arrays, **equation.primitive.get_bind_params(equation.params))
+    return results if equation.primitive.multiple_results else [results]
+
+
+def _first_slice(value: _Value) -> _Value:
+    return _Value(value.array[0], value.view and dataclasses.replace(value.view, axes=value.view.axes[1:]))
+
+
+def _rearranged(equation: Any, operands: list[_Value]) -> _View | None:
+    """Return the view that an operation produces if it only rearranges, casts or rescales a parameter."""
+    name = equation.primitive.name
+    tensors = [operand for operand in operands if jnp.ndim(operand.array)]
+    view = tensors[0].view if len(tensors) == 1 else None
+    if view is None:
+        return None
+    if name == "transpose":
+        return dataclasses.replace(view, axes=view.stored(equation.params["permutation"]))
+    if name == "squeeze":
+        return dataclasses.replace(view, axes=view.others(equation.params["dimensions"]))
+    return view if name in (*_KEEP_AXES, "mul", "div") else None
+
+
+def _use(equation: Any, position: int, view: _View, output: Any) -> Use:
+    """Describe what an operation does with the parameter that is its operand number ``position``."""
+    name = equation.primitive.name
+    numbers: Any = equation.params.get("dimension_numbers")
+    if name == "dot_general" and numbers[0][position]:
+        summed, batched = (sides[position] for sides in numbers)
+        inputs = tuple(sorted(view.stored(summed)))
+        free = tuple(sorted(view.others((*summed, *batched))))
+        # In (experts, inputs, outputs), the first axis runs over separate matrices.
+        outputs = tuple(axis for axis in free if axis > inputs[0]) or free
+        return Use(view.leaf, "product", Layout(view.shape, inputs, outputs), output)
+    if name == "conv_general_dilated" and position == 1:
+        axes = view.stored(numbers.rhs_spec)
+        return Use(view.leaf, "product", Layout(view.shape, axes[1:2], axes[:1], axes[2:]), output)
+    conventional = Layout.conventional(view.shape, stacked=len(view.shape) - len(view.axes))
+    if name in ("gather", "dynamic_slice") and len(view.axes) == 2:
+        return Use(view.leaf, "lookup", conventional, output)
+    return Use(view.leaf, "other", conventional)

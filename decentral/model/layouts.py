@@ -1,0 +1,204 @@
+"""Which axes of a weight are its inputs and its outputs, as observed in a forward pass.
+
+Frameworks store the same layer differently. Computations that depend on a tensor's shape therefore work on its *standard form*,
+which is ``(inputs, outputs)`` for a matrix, ``(*window, inputs, outputs)`` for a convolution and ``(outputs,)`` for a bias.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Literal
+
+import jax
+import numpy as np
+
+from decentral.pytrees import PyTree, pytree, static
+
+
+@dataclasses.dataclass(frozen=True)
+class Layout:
+    """The meaning of the axes of a parameter tensor.
+
+    Attributes:
+        shape: The shape in which the model stores the tensor.
+        inputs: The axes that the layer sums over, or in which it looks up. A vector has none.
+        outputs: The axes of the layer's output features.
+        window: The spatial axes of a convolution.
+        rank: The tensor's position in an order of the model's tensors that does not depend on their names.
+    """
+
+    shape: tuple[int, ...]
+    inputs: tuple[int, ...] = ()
+    outputs: tuple[int, ...] = ()
+    window: tuple[int, ...] = ()
+    rank: int = 0
+
+    @classmethod
+    def conventional(cls, shape: tuple[int, ...], stacked: int = 0) -> Layout:
+        """Return the layout of a tensor that is in standard form, after ``stacked`` axes that run over layers."""
+        axes = tuple(range(stacked, len(shape)))
+        return cls(shape, inputs=axes[-2:-1], outputs=axes[-1:], window=axes[:-2])
+
+    @property
+    def fan_in(self) -> int:
+        """The number of inputs of each output unit."""
+        return self._size(self.window + self.inputs)
+
+    @property
+    def fan_out(self) -> int:
+        """The number of output units."""
+        return self._size(self.outputs)
+
+    @property
+    def standard_shape(self) -> tuple[int, ...]:
+        """The shape of the standard form. Axes that run over layers or experts come first."""
+        return tuple(map(self._size, self._groups))
+
+    def standardize(self, tensor: Any) -> Any:
+        """Convert a stored tensor to its standard form."""
+        return tensor.transpose(self._order).reshape(self.standard_shape)
+
+    def restore(self, tensor: Any) -> Any:
+        """Convert a tensor in standard form to the form in which the model stores it."""
+        shape = [self.shape[axis] for axis in self._order]
+        return tensor.reshape(shape).transpose(np.argsort(self._order).tolist())
+
+    @property
+    def _groups(self) -> list[tuple[int, ...]]:
+        named = self.window + self.inputs + self.outputs
+        stacked = [axis for axis in range(len(self.shape)) if axis not in named]
+        return [(axis,) for axis in (*stacked, *self.window)] + list(
+            filter(None, (self.inputs, self.outputs))
+        )
+
+    @property
+    def _order(self) -> list[int]:
+        return [axis for group in self._groups for axis in group]
+
+    def _size(self, axes: Sequence[int]) -> int:
+        return math.prod(self.shape[axis] for axis in axes)
+
+
+@dataclasses.dataclass(frozen=True)
+class Labels:
+    """A hashable pytree with one label, such as a :class:`Layout`, for each parameter tensor."""
+
+    leaves: tuple
+    structure: Any
+
+    @classmethod
+    def of(cls, tree: PyTree) -> Labels | None:
+        """Freeze a pytree of labels, or return None if it is None."""
+        leaves, structure = jax.tree.flatten(tree)
+        return None if tree is None else cls(tuple(leaves), structure)
+
+    def select(self, part: Callable[[PyTree], PyTree]) -> Labels | None:
+        """Return the labels of the tensors that ``part`` extracts from a pytree like the parameters."""
+        return Labels.of(part(self.structure.unflatten(self.leaves)))
+
+    def like(self, tree: PyTree) -> list:
+        """Return the label at the path of each leaf of ``tree``, or None where there is none."""
+        by_path = dict(jax.tree.leaves_with_path(self.structure.unflatten(self.leaves)))
+        return [by_path.get(path) for path, _ in jax.tree.leaves_with_path(tree)]
+
+
+def layouts_like(layouts: Labels | None, tree: PyTree) -> PyTree:
+    """Return the layout of each leaf of ``tree``. Arrays other than the model's tensors stay as they are."""
+    leaves, structure = jax.tree.flatten(tree)
+    known = [None] * len(leaves) if layouts is None else layouts.like(tree)
+    return structure.unflatten(
+        layout if layout and layout.shape == leaf.shape else Layout.conventional(leaf.shape)
+        for layout, leaf in zip(known, leaves, strict=True)
+    )
+
+
+@pytree
+class Use:
+    """One operation of a forward pass that reads a parameter tensor.
+
+    Attributes:
+        leaf: The index of the tensor among the leaves of the parameters.
+        kind: The operation. ``"product"`` includes convolutions, and ``"lookup"`` is an embedding.
+        layout: The layout that the operation implies, or the framework's convention if it implies none.
+        output: The result of a product or a lookup.
+    """
+
+    leaf: int
+    kind: Literal["product", "lookup", "other"] = static()
+    layout: Layout = static()
+    output: Any = None
+
+
+@pytree
+class Attention:
+    """A softmax over the products of two activations.
+
+    Attributes:
+        scores: The input of the softmax.
+        head_size: The length of a query.
+        position: The number of uses of parameters that precede it.
+        sizes: The numbers of entries of the queries, the keys and the scores.
+    """
+
+    scores: Any
+    head_size: int
+    position: int
+    sizes: tuple[int, ...]
+
+
+@pytree
+class Scaling:
+    """A multiplication of an activation with ``size`` entries by the scalar ``factor``, after ``position`` uses of parameters."""
+
+    factor: Any
+    size: int
+    position: int
+
+
+@pytree
+class Observation:
+    """What a forward pass in evaluation mode does with the parameters, in chronological order."""
+
+    uses: list[Use] = dataclasses.field(default_factory=list)
+    attentions: list[Attention] = dataclasses.field(default_factory=list)
+    scalings: list[Scaling] = dataclasses.field(default_factory=list)
+
+    def add_scaling(self, factor: Any, size: int) -> None:
+        """Record a multiplication by a scalar."""
+        self.scalings.append(Scaling(factor, size, len(self.uses)))
+
+    def multiplier(self, first: int, last: int, sizes: Sequence[int]) -> float:
+        """Return the product of the positive scalars on activations of these sizes, from position ``first`` to ``last``."""
+        return math.prod(
+            float(scaling.factor)
+            for scaling in self.scalings
+            if first <= scaling.position <= last
+            and scaling.size in sizes
+            and 0 < float(scaling.factor) < math.inf
+        )
+
+
+def leaf_names(params: PyTree) -> list[str]:
+    """Return the dotted path of each parameter tensor."""
+    paths = (path for path, _ in jax.tree.leaves_with_path(params))
+    return [jax.tree_util.keystr(path, simple=True, separator=".") for path in paths]
+
+
+def observed_layouts(uses: Sequence[Use], conventional: PyTree) -> PyTree:
+    """Return the layout of each tensor's first product or lookup. Unused tensors keep their layout in ``conventional``."""
+    layouts, structure = jax.tree.flatten(conventional)
+    for use in sorted(reversed(uses), key=lambda use: use.kind != "other"):
+        layouts[use.leaf] = use.layout
+    for leaf, name in enumerate(leaf_names(conventional)):
+        # Biases have several axes in Flax's attention and in Equinox's convolutions.
+        if "bias" in name.split(".")[-2:]:
+            layout = layouts[leaf]
+            layouts[leaf] = Layout(
+                layout.shape, outputs=tuple(sorted(layout.window + layout.inputs + layout.outputs))
+            )
+    by_first_use = dict.fromkeys([*(use.leaf for use in uses), *range(len(layouts))])
+    for rank, leaf in enumerate(sorted(by_first_use, key=lambda leaf: layouts[leaf].standard_shape)):
+        layouts[leaf] = dataclasses.replace(layouts[leaf], rank=rank)
+    return structure.unflatten(layouts)

@@ -1,0 +1,274 @@
+"""Conversion of an ordinary model to the maximal update parametrization (µP), by comparing it with a narrower copy.
+
+The forward pass is never changed. Where µP multiplies a tensor by a constant, the constant is folded into the tensor's initial
+value and into its updates, which is equivalent (Yang et al. 2022, "Tensor Programs V"). Trained weights therefore work in the
+original model.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import warnings
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.errors import Conflict
+from decentral.model.base import Model
+from decentral.model.layouts import Attention, Layout, Observation, Use, leaf_names, observed_layouts
+from decentral.model.mup import Role
+from decentral.pytrees import PyTree
+
+_STANDARD_EXPONENTS = {"input": 0.0, "hidden": -0.5, "output": -0.5}
+_MUP_EXPONENTS = {"input": 0.0, "hidden": -0.5, "output": -1.0}
+"""The power of the width to which the initial entries of a weight are proportional."""
+_MASKED = -1e3
+"""The attention score below which a position counts as masked."""
+_ATTENTION_ADVICE = "For µP, divide attention scores by the head size instead of its root, or widen the model by adding heads."
+
+_Parts = dict[int, int | None]
+"""Tensors by leaf index, each with the axis whose first third is meant, or None for the whole tensor."""
+
+
+def convert_to_mup(model: Model, base: Model, batch: PyTree) -> None:
+    """Set the roles of ``model``, and rescale its initial parameters, so that it is in µP and equals ``base`` at that width.
+
+    Raises:
+        InvalidInput: The two models differ in more than their width.
+    """
+    conversion = _Conversion(model, base, batch)
+    conversion.scale_attention()
+    conversion.scale_output()
+    model.roles = conversion.structure.unflatten(conversion.roles)
+    model.scale_initial_params(conversion.structure.unflatten(conversion.factors(conversion.roles)))
+
+
+class _Conversion:
+    def __init__(self, model: Model, base: Model, batch: PyTree) -> None:
+        self.model = model
+        self.base = base
+        self.batch = batch
+        params = model.initial_params(jax.random.key(0))
+        self.base_params = base.initial_params(jax.random.key(0))
+        _check_same_tensors(params, self.base_params)
+        self.names = leaf_names(params)
+        self.tensors, self.structure = jax.tree.flatten(jax.tree.map(np.asarray, params))
+        self.wide = model.observe(params, batch)
+        self.layouts = jax.tree.leaves(observed_layouts(self.wide.uses, model.conventional_layouts()))
+        base_tensors = jax.tree.leaves(self.base_params)
+        self.roles = [
+            _role(layout, tensor.shape) for layout, tensor in zip(self.layouts, base_tensors, strict=True)
+        ]
+        self.corrections = list(map(_initial_factor, self.roles, self.tensors, base_tensors))
+        if list(map(np.shape, self.tensors)) == list(map(np.shape, base_tensors)):
+            self._assign_kinds_by_position()
+
+    def _assign_kinds_by_position(self) -> None:
+        """Tell hidden and output weights from input weights at the base width, where no shapes differ."""
+        layers = [use for use in self.wide.uses if use.kind != "other"]
+        inputs = {use.leaf for use in layers if use.kind == "lookup" or use is layers[0]}
+        for use in layers:
+            if use.leaf not in inputs:
+                kind = "output" if use is layers[-1] else "hidden"
+                self.roles[use.leaf] = dataclasses.replace(self.roles[use.leaf], kind=kind)
+
+    def factors(self, roles: list[Role]) -> list[Any]:
+        """Return the factor on the initial value of each tensor."""
+        return [
+            correction * role.folded_scale(tensor.shape)
+            for correction, role, tensor in zip(self.corrections, roles, self.tensors, strict=True)
+        ]
+
+    def _observe(self, roles: list[Role]) -> Observation:
+        tensors = [
+            jax.device_put(np.asarray(tensor * factor, tensor.dtype))
+            for tensor, factor in zip(self.tensors, self.factors(roles), strict=True)
+        ]
+        return self.model.observe(self.structure.unflatten(tensors), self.batch)
+
+    def _scaled(self, parts: _Parts, scale: float) -> list[Role]:
+        return [
+            dataclasses.replace(role, scale=scale, query_axis=parts[leaf]) if leaf in parts else role
+            for leaf, role in enumerate(self.roles)
+        ]
+
+    def _is_proportional(self, parts: _Parts, read: Callable[[Observation], Any]) -> bool:
+        """Return whether doubling some tensors doubles an activation, apart from a bias."""
+        once, twice = (
+            np.asarray(read(self._observe(self._scaled(parts, trial))), float) for trial in (1.0, 2.0)
+        )
+        residual = (twice - 2 * once).reshape(-1, once.shape[-1])
+        return _rms(residual - residual[0]) <= 1e-2 * _rms(once)
+
+    @cached_property
+    def _narrow(self) -> Observation | None:
+        """The forward pass of the base model, or None after a warning if it cannot be compared with the model's."""
+        try:
+            narrow = self.base.observe(self.base_params, self.batch)
+        except Exception as error:  # The user's loss may work at only one width.
+            reason = f"cannot be run ({error})"
+        else:
+            if len(narrow.attentions) == len(self.wide.attentions):
+                return narrow
+            reason = "has another number of attention layers"
+        message = f"The attention scale and the output multiplier are not checked, because mup_base {reason}."
+        warnings.warn(f"{message} {_ATTENTION_ADVICE} Leave the logits unscaled.", stacklevel=2)
+        return None
+
+    def scale_attention(self) -> None:
+        """Make the attention scores proportional to 1 / head size instead of its root, by scaling the queries."""
+        if not self.wide.attentions or self._narrow is None:
+            return
+        for index, (wide, base) in enumerate(zip(self.wide.attentions, self._narrow.attentions, strict=True)):
+            if wide.head_size == base.head_size:
+                continue
+            distance, parts = self._queries(index)
+            actual = self.wide.multiplier(wide.position - distance, wide.position, wide.sizes)
+            at_base = self._narrow.multiplier(base.position - distance, base.position, base.sizes)
+            scale = round(at_base * base.head_size / wide.head_size / actual, 6)
+            if math.isclose(scale, 1, rel_tol=1e-2):
+                continue
+            if not parts:
+                message = "The model is not in µP, because the weights of its attention queries could not be identified."
+                warnings.warn(f"{message} {_ATTENTION_ADVICE}", stacklevel=6)
+                return
+            self.roles = self._scaled(parts, scale)
+
+    def _queries(self, index: int) -> tuple[int, _Parts]:
+        """Return how many uses lie between an attention and its queries, and the tensors that compute them if they are found."""
+        attention = self.wide.attentions[index]
+        for position, parts in self._possible_queries(attention):
+            if self._is_proportional(parts, lambda observation: _scores(observation.attentions[index])):
+                return attention.position - position - 1, parts
+        return 0, {}
+
+    def _possible_queries(self, attention: Attention) -> Iterator[tuple[int, _Parts]]:
+        """Yield the last layers before an attention, and their first thirds in case they also compute keys and values."""
+        uses = self.wide.uses[: attention.position]
+        products = [position for position, use in enumerate(uses) if use.kind == "product"]
+        fan_out = {position: uses[position].layout.fan_out for position in products[-3:]}
+        is_fused = {position: size == 3 * uses[position].layout.fan_in for position, size in fan_out.items()}
+        for position in sorted(fan_out, key=lambda position: not is_fused[position]):
+            biases = [
+                use.leaf
+                for use in uses[position + 1 : position + 2]
+                if self._is_vector(use, fan_out[position])
+            ]
+            leaves = [uses[position].leaf, *biases]
+            yield position, dict.fromkeys(leaves)
+            if fan_out[position] % 3 == 0:
+                yield position, {leaf: self.layouts[leaf].outputs[0] for leaf in leaves}
+
+    def _is_vector(self, use: Use, length: int) -> bool:
+        return self.roles[use.leaf].kind == "vector" and self.roles[use.leaf].fan_out == length
+
+    def scale_output(self) -> None:
+        """Account for an output layer that applies a multiplier itself, or that shares its weight with the embedding."""
+        position = _last_product(self.wide)
+        if position is None:
+            return
+        use = self.wide.uses[position]
+        role = self.roles[use.leaf]
+        is_tied = role.kind == "input" and use.layout.inputs == self.layouts[use.leaf].outputs
+        before, after = _output_multipliers(self.wide)
+        own = 1.0
+        if before * after != 1 and self._narrow is not None:
+            own = before * after / math.prod(_output_multipliers(self._narrow))
+        # A constant may equal the fan-in by chance, as in a mean over as many tokens.
+        is_constant = own == 1 and role.input_growth != 1 and before * after != 1 and self._narrow is not None
+        if role.kind == "output" and np.isclose([before, after], 1 / role.fan_in).any() and not is_constant:
+            # The layer is written in µP with absolute widths.
+            self.corrections[use.leaf] *= role.input_growth
+            self.roles[use.leaf] = Role("output", role.fan_in, role.fan_out)
+        elif role.kind == "output":
+            self.roles = self._scaled({use.leaf: None}, round(1 / own, 6))
+        elif is_tied and not math.isclose(own * role.output_growth, 1, rel_tol=1e-2):
+            self.roles = self._scaled(self._normalization_before(position), 1 / own / role.output_growth)
+
+    def _normalization_before(self, position: int) -> _Parts:
+        """Return the scale and the bias of the normalization before a tied output layer, which can take its multiplier."""
+        *earlier, use = self.wide.uses[: position + 1]
+        vectors = [other.leaf for other in earlier[-2:] if self._is_vector(other, use.layout.fan_in)]
+        layers = {self.names[leaf].rpartition(".")[0] for leaf in vectors}
+        parts: _Parts = dict.fromkeys(vectors if len(layers) == 1 else vectors[-1:])
+        if not self._is_proportional(
+            parts, lambda observation: observation.uses[position - len(self.wide.uses)].output
+        ):
+            raise Conflict(
+                "mup_base",
+                f"{self.names[use.leaf]} is both an input and an output weight, which µP scales differently. Untie them, "
+                "divide the logits by the width, or put a normalization layer directly before the output layer.",
+            )
+        return parts
+
+
+def _last_product(observation: Observation) -> int | None:
+    return max(
+        (position for position, use in enumerate(observation.uses) if use.kind == "product"), default=None
+    )
+
+
+def _output_multipliers(observation: Observation) -> tuple[float, float]:
+    """Return the scalars by which the model multiplies the inputs and the outputs of its last layer."""
+    position = _last_product(observation) or 0
+    use = observation.uses[position]
+    inputs = use.output.size // use.layout.fan_out * use.layout.fan_in
+    before = observation.multiplier(position, position, [inputs])
+    return before, observation.multiplier(position + 1, len(observation.uses), [use.output.size])
+
+
+def _check_same_tensors(params: PyTree, base_params: PyTree) -> None:
+    wide, narrow = (
+        list(zip(leaf_names(tree), map(np.ndim, jax.tree.leaves(tree)), strict=True))
+        for tree in (params, base_params)
+    )
+    if differing := sorted(set(wide) ^ set(narrow)):
+        raise Conflict(
+            "mup_base",
+            f"The model and mup_base do not agree on the trainable tensor {differing[0][0]!r}. "
+            "Pass a copy with the same layers that differs only in its width.",
+        )
+
+
+def _role(layout: Layout, base_shape: tuple[int, ...]) -> Role:
+    base = dataclasses.replace(layout, shape=base_shape)
+    if not layout.inputs:
+        kind = "vector"
+    elif layout.fan_in == base.fan_in:
+        kind = "input"
+    elif layout.fan_out == base.fan_out:
+        kind = "output"
+    else:
+        kind = "hidden"
+    return Role(kind, layout.fan_in, layout.fan_out, base.fan_in, base.fan_out)
+
+
+def _initial_factor(role: Role, tensor: Any, base_tensor: Any) -> float:
+    """Return the factor that makes a weight's initial size depend on the width as µP prescribes."""
+    growth = role.output_growth if role.kind == "input" else role.input_growth
+    if role.kind == "vector" or growth == 1:
+        return 1.0
+    exponent = _STANDARD_EXPONENTS[role.kind]
+    if _rms(tensor) and _rms(base_tensor):
+        # The sizes are random, so another rule, such as a constant standard deviation, needs significant evidence.
+        deviation = math.log(_rms(tensor) / _rms(base_tensor) / growth**exponent)
+        if abs(deviation) > 3 * math.sqrt(0.5 / tensor.size + 0.5 / base_tensor.size):
+            exponent = min(max(exponent + _nearest_half(deviation / math.log(growth)), -1.0), 0.0)
+    return growth ** (_MUP_EXPONENTS[role.kind] - exponent)
+
+
+def _scores(attention: Attention) -> np.ndarray:
+    scores = np.asarray(attention.scores, float)
+    return np.where(scores > _MASKED, scores, 0.0)
+
+
+def _rms(values: Any) -> float:
+    return float(np.sqrt(np.mean(np.square(np.asarray(values)))))
+
+
+def _nearest_half(value: float) -> float:
+    return round(2 * value) / 2

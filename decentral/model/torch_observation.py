@@ -1,0 +1,141 @@
+"""Observation of how a PyTorch module uses its parameters, operator by operator."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from decentral.model.layouts import Attention, Layout, Observation, Use
+from decentral.model.torch_profile import PRODUCTS, address
+
+_INPUTS_FIRST = {"Embedding", "EmbeddingBag", "Conv1D", "LayerNorm", "RMSNorm"}
+"""The layers whose weights are in standard form. ``Conv1D`` is the linear layer of Hugging Face's GPT-2."""
+
+
+def conventional_layout(module: Any, name: str, shape: tuple[int, ...]) -> Layout:
+    """Return the layout that the type of a parameter's layer implies, for parameters whose use does not reveal it."""
+    path, _, attribute = name.rpartition("parametrizations." if "parametrizations." in name else ".")
+    layer = module.get_submodule(path.rstrip("."))
+    if (
+        len(shape) < 2
+        or "weight" not in attribute
+        or _INPUTS_FIRST & {base.__name__ for base in type(layer).__mro__}
+    ):
+        return Layout.conventional(shape)
+    return _channels_first(shape, getattr(layer, "transposed", False))
+
+
+def _channels_first(shape: tuple[int, ...], is_transposed: bool) -> Layout:
+    inputs = 0 if is_transposed else 1
+    return Layout(shape, (inputs,), (1 - inputs,), tuple(range(2, len(shape))))
+
+
+def observe(
+    forward: Callable[[], Any], parameters: Mapping[str, Any], conventional: Mapping[str, Layout]
+) -> Observation:
+    """Call ``forward``, and record its uses of the named parameters."""
+    observer = _Observer(jax.tree.leaves(parameters), jax.tree.leaves(conventional))
+    # Fused attention kernels would hide their products.
+    was_fused = torch.backends.mha.get_fastpath_enabled()
+    torch.backends.mha.set_fastpath_enabled(False)
+    try:
+        with sdpa_kernel(SDPBackend.MATH), observer:
+            forward()
+    finally:
+        torch.backends.mha.set_fastpath_enabled(was_fused)
+    return observer.observation
+
+
+class _Observer(TorchDispatchMode):
+    def __init__(self, parameters: list[torch.Tensor], conventional: list[Layout]) -> None:
+        super().__init__()
+        self.observation = Observation()
+        self._parameters = parameters
+        self._conventional = conventional
+        self._leaves = {address(tensor): leaf for leaf, tensor in enumerate(parameters) if tensor.numel()}
+        self._casts: list[torch.Tensor] = []
+        self._pending: Attention | None = None
+        """The last product if both its operands were activations, until a softmax confirms that it is attention."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        name = func.overloadpacket.__name__.removesuffix("_")
+        if func.is_view:
+            return result
+        read = [
+            tensor
+            for tensor in jax.tree.leaves(args)
+            if isinstance(tensor, torch.Tensor) and address(tensor) in self._leaves
+        ]
+        if name == "_to_copy" and read:
+            self._leaves[address(result)] = self._leaves[address(read[0])]
+            self._casts.append(result)  # This keeps its address from being reused.
+            return result
+        uses = [self._use(name, args, tensor, result) for tensor in read]
+        self.observation.uses.extend(sorted(uses, key=lambda use: use.kind == "other"))
+        if name in PRODUCTS:
+            self._pending = None
+            if not uses and result.ndim == 3:
+                queries, keys = args[PRODUCTS[name] :][:2]
+                sizes = (queries.numel(), keys.numel(), result.numel())
+                self._pending = Attention(None, queries.shape[-1], len(self.observation.uses), sizes)
+                self.observation.add_scaling((kwargs or {}).get("alpha", 1), result.numel())
+        elif (
+            name in ("_softmax", "_safe_softmax")
+            and self._pending
+            and result.numel() == self._pending.sizes[-1]
+        ):
+            self.observation.attentions.append(dataclasses.replace(self._pending, scores=_copy(args[0])))
+            self._pending = None
+        elif name in ("mul", "div") and result.is_floating_point():
+            for operand in args[:2] if name == "mul" else args[1:2]:
+                if (not isinstance(operand, torch.Tensor) or operand.numel() == 1) and operand:
+                    self.observation.add_scaling(
+                        float(operand) ** (1 if name == "mul" else -1), result.numel()
+                    )
+        return result
+
+    def _use(self, name: str, args: tuple, tensor: torch.Tensor, result: Any) -> Use:
+        leaf = self._leaves[address(tensor)]
+        layout = self._conventional[leaf]
+        if name in PRODUCTS and any(tensor is operand for operand in args[PRODUCTS[name] :]):
+            matrix = tensor.mT if tensor is args[PRODUCTS[name]] and tensor.ndim > 1 else tensor
+            return Use(
+                leaf, "product", _product_layout(self._parameters[leaf], matrix) or layout, _copy(result)
+            )
+        if name == "convolution" and tensor is args[1] and tensor.shape == layout.shape:
+            return Use(leaf, "product", _channels_first(layout.shape, args[6]), _copy(result))
+        if "rnn" in name and tensor.ndim == 2:
+            return Use(leaf, "product", layout, _copy(result[0]))
+        if name == "embedding":
+            return Use(leaf, "lookup", Layout.conventional(layout.shape), _copy(result))
+        return Use(leaf, "other", layout)
+
+
+def _product_layout(parameter: torch.Tensor, matrix: torch.Tensor) -> Layout | None:
+    """Find a parameter's layout from the strides of its view ``(..., inputs, outputs)``, or return None if they are ambiguous."""
+    shape = tuple(parameter.shape)
+    if len(shape) == 1:
+        return Layout(shape, inputs=(0,))
+    if matrix.ndim == 1:
+        return None
+
+    def stored(axis: int) -> tuple[int, ...]:
+        return tuple(
+            own
+            for own, length in enumerate(shape)
+            if parameter.stride(own) == matrix.stride(axis) and length >= matrix.shape[axis] > 1
+        )
+
+    return Layout(shape, stored(-2), stored(-1)) if stored(-2) and stored(-1) else None
+
+
+def _copy(tensor: torch.Tensor) -> np.ndarray:
+    return np.array(tensor.detach().float().cpu().numpy())

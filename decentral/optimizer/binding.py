@@ -1,0 +1,126 @@
+"""What an optimizer knows about the model that it trains: the layout and the µP role of each tensor."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+import optax.contrib
+
+from decentral.errors import Conflict
+from decentral.model.layouts import Labels, Layout, layouts_like
+from decentral.pytrees import PyTree
+
+_ORIENTED = {
+    "muon",
+    "scale_by_muon",
+    "galore",
+    "scale_by_galore",
+    "adafactor",
+    "scale_by_factored_rms",
+    "learned",
+}
+"""The functions that build optimizers which treat the rows and the columns of a matrix differently."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Binding:
+    """The layouts and the roles of a model's tensors. Each is None if the optimizer does not need it."""
+
+    layouts: Labels | None = None
+    roles: Labels | None = None
+
+    def select(self, part: Callable[[PyTree], PyTree]) -> Binding:
+        """Return the binding for the tensors that ``part`` extracts from a pytree like the parameters."""
+        return Binding(self.layouts and self.layouts.select(part), self.roles and self.roles.select(part))
+
+
+def needs_layouts(transformation: optax.GradientTransformation) -> bool:
+    """Return whether an optimizer assumes that the model's weights are in standard form.
+
+    It does not if the user gave it dimension numbers, which refer to the stored axes.
+    """
+    is_oriented = False
+    for name, value in _contents("", transformation, set()):
+        if inspect.isfunction(value) and value.__module__.startswith(("optax.", "decentral.")):
+            is_oriented |= value.__qualname__.partition(".")[0] in _ORIENTED
+        if name.endswith("weight_dimension_numbers") and value not in (
+            None,
+            optax.contrib.MuonDimensionNumbers(),
+        ):
+            is_internal = inspect.isfunction(value) and value.__module__.startswith("optax.")
+            if not is_internal:
+                return False
+    return is_oriented
+
+
+def _contents(name: str, value: Any, seen: set[Callable]) -> Iterator[tuple[str, Any]]:
+    """Yield the named values inside an optax transformation, which keeps its parts and its arguments only in closures."""
+    yield name, value
+    children = []
+    if isinstance(value, Mapping):
+        children = list(value.items())
+    elif isinstance(value, tuple | list):
+        children = list(enumerate(value))
+    elif inspect.isfunction(value) and value not in seen:
+        seen.add(value)
+        for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # The variable may never have been assigned.
+                children.append((variable, cell.cell_contents))
+    for key, child in children:
+        yield from _contents(str(key), child, seen)
+
+
+def in_standard_form(
+    transformation: optax.GradientTransformation, labels: Labels
+) -> optax.GradientTransformation:
+    """Let an optimizer see all tensors, and keep its state, in standard form."""
+
+    def standardized(tree: PyTree) -> PyTree:
+        return jax.tree.map(Layout.standardize, layouts_like(labels, tree), tree)
+
+    def update(updates, state, params=None):
+        steps, state = transformation.update(standardized(updates), state, standardized(params))
+        return jax.tree.map(Layout.restore, layouts_like(labels, updates), steps), state
+
+    return optax.GradientTransformation(lambda params: transformation.init(standardized(params)), update)
+
+
+def in_mup(
+    transformation: optax.GradientTransformation, labels: Labels | None, kind: str
+) -> optax.GradientTransformation:
+    """Scale the updates of the optimizer named ``kind`` as the maximal update parametrization (µP) prescribes."""
+
+    def times(tree: PyTree, factors: PyTree, power: int = 1) -> PyTree:
+        return jax.tree.map(lambda leaf, factor: leaf * jnp.asarray(factor**power, leaf.dtype), tree, factors)
+
+    def update(updates, state, params=None):
+        if labels is None:
+            raise Conflict(
+                "optimizer.parametrization",
+                "An optimizer with parametrization = 'mup' needs per-tensor factors that depend on the model. Call "
+                "optimizer.bound_to(problem) first. simulate and replay do this automatically.",
+                "mup",
+            )
+        if None in labels.like(updates):
+            message = "µP scales whole tensors, but this algorithm gives the optimizer other arrays. Use 'standard'."
+            raise Conflict("optimizer.parametrization", message, "mup")
+        roles = jax.tree.structure(updates).unflatten(labels.like(updates))
+        rates = jax.tree.map(lambda role: role.update_factor(kind), roles)
+        # The model stores the product of a multiplier and the tensor that the optimizer trains.
+        folded = jax.tree.map(lambda role, leaf: role.folded_multiplier(kind, leaf.shape), roles, updates)
+        if params is not None:
+            params = times(params, folded, -1)
+            if kind != "learned":
+                # Only weight decay reads the parameters. As in the mup package, it does not shrink with the learning rate.
+                params = times(params, rates, -1)
+        steps, state = transformation.update(times(updates, folded), state, params)
+        return times(times(steps, rates), folded), state
+
+    return optax.GradientTransformation(transformation.init, update)
