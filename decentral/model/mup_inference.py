@@ -64,17 +64,20 @@ class _Conversion:
             _role(layout, tensor.shape) for layout, tensor in zip(self.layouts, base_tensors, strict=True)
         ]
         self.corrections = list(map(_initial_factor, self.roles, self.tensors, base_tensors))
-        if list(map(np.shape, self.tensors)) == list(map(np.shape, base_tensors)):
-            self._assign_kinds_by_position()
+        self._assign_kinds_by_position()
 
     def _assign_kinds_by_position(self) -> None:
-        """Tell hidden and output weights from input weights at the base width, where no shapes differ."""
+        """Relabel the inner layers whose fan-in equals that of the base model, so that they do not pass for input layers.
+
+        This matters only to learned optimizers, which scale updates by the absolute fan-in.
+        """
         layers = [use for use in self.wide.uses if use.kind != "other"]
         inputs = {use.leaf for use in layers if use.kind == "lookup" or use is layers[0]}
         for use in layers:
-            if use.leaf not in inputs:
-                kind = "output" if use is layers[-1] else "hidden"
-                self.roles[use.leaf] = dataclasses.replace(self.roles[use.leaf], kind=kind)
+            role = self.roles[use.leaf]
+            if role.kind == "input" and use.leaf not in inputs:
+                kind = "output" if use is layers[-1] and role.output_growth == 1 else "hidden"
+                self.roles[use.leaf] = dataclasses.replace(role, kind=kind)
 
     def factors(self, roles: list[Role]) -> list[Any]:
         """Return the factor on the initial value of each tensor."""

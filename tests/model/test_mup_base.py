@@ -65,6 +65,16 @@ def test_only_queries_and_the_output_of_a_standard_transformer_are_rescaled():
     assert [role.kind for role in at_base.roles.values()] == [role.kind for role in problem.roles.values()]
 
 
+def test_a_layer_of_fixed_size_is_scaled_only_for_learned_optimizers():
+    def network(width):
+        return nn.Sequential(
+            nn.Embedding(16, width), nn.Linear(width, 64), nn.Linear(64, width), nn.Linear(width, 16)
+        )
+
+    role = problem_of(network(16), network(4)).roles["2.weight"]
+    assert [role.update_factor(kind) for kind in ("adam", "sgd", "learned")] == [1, 4, 1 / 64]
+
+
 def test_more_heads_need_no_correction_and_a_tied_output_scales_its_normalization():
     problem = problem_of(Transformer(64, heads=8, tied=True), Transformer(16, tied=True))
     assert scales(problem) == {"norm.weight": 0.25, "norm.bias": 0.25}
