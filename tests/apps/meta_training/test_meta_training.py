@@ -288,7 +288,8 @@ def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
         assert load_meta_spec(source) == load_meta_spec(spec())
     # The meta-parameters can be loaded by file name and used with gossip.
     students = problem.mlp(n=2, data="teacher", hidden=(8,), batch_size=16, parametrization="mup")
-    gossip = Gossip(optimizer=LEARNED | {"meta_parameters": path})
+    gossip = Gossip(optimizer={"kind": "learned", "meta_parameters": path})
+    assert gossip.optimizer.parametrization == "mup"
     result = simulate(students, topology.named("path", n=2), gossip, stop=2.0)
     assert np.isfinite(result.metrics["loss"]).all()
     with raises_invalid("DIR", got=str(finished.folder)):
