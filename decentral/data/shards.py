@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import jax
@@ -31,6 +31,8 @@ from decentral.pytrees import PyTree
 PARTITIONS = ("iid", "contiguous")
 MOST_SAMPLES = 2**31 - 1
 """The maximum number of samples in a data set, because samples are drawn with 32-bit indices."""
+STORED_PERMUTATION = 2**16
+"""The size of the largest data set whose IID partition is stored, which saves a compilation for each size of a batch."""
 _PASS_N = "To partition one data set over the workers, pass their number as n=."
 
 
@@ -56,10 +58,23 @@ class Permuted:
 
 @dataclass(frozen=True, eq=False)
 class Shard:
-    """The training data of one worker, stored as a data set together with the indices of the worker's samples in it."""
+    """The training data of one worker, stored as a data set together with the indices of the worker's samples in it.
+
+    With a data drift, the worker trains on ``changed``, which has as many samples, after ``changes_after`` gradients.
+    """
 
     dataset: Dataset
     indices: np.ndarray | range | Permuted
+    changed: Shard | None = None
+    changes_after: int = 2**32 - 1
+
+    def at_step(self, step: int) -> Shard:
+        """Return the data on which the worker trains after ``step`` gradients."""
+        return self.changed if self.changed is not None and step >= self.changes_after else self
+
+    def read_all(self) -> PyTree:
+        """Return all samples as one batch."""
+        return self.read(np.arange(len(self)))
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -71,6 +86,8 @@ class Shard:
         if isinstance(self.indices, range):
             return self.indices.start + self.indices.step * np.asarray(rows, np.int64)
         positions = (self.indices.positions.start + rows).astype(np.uint32)
+        if self.indices.size <= STORED_PERMUTATION:
+            return _permutation(self.indices.seed, self.indices.size)[positions]
         with jax.default_device(jax.devices("cpu")[0]):
             return np.asarray(_permuted(self.indices.seed, positions, self.indices.size), np.int64)
 
@@ -82,6 +99,12 @@ class Shard:
 @partial(jax.jit, compiler_options=QUICK_COMPILATION)
 def _permuted(seed: Any, positions: Any, size: Any) -> jax.Array:
     return shuffled(jax.random.key(seed), positions, size)
+
+
+@lru_cache(maxsize=8)
+def _permutation(seed: int, size: int) -> np.ndarray:
+    with jax.core.eval_context(), jax.default_device(jax.devices("cpu")[0]):
+        return np.asarray(_permuted(seed, np.arange(size, dtype=np.uint32), size), np.int64)
 
 
 def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Callable | None) -> list[Shard]:
@@ -96,6 +119,9 @@ def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Ca
     if _is_by_worker(data, n, partition):
         datasets = _datasets_of_workers(data, n, collate)
         shards = [Shard(dataset, range(len(dataset))) for dataset in datasets]
+    elif isinstance(partition, str) and partition == "shared":
+        dataset = as_dataset(data, "data", collate)
+        shards = [Shard(dataset, range(len(dataset)))] * check_integer("problem.n", n)
     else:
         dataset = as_dataset(data, "data", collate)
         shards = [Shard(dataset, indices) for indices in _parts(len(dataset), n, partition, seed)]
@@ -214,6 +240,8 @@ def _check_same_shapes(datasets: Sequence[tuple[str, Dataset]]) -> None:
 
 
 def _parts(size: int, n: int | None, partition: Any, seed: int) -> Sequence[np.ndarray | range | Permuted]:
+    if callable(partition):
+        partition = partition(check_integer("problem.n", n))
     if partition is None or isinstance(partition, str):
         if partition in ("dirichlet", "label"):
             advice = (

@@ -33,6 +33,8 @@ class Model(abc.ABC):
         dtype: The NumPy dtype of the trainable parameters, their gradients and the optimizer's state.
         is_traceable: Whether JAX can trace the model, so that a simulation can compute gradients inside a compiled program.
         frozen_parameters: The number of parameters that are not trained.
+        draws_initial_params: Whether the initial parameters depend on a random key.
+        independent_samples: Whether the model is known to treat the samples of a batch independently.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
         declares_stages: Whether the user has listed the model's stages, which are then checked when a problem is created.
         roles: A pytree with each parameter tensor's role in the maximal update parametrization (µP), or None.
@@ -41,6 +43,8 @@ class Model(abc.ABC):
     dtype: np.dtype
     is_traceable: ClassVar[bool] = False
     frozen_parameters: int = 0
+    draws_initial_params: bool = False
+    independent_samples: bool = False
     declares_stages: bool = False
     config: Mapping[str, Any] | None = None
     roles: PyTree | None = None
@@ -63,6 +67,8 @@ class Model(abc.ABC):
     ) -> tuple[Any, PyTree, PyTree]:
         """Run the model in training mode on one or more micro-batches, and return the mean loss, its gradient and the new state.
 
+        Each micro-batch counts in proportion to the weight of its loss. If all weights are zero, so are the loss and gradient.
+
         Args:
             params: The trainable parameters, on ``device``.
             state: The non-trainable state, on ``device``. Each micro-batch sees the state that the previous one left.
@@ -76,7 +82,7 @@ class Model(abc.ABC):
 
     @abc.abstractmethod
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:
-        """Return ``"loss"`` and any other metrics in evaluation mode, each as the mean over the batch.
+        """Return ``"loss"`` and any other metrics in evaluation mode, each as a ``WeightedMean`` over the batch.
 
         Args:
             params: The trainable parameters.

@@ -13,10 +13,9 @@ import numpy as np
 
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.jax_adapter import JaxModel
+from decentral.model.losses import IGNORED_LABEL, LOG_PERPLEXITY, WeightedMean, share_of
 from decentral.pytrees import PyTree
 
-IGNORED_LABEL = -100
-"""The label that the default loss and the accuracy ignore, as in PyTorch and Hugging Face."""
 WRITE_A_LOSS = "Pass your own loss function as loss=."
 
 
@@ -81,8 +80,20 @@ def check_logits(logits: Any, labels: Any) -> None:
         )
 
 
-def classification_metrics(logits: Any, labels: Any) -> dict[str, jax.Array]:
-    """Return the mean cross-entropy and the accuracy of JAX logits. A label that is out of range makes the loss NaN."""
+def classification_metrics(logits: Any, labels: Any) -> dict[str, WeightedMean]:
+    """Return the standard metrics of a JAX classifier or language model, for use in an evaluation function.
+
+    Args:
+        logits: An array ``(..., classes)``.
+        labels: An integer array ``(...)``. The label -100 is ignored. Any other that is out of range makes the loss NaN.
+
+    Returns:
+        The cross-entropy in nats as both ``"loss"`` and ``"log_perplexity"``, and the ``"accuracy"``. Each is a
+        :class:`WeightedMean` whose weight is the number of labels.
+
+    Raises:
+        InvalidInput: The shapes do not match.
+    """
     check_logits(logits, labels)
     labels = jnp.asarray(labels, jnp.int32)
     counts = labels != IGNORED_LABEL
@@ -90,10 +101,10 @@ def classification_metrics(logits: Any, labels: Any) -> dict[str, jax.Array]:
     # A negative index would wrap around instead of being out of range.
     indices = jnp.where(counts, jnp.where(labels < 0, scores.shape[-1], labels), 0)
     losses = -jnp.take_along_axis(scores, indices[..., None], -1, mode="fill")[..., 0]
-    return {
-        "loss": losses.mean(where=counts),
-        "accuracy": (logits.argmax(-1) == labels).mean(where=counts, dtype=scores.dtype),
-    }
+    weight = counts.sum(dtype=scores.dtype)
+    loss = WeightedMean(share_of(losses.sum(where=counts), weight), weight)
+    correct = (logits.argmax(-1) == labels).sum(dtype=scores.dtype)
+    return {"loss": loss, "accuracy": WeightedMean(share_of(correct, weight), weight), LOG_PERPLEXITY: loss}
 
 
 # -- arrays by name --------------------------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ def make_model(model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, **
     arguments = ("model", "batch") if state is None else ("model", "state", "batch")
     conventions.check_function("loss", loss, *arguments, optional=("key",))
     conventions.check_function("evaluate", evaluate, *arguments, optional=("key",))
+    options["evaluates_objective"] = loss is not None and evaluate is None
     params = _parameters(model)
     # If only some layers are in inference mode, the user has put them there on purpose.
     flags = [leaf for name, leaf in named_leaves(model).items() if name.split(".")[-1] == "inference"]

@@ -25,6 +25,8 @@ def make_model(
     for name, function in (("loss", loss), ("evaluate", evaluate)):
         conventions.check_function(name, function, "module", "batch", optional=("key", "train"))
 
+    options["evaluates_objective"] = loss is not None and evaluate is None
+
     def output(module: Any, batch: Any, key: jax.Array, train: bool) -> Any:
         function = loss if train else evaluate or loss
         if function is not None:

@@ -15,19 +15,29 @@ import numpy as np
 from jax.sharding import SingleDeviceSharding
 
 from decentral.data.checks import check_dtype
+from decentral.data.stacked import in_chunks
 from decentral.engine.arrays import is_key
 from decentral.engine.kernel import Kernel, shapes_like
 from decentral.errors import Conflict, InvalidInput
-from decentral.model import jax_observation
+from decentral.model import jax_observation, losses
 from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key, scaled
 from decentral.model.flops import Operations, gradient_operations
 from decentral.model.layouts import Observation
+from decentral.model.losses import WeightedMean, share_of, zero_if_weightless
 from decentral.model.stages import Stages
 from decentral.pytrees import PyTree
 
 
 class JaxModel(Model):
-    """A model that is given as pure JAX functions. The arguments are those of :func:`~decentral.problem.from_loss`."""
+    """A model that is given as pure JAX functions. The arguments are those of :func:`~decentral.problem.from_loss`.
+
+    Attributes:
+        architecture: A description that determines the functions and the initialization, or None. It replaces the tracing that
+            would otherwise check and hash the model, which matters if there is one model per seed.
+        independent_samples: Whether the loss of a batch is the weighted mean of the losses of its single samples, and the model
+            has no state. Data sets of different sizes can then share compiled code.
+        evaluates_objective: Whether evaluation returns the training objective, from which no perplexity follows.
+    """
 
     is_traceable = True
     find_stages: Callable[[PyTree], Stages | None] | None = None
@@ -43,7 +53,14 @@ class JaxModel(Model):
         evaluate: Callable | None = None,
         dtype: Any = None,
         compute_dtype: Any = None,
+        architecture: str | None = None,
+        independent_samples: bool = False,
+        evaluates_objective: bool = False,
     ) -> None:
+        self.architecture = architecture
+        self.independent_samples = independent_samples and not jax.tree.leaves(state)
+        self.evaluates_objective = evaluates_objective
+        self._has_weighted_loss = False
         if state is None and frozen is None:
             loss = _with_state_and_key(loss)
         _check_signature("loss", loss, ("params", "state", "batch", "key"), frozen)
@@ -52,6 +69,7 @@ class JaxModel(Model):
         self._loss, self._evaluate = loss, evaluate
         # A model that is a pytree may be callable too, as in Equinox.
         self._draw = params if callable(params) and jax.tree.leaves(params) == [params] else None
+        self.draws_initial_params = self._draw is not None
         shapes = (
             jax.eval_shape(self._draw, jax.random.key(0)) if self._draw else jax.tree.map(_as_array, params)
         )
@@ -66,7 +84,7 @@ class JaxModel(Model):
         default = jax.dtypes.canonicalize_dtype(widest) if widest.itemsize > 2 else np.float32
         self.dtype, self.compute_dtype = check_dtype(dtype or default), check_compute_dtype(compute_dtype)
         self._params = None if self._draw else _cast(shapes, self.dtype)
-        if not all(jnp.isfinite(leaf).all() for leaf in jax.tree.leaves(self._params)):
+        if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(self._params)):
             raise Conflict(
                 "params", "The initial parameters contain NaN or infinity. All values must be finite."
             )
@@ -75,7 +93,8 @@ class JaxModel(Model):
         self.frozen_parameters = sum(leaf.size for leaf in jax.tree.leaves(self.frozen))
         self._compiled: dict[Any, Any] = {}
         self._frozen_on: dict[Any, PyTree] = {}
-        self._jitted_gradient, self._jitted_metrics = jax.jit(self.traced_gradient), jax.jit(self._metrics)
+        self._jitted_gradient = jax.jit(self.traced_gradient)
+        self.traced_metrics = jax.jit(self._metrics)
 
     def initial_params(self, key: jax.Array) -> PyTree:  # noqa: D102
         return self._params if self._draw is None else _cast(self._draw(key), self.dtype)
@@ -94,25 +113,63 @@ class JaxModel(Model):
         The first axis of every leaf of ``batches`` runs over the micro-batches.
         """
         count = len(jax.tree.leaves(batches)[0])
-        differentiated = jax.value_and_grad(self._training_loss, has_aux=True)
         if count == 1:
-            (loss, state), gradient = differentiated(params, state, _first(batches), key, frozen)
-            return loss, gradient, state
+            loss, gradient, state = self._batch_gradient(params, state, _first(batches), key, frozen)
+            return loss.value, gradient, state
 
         def accumulate(carry, micro_batch):
-            (total, state), (batch, index) = carry, micro_batch
-            (loss, state), gradient = differentiated(
+            sums, weight, state = carry
+            batch, index = micro_batch
+            loss, gradient, state = self._batch_gradient(
                 params, state, batch, micro_batch_key(key, index), frozen
             )
-            return (
-                jax.tree.map(lambda so_far, new: so_far + new / count, total, (loss, gradient)),
-                state,
-            ), None
+            sums = jax.tree.map(lambda so_far, new: so_far + loss.weight * new, sums, (loss.value, gradient))
+            return (sums, weight + loss.weight, state), None
 
-        zeros = jnp.zeros((), self.dtype), jax.tree.map(jnp.zeros_like, params)
+        zero = jnp.zeros((), self.dtype)
+        sums = zero, jax.tree.map(jnp.zeros_like, params)
         indices = jnp.arange(count, dtype=jnp.uint32)
-        ((loss, gradient), state), _ = jax.lax.scan(accumulate, (zeros, state), (batches, indices))
+        (sums, weight, state), _ = jax.lax.scan(accumulate, (sums, zero, state), (batches, indices))
+        loss, gradient = jax.tree.map(lambda total: share_of(total, weight), sums)
         return loss, gradient, state
+
+    def _batch_gradient(
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, frozen: PyTree
+    ) -> tuple[WeightedMean, PyTree, PyTree]:
+        def objective(params: PyTree) -> tuple[jax.Array, tuple[jax.Array, PyTree]]:
+            loss, new_state = self._training_loss(params, state, batch, key, frozen)
+            return loss.value, (loss.weight, new_state)
+
+        (value, (weight, state)), gradient = jax.value_and_grad(objective, has_aux=True)(params)
+        if self._has_weighted_loss:
+            value, gradient = zero_if_weightless((value, gradient), weight)
+        return WeightedMean(value, weight), gradient, state
+
+    def loss_of_first(
+        self, params: PyTree, samples: PyTree, count: jax.Array, key: jax.Array, counts: Sequence[int]
+    ) -> jax.Array:
+        """Return the training loss of the first ``count`` samples, where ``count`` is a traced member of ``counts``."""
+
+        def loss_of(batch: PyTree, key: jax.Array) -> WeightedMean:
+            loss = self._training_loss(params, self._state, batch, key, self.frozen)[0]
+            return WeightedMean(zero_if_weightless(loss.value, loss.weight), loss.weight)
+
+        if not self.independent_samples:
+            sizes = sorted(set(counts))
+            branches = [
+                lambda size=size: loss_of(jax.tree.map(lambda leaf: leaf[:size], samples), key).value
+                for size in sizes
+            ]
+            return jax.lax.switch(jnp.sum(jnp.array(sizes) < count), branches)
+
+        def of_sample(numbered: tuple[jax.Array, PyTree]) -> WeightedMean:
+            row, sample = numbered
+            return loss_of(jax.tree.map(lambda leaf: leaf[None], sample), jax.random.fold_in(key, row))
+
+        rows = jnp.arange(losses.sample_count(samples), dtype=jnp.int32)
+        loss = in_chunks(jax.vmap(of_sample), (rows, samples))
+        weights = jnp.where(rows < count, loss.weight, 0)
+        return share_of(jnp.vdot(weights, loss.value), weights.sum())
 
     def _call(self, function: Callable, params: PyTree, state: PyTree, batch: PyTree, *rest: Any) -> Any:
         """Call the user's loss or evaluation function as ``function(params, state, batch, *rest)``, and return its result.
@@ -125,7 +182,7 @@ class JaxModel(Model):
 
     def _training_loss(
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, frozen: PyTree
-    ) -> tuple[jax.Array, PyTree]:
+    ) -> tuple[WeightedMean, PyTree]:
         returned = self._call(self._loss, params, state, batch, key, frozen)
         if not isinstance(returned, tuple | list) or len(returned) != 2:
             advice = "Even for a model without state, end the function with: return loss, state."
@@ -134,11 +191,11 @@ class JaxModel(Model):
                 f"The loss function must return (loss, state), but it returns {_described(returned)}. {advice}",
             )
         loss, new = returned
-        if jnp.shape(loss) != () or not jnp.issubdtype(jnp.result_type(loss), jnp.floating):
-            advice = "Return the mean over the batch."
-            raise Conflict(
-                "loss", f"The loss must be a floating-point scalar, but it is {_described(loss)}. {advice}"
-            )
+        self._has_weighted_loss = isinstance(loss, WeightedMean)
+        loss = losses.weighted(loss, losses.sample_count(batch))
+        if not _is_scalar(loss.value) or not jnp.issubdtype(jnp.result_type(loss.value), jnp.floating):
+            message = f"The loss must be a floating-point scalar, but it is {_described(loss.value)}."
+            raise Conflict("loss", f"{message} {losses.RETURN_A_MEAN}")
         if jax.tree.map(jnp.shape, new) != jax.tree.map(jnp.shape, state) and (
             jax.tree.leaves(new) or jax.tree.leaves(state)
         ):
@@ -151,20 +208,38 @@ class JaxModel(Model):
             value if is_key(old) else jnp.asarray(value, old.dtype)
             for value, old in zip(jax.tree.leaves(new), jax.tree.leaves(state), strict=True)
         ]
-        return jnp.asarray(loss, self.dtype), jax.tree.structure(state).unflatten(stored)
+        return self._as_result(loss), jax.tree.structure(state).unflatten(stored)
 
-    def _metrics(self, params: PyTree, state: PyTree, batch: PyTree, frozen: PyTree) -> dict[str, jax.Array]:
+    def _as_result(self, mean: WeightedMean) -> WeightedMean:
+        if not _is_scalar(mean.weight):
+            raise InvalidInput("WeightedMean.weight", _described(mean.weight), "a nonnegative scalar")
+        weight = jax.lax.stop_gradient(jnp.asarray(mean.weight, self.dtype))
+        return WeightedMean(jnp.asarray(mean.value, self.dtype), weight)
+
+    def _metrics(
+        self, params: PyTree, state: PyTree, batch: PyTree, frozen: PyTree
+    ) -> dict[str, WeightedMean]:
         if self._evaluate is None:
             return {"loss": self._training_loss(params, state, batch, jax.random.key(0), frozen)[0]}
         returned = self._call(self._evaluate, params, state, batch, frozen)
         metrics = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
-        if "loss" not in metrics or any(_described(value)[-2:] != "[]" for value in metrics.values()):
+        if "loss" not in metrics or not all(
+            _is_scalar(losses.weighted(mean, 1).value) for mean in metrics.values()
+        ):
             expected = 'the mean loss of the batch, or a dictionary of batch means that includes "loss"'
             raise Conflict(
                 "evaluate",
                 f"The evaluate function returns {_described(returned)}, but it must return {expected}.",
             )
-        return {name: jnp.asarray(value, self.dtype) for name, value in metrics.items()}
+        weight = losses.sample_count(batch)
+        if self._has_weighted_loss and not isinstance(metrics["loss"], WeightedMean):
+            # The compiler removes everything but the weight from this second pass.
+            weight = self._training_loss(params, state, batch, jax.random.key(0), frozen)[0].weight
+        if not self.evaluates_objective:
+            metrics.setdefault(losses.LOG_PERPLEXITY, metrics["loss"])
+        return {
+            name: self._as_result(mean) for name, mean in losses.weighted_metrics(metrics, weight).items()
+        }
 
     def _executable(self, function: Any, arguments: tuple, device: Any) -> Any:
         """Compile a jitted function for the shapes of ``arguments`` on ``device``, and return the cached executable.
@@ -184,9 +259,13 @@ class JaxModel(Model):
         key = function, device, structure, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
         if key not in self._compiled:
             self._compiled[key] = self._executable(function, (params, state, *rest), device)
+        return self._compiled[key](params, state, *rest, self.frozen_on(device))
+
+    def frozen_on(self, device: Any) -> PyTree:
+        """Return the frozen parameters on a JAX device, to which they are copied only once."""
         if device not in self._frozen_on:
             self._frozen_on[device] = jax.device_put(self.frozen, device)
-        return self._compiled[key](params, state, *rest, self._frozen_on[device])
+        return self._frozen_on[device]
 
     def gradient(  # noqa: D102
         self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
@@ -194,7 +273,7 @@ class JaxModel(Model):
         return self._run(self._jitted_gradient, params, state, (self._stacked(batches), key), device)
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
-        return self._run(self._jitted_metrics, params, state, (self.as_input(batch),), device)
+        return self._run(self.traced_metrics, params, state, (self.as_input(batch),), device)
 
     def as_input(self, batch: PyTree) -> PyTree:
         """Return a batch with its floats cast to the parameters' dtype and its 64-bit integers cast to int32.
@@ -227,18 +306,25 @@ class JaxModel(Model):
         return self._jitted_gradient.trace(*self._abstract_arguments([batch]), shapes_like(self.frozen)).jaxpr
 
     def check(self, batch: PyTree) -> None:  # noqa: D102
+        if self.architecture is not None:
+            return
+        self._check_functions(batch)
+        if not self._has_weighted_loss:
+            losses.warn_about_ignored_labels(batch)
+
+    def _check_functions(self, batch: PyTree) -> None:
         params, state, batches, key = self._abstract_arguments([batch])
         batch, frozen = jax.eval_shape(_first, batches), shapes_like(self.frozen)
         if self._evaluate is not None:
             self._gradient_jaxpr(jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), batch))
-            self._jitted_metrics.trace(params, state, batch, frozen)
+            self.traced_metrics.trace(params, state, batch, frozen)
             return
         kernel = Kernel(self._training_loss, params, state, batch, key, frozen)
         if kernel.reads(3) or not kernel.forwards(1):
             warnings.warn(
                 "The loss draws random numbers or updates a state, but no evaluate function was given. The model is therefore "
                 "evaluated in training mode, with dropout and batch statistics. Pass evaluate(params, state, batch).",
-                stacklevel=5,
+                stacklevel=6,
             )
 
     def observe(self, params: PyTree, batch: PyTree) -> Observation:  # noqa: D102
@@ -274,20 +360,22 @@ class JaxModel(Model):
         return gradient_operations(self._gradient_jaxpr(batch).jaxpr, is_data)
 
     def digest(self, batch: PyTree) -> str:  # noqa: D102
-        params, state, batches, key = self._abstract_arguments([batch])
-        one, frozen = jax.eval_shape(_first, batches), shapes_like(self.frozen)
-        programs = (
-            self._jitted_metrics.trace(params, state, one, frozen).jaxpr,
-            jax.make_jaxpr(self.initial_params)(key),
-        )
-        return self.gradient_digest(batch) + _program_digest(programs, (self._params, self._state))
+        programs = [] if self.architecture else [jax.make_jaxpr(self.initial_params)(jax.random.key(0))]
+        return self.computation_digest(batch) + _program_digest(programs, (self._params, self._state))
 
-    def gradient_digest(self, batch: PyTree) -> str:
-        """Return a hash that identifies how the model computes its gradient.
+    def computation_digest(self, batch: PyTree) -> str:
+        """Return a hash that identifies how the model computes its gradient and its metrics.
 
-        The hash covers the frozen parameters and the JAX program that is traced for batches with the shapes of ``batch``.
+        The hash covers the frozen parameters and the JAX programs that are traced for batches with the shapes of ``batch``.
         """
-        return _program_digest([self._gradient_jaxpr(batch)], self.frozen)
+        if self.architecture is not None:
+            return f"{self.architecture} {self.dtype} {self.compute_dtype} {array_digest(self.frozen)}"
+        params, state, batches, _ = self._abstract_arguments([batch])
+        metrics = self.traced_metrics.trace(
+            params, state, jax.eval_shape(_first, batches), shapes_like(self.frozen)
+        )
+        names = dict.fromkeys(metrics.out_info)
+        return _program_digest([self._gradient_jaxpr(batch), metrics.jaxpr], (self.frozen, names))
 
 
 def _program_digest(programs: Sequence[Any], values: PyTree) -> str:
@@ -347,6 +435,10 @@ def _cast(tree: PyTree, dtype: Any) -> PyTree:
     return jax.tree.map(
         lambda leaf: jnp.asarray(leaf, dtype if jnp.issubdtype(leaf.dtype, jnp.floating) else None), tree
     )
+
+
+def _is_scalar(value: Any) -> bool:
+    return isinstance(value, int | float) or getattr(value, "shape", None) == ()
 
 
 def _first(tree: PyTree) -> PyTree:

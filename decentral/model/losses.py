@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -67,3 +68,14 @@ def zero_if_weightless(tree: PyTree, weight: Any) -> PyTree:
 def share_of(weight: Any, total: Any) -> jax.Array:
     """Return ``weight / total``, or zero if both are zero."""
     return weight / jnp.where(total == 0, 1, total)
+
+
+def warn_about_ignored_labels(batch: PyTree) -> None:
+    """Warn if a batch has ignored labels. The caller has found that the loss does not state its weight."""
+    if any(leaf.dtype.kind == "i" and (leaf == IGNORED_LABEL).any() for leaf in jax.tree.leaves(batch)):
+        warnings.warn(
+            f"The data contain the ignored label {IGNORED_LABEL}, but the loss does not state how many labels it averages. "
+            "Accumulated gradients and metrics may therefore depend on the batch size. "
+            "Return decentral.problem.WeightedMean(loss, number_of_labels).",
+            stacklevel=6,
+        )

@@ -22,10 +22,11 @@ import torch
 from decentral.data.checks import check_dtype
 from decentral.data.datasets import seeded_globally
 from decentral.errors import Conflict, InvalidInput
-from decentral.model import conventions, torch_observation, torch_profile
+from decentral.model import conventions, torch_losses, torch_observation, torch_profile
 from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
 from decentral.model.flops import Operations
 from decentral.model.layouts import Observation
+from decentral.model.losses import IGNORED_LABEL, LOG_PERPLEXITY, WeightedMean, warn_about_ignored_labels
 from decentral.pytrees import PyTree
 
 PROBE_SAMPLES = 2
@@ -123,6 +124,7 @@ class TorchModel(Model):
         self._constants_on: dict[torch.device, tuple[dict, dict]] = {}
         self._probes: dict[Any, _Probe] = {}
         self._evaluation_operators = ""
+        self._has_weighted_loss = False
 
     def initial_params(self, key: jax.Array) -> PyTree:  # noqa: D102
         return dict(self._params)
@@ -135,18 +137,37 @@ class TorchModel(Model):
     def gradient(  # noqa: D102
         self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
     ) -> tuple[Any, PyTree, PyTree]:
-        target, total = _torch_device(device), 0.0
+        target = _torch_device(device)
         with self._bound(params, state or {}, target, int(_seed(key)), training=True):
-            for batch in batches:
-                loss = self._training_loss(self._tensors(batch, target), target) / len(batches)
-                if loss.requires_grad:
-                    loss.backward()
-                total += loss.detach()
+            total = self._accumulate(batches, target)
             gradient = {
                 name: _to_jax(_dense_gradient(tensor), device) for name, tensor in self._trainable.items()
             }
             new_state = {name: self._stored(name, self._buffer(name)) for name in self._state}
         return self.dtype.type(float(total)), gradient, jax.device_put(new_state, device) or None
+
+    def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> float:
+        """Backpropagate the weighted mean of the micro-batches' losses, and return that mean."""
+        total = 0.0
+        weight = 0.0
+        # The total weight is guessed from the first micro-batch, so that equal weights need no correction.
+        expected_weight = 0.0
+        for batch in batches:
+            loss = self._training_loss(self._tensors(batch, device), device)
+            if loss.weight == 0:
+                continue
+            weight += loss.weight
+            expected_weight = expected_weight or loss.weight * len(batches)
+            share = loss.value / (expected_weight / loss.weight)
+            if share.requires_grad:
+                share.backward()
+            total += share.detach()
+        if weight == expected_weight:
+            return float(total)
+        for parameter in self._trainable.values():
+            if parameter.grad is not None:
+                parameter.grad.mul_(expected_weight / weight)
+        return float(total) * expected_weight / weight
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
         target = _torch_device(device)
@@ -156,28 +177,25 @@ class TorchModel(Model):
     def _autocast(self, device: torch.device) -> Any:
         return torch.autocast(device.type, torch.bfloat16, enabled=self.compute_dtype == jnp.bfloat16)
 
-    def _training_loss(self, batch: PyTree, device: torch.device) -> torch.Tensor:
-        with self._autocast(device):
-            loss = self._loss(self._module, batch) if self._loss else _default_output(self._module, batch)[0]
-        if not isinstance(loss, torch.Tensor) or loss.ndim or not loss.is_floating_point():
-            found = f"{type(loss).__name__}{list(getattr(loss, 'shape', ''))}"
-            raise Conflict(
-                "loss",
-                f"The loss must be a floating-point scalar tensor, but it is {found}. Return the mean over the batch.",
-            )
-        return loss.to(self._float)
+    def _objective(self, batch: PyTree) -> Any:
+        return self._loss(self._module, batch) if self._loss else _default_output(self._module, batch)[0]
 
-    def _metrics(self, batch: PyTree, device: torch.device) -> dict[str, float]:
+    def _training_loss(self, batch: PyTree, device: torch.device) -> WeightedMean:
         with self._autocast(device):
-            returned = (self._evaluate or self._loss or _default_metrics)(self._module, batch)
-        metrics = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
-        is_scalar = [
-            isinstance(value, int | float) or getattr(value, "ndim", 1) == 0 for value in metrics.values()
-        ]
-        if "loss" not in metrics or not all(is_scalar):
-            allowed = 'a return value that is either the mean loss of the batch or a dictionary of batch means with a "loss" key'
-            raise InvalidInput("evaluate", returned, allowed)
-        return {name: float(value) for name, value in metrics.items()}
+            loss = torch_losses.observed_loss(lambda: self._objective(batch))
+        self._has_weighted_loss = isinstance(loss, WeightedMean)
+        loss = torch_losses.with_weight(loss, batch)
+        return WeightedMean(loss.value.to(self._float), loss.weight)
+
+    def _metrics(self, batch: PyTree, device: torch.device) -> dict[str, WeightedMean]:
+        function = self._evaluate or self._loss or _default_metrics
+        with self._autocast(device):
+            metrics = torch_losses.batch_metrics(
+                lambda: function(self._module, batch), batch, with_accuracy=function is _default_metrics
+            )
+        if self._evaluate is not None:
+            metrics.setdefault(LOG_PERPLEXITY, metrics["loss"])
+        return metrics
 
     def _tensors(self, batch: PyTree, device: torch.device) -> PyTree:
         """Copy a batch of NumPy arrays to PyTorch tensors on ``device``.
@@ -326,6 +344,8 @@ class TorchModel(Model):
                 f"The {'default loss' if self._loss is None else 'loss'} failed on the first batch. Pass a "
                 f"loss(module, batch) that fits the module and the data. The error was {type(error).__name__}: {error}",
             ) from error
+        if not self._has_weighted_loss:
+            warn_about_ignored_labels(batch)
         self._evaluation_operators = profile.operators.hexdigest()
         # The first batch may skip a normalization layer, whose kernel does not report that it writes its statistics.
         self._state_names |= probe.changed_buffers | {
@@ -395,7 +415,7 @@ class TorchModel(Model):
             for parameter in self._trainable.values():
                 stack.enter_context(parameter.register_post_accumulate_grad_hook(profile.count_gradient))
             with profile:
-                loss = self._training_loss(tensors, device)
+                loss = self._training_loss(tensors, device).value
                 after = self._addresses()
                 for name in before | after:
                     if before.get(name) != after.get(name):
@@ -691,8 +711,8 @@ def _default_metrics(module: Any, batch: Any) -> dict[str, Any]:
     loss, logits, labels = _default_output(module, batch)
     if logits is None:
         return {"loss": loss}
-    is_correct = (logits.argmax(-1) == labels)[labels != conventions.IGNORED_LABEL]
-    return {"loss": loss, "accuracy": is_correct.float().mean()}
+    is_correct = (logits.argmax(-1) == labels)[labels != IGNORED_LABEL]
+    return {"loss": loss, "accuracy": WeightedMean(is_correct.float().mean(), len(is_correct))}
 
 
 def _check_causal(module: Any, batch: PyTree) -> None:

@@ -6,7 +6,9 @@ from decentral.data.datasets import Dataset
 from decentral.data.partitions import partition
 from decentral.data.tokens import Tokens
 from decentral.model.base import Model
+from decentral.model.conventions import classification_metrics
 from decentral.model.flops import Operations
+from decentral.model.losses import WeightedMean
 from decentral.model.mup import Role
 from decentral.problem.adapters import from_equinox, from_flax, from_torch
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
@@ -62,7 +64,9 @@ __all__ = [
     "StagedProblem",
     "Stages",
     "Tokens",
+    "WeightedMean",
     "breast_cancer",
+    "classification_metrics",
     "cnn",
     "coordinates",
     "digits",

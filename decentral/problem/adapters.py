@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from decentral.errors import InvalidInput, MissingExtra
-from decentral.problem.base import Problem
 from decentral.problem.training import ModelProblem
 
 _FRAMEWORKS = ("torch", "flax", "equinox")
@@ -214,8 +213,3 @@ def load_into(model: Any, params: Any, state: Any) -> Any:
             return _adapter(framework, "load_into").load_into(model, params, state)
     allowed = "a PyTorch, NNX or Equinox module, Linen variables, or a pair of an Equinox model and its state"
     raise InvalidInput("model", type(model).__name__, allowed)
-
-
-Problem.from_torch = staticmethod(from_torch)
-Problem.from_flax = staticmethod(from_flax)
-Problem.from_equinox = staticmethod(from_equinox)

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import abc
+import hashlib
+import importlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.data.stacked import pad
 from decentral.errors import Conflict, InvalidInput, check_choice
+from decentral.model.base import ADDRESS, Model, array_digest
+from decentral.problem.evaluation import Evaluator
 from decentral.pytrees import PyTree
 
 INITIAL = ("zeros", "common", "per_worker")
@@ -21,6 +26,16 @@ PROBLEMS: dict[str, Callable[..., Problem]] = {}
 """The function that builds each problem, by its ``kind`` in a spec. Use ``decentral.register`` to add your own."""
 PROBED_SAMPLES = 256
 """The largest number of samples in ``layer_outputs``. They are validation samples if possible, or else the first worker's."""
+
+
+class _Constructor:
+    """A static method that is the public function of the same name, looked up on use because it builds a subclass."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
+        return getattr(importlib.import_module("decentral.problem"), self._name)
 
 
 class Problem(abc.ABC):
@@ -50,6 +65,10 @@ class Problem(abc.ABC):
             and otherwise None.
         stages: The model as a sequence of pipeline stages (:class:`Stages`), or None.
         tokens_per_sample: The number of tokens in a sample, or None if the problem does not count tokens.
+        model: The :class:`Model` that is trained on mini-batches, or None if the objective is given directly.
+        model_state: How workers treat the model's non-trainable state, or None if there is no model.
+        weights: Whether all ``"workers"`` or all ``"samples"`` have the same weight in the objective.
+        evaluated_workers: The number of workers whose own models a run evaluates by default.
 
     Example:
         >>> import jax
@@ -73,6 +92,68 @@ class Problem(abc.ABC):
     layouts: PyTree | None = None
     stages: Any = None
     tokens_per_sample: int | None = None
+    model: Model | None = None
+    model_state: str | None = None
+    weights: str = "workers"
+    evaluated_workers: int = 16
+
+    @property
+    def untraceable_reason(self) -> str:
+        """The reason why gradients cannot be computed inside a compiled JAX program, or ``""`` if they can."""
+        return ""
+
+    @property
+    def has_full_gradient(self) -> bool:
+        """Whether the gradient on all training data is available."""
+        return not self.untraceable_reason
+
+    @property
+    def has_costly_gradient(self) -> bool:
+        """Whether a gradient takes so long that computing several at once saves no time."""
+        return False
+
+    @property
+    def samples_per_evaluation(self) -> int | None:
+        """The number of samples on which a model is evaluated, or None if that number cannot be chosen."""
+        return None
+
+    @property
+    def evaluator(self) -> Evaluator | None:
+        """The object that evaluates the model on batches, or None if metrics follow from :meth:`loss` and :meth:`evaluate`."""
+        return None
+
+    @property
+    def device_validation(self) -> PyTree | None:
+        """The validation samples that a compiled simulation passes to :meth:`evaluate`, or None."""
+        return self.validation
+
+    def is_slow_to_evaluate(self, samples: int) -> bool:
+        """Return whether evaluating ``samples`` samples is so slow that the user should choose fewer."""
+        return False
+
+    def working_bytes(self, device: Any) -> float:
+        """Return the memory in bytes that gradients need on a JAX device outside the simulator's compiled code."""
+        return 0.0
+
+    @property
+    def computation_digest(self) -> str:
+        """A hash that must be equal for the problems of several seeds to share one compiled program."""
+        return ""
+
+    @cached_property
+    def digest(self) -> str:
+        """A hash of the loss, the gradient and the data, which is the same in every Python process."""
+
+        def compute(shards: PyTree, key: jax.Array) -> PyTree:
+            params = self.initial(key)
+            worker = jnp.int32(0)
+            loss = self.loss(params, take(self.measured(shards), worker))
+            return params, loss, self.gradient(params, shards, worker, key, jnp.uint32(0))
+
+        with jax.enable_x64(bool(self.dtype == np.float64)):
+            program = jax.make_jaxpr(compute)(self.shards, jax.random.key(0))
+        data = array_digest((program.consts, self.shards, self.validation))
+        return hashlib.sha256((ADDRESS.sub("", str(program.jaxpr)) + data).encode()).hexdigest()
 
     @property
     def device_shards(self) -> PyTree:
@@ -373,16 +454,15 @@ class Problem(abc.ABC):
             losses = jax.jit(lambda x, shards: jax.lax.map(lambda shard: self.loss(x, shard), shards))
             return float(self.mean(np.asarray(losses(self.optimum, to_float64(self.shards))), self.shards))
 
-    # These functions are attached by the modules that define the subclasses that they return.
-    from_loss: ClassVar[Callable[..., Problem]]
+    from_loss = _Constructor()
     """Create a problem from a JAX loss on mini-batches. This is :func:`decentral.problem.from_loss`."""
-    from_torch: ClassVar[Callable[..., Problem]]
+    from_torch = _Constructor()
     """Create a problem from a PyTorch module. This is :func:`decentral.problem.from_torch`."""
-    from_flax: ClassVar[Callable[..., Problem]]
+    from_flax = _Constructor()
     """Create a problem from a Flax NNX or Linen module. This is :func:`decentral.problem.from_flax`."""
-    from_equinox: ClassVar[Callable[..., Problem]]
+    from_equinox = _Constructor()
     """Create a problem from an Equinox model. This is :func:`decentral.problem.from_equinox`."""
-    from_sample_loss: ClassVar[Callable[..., Problem]]
+    from_sample_loss = _Constructor()
     """Create a problem from the loss of one sample. This is :func:`decentral.problem.from_sample_loss`."""
 
 
@@ -430,15 +510,6 @@ def _concatenate(leaves: tuple[jax.Array, ...]) -> jax.Array:
         return jnp.concatenate(leaves)
     longest = max(leaf.shape[1] for leaf in leaves)
     return jnp.concatenate([jnp.asarray(pad(np.asarray(leaf), longest, axis=1)) for leaf in leaves])
-
-
-def pad(array: np.ndarray, length: int, axis: int = 0) -> np.ndarray:
-    """Extend an array to ``length`` along ``axis`` by repeating its last entry.
-
-    Zeros would not be safe as padding. The user's loss may be NaN for them, and NaN times a weight of 0 is still NaN.
-    """
-    widths = [(0, length - array.shape[k] if k == axis else 0) for k in range(array.ndim)]
-    return np.pad(array, widths, mode="edge")
 
 
 def to_float64(tree: PyTree) -> PyTree:

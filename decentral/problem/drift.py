@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -13,9 +13,14 @@ import numpy as np
 
 from decentral.config.kinds import made
 from decentral.data.checks import random_generator
+from decentral.data.datasets import Arrays
+from decentral.data.shards import Shard
+from decentral.data.stacked import check_samples, pad, stack_padded
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
-from decentral.problem.base import PROBLEMS, Problem, pad, take
-from decentral.problem.finite_sum import FiniteSum, check_samples
+from decentral.model.losses import IGNORED_LABEL
+from decentral.problem.base import PROBLEMS, Problem, take
+from decentral.problem.finite_sum import FiniteSum
+from decentral.problem.training import ModelProblem
 from decentral.pytrees import PyTree
 
 CHANGES = ("labels", "features", "noise")
@@ -90,13 +95,13 @@ def _drifting(kind: type[FiniteSum]) -> type:
 
 
 def drifting(
-    inner: FiniteSum | Mapping[str, Any],
+    inner: Problem | Mapping[str, Any],
     *,
     worker: int = 0,
     after: int = 0,
     change: str | Callable[[PyTree, np.random.Generator], PyTree] = "labels",
     seed: int = 0,
-) -> Drifting:
+) -> Problem:
     """Create a problem in which the data of one worker change during training.
 
     Args:
@@ -124,20 +129,21 @@ def drifting(
             does not apply to these samples.
     """
     inner = made("problem.inner", inner, PROBLEMS, Problem)
-    if not isinstance(inner, FiniteSum) or inner.sharing is not None:
+    has_samples = isinstance(inner, FiniteSum | ModelProblem)
+    if not has_samples or len(jax.tree.leaves(inner.shards)[0]) < inner.n_workers // inner.workers_per_model:
         reason = (
             "all workers share their data"
-            if isinstance(inner, FiniteSum)
+            if has_samples
             else f"the given problem is a {type(inner).__name__}"
         )
         raise Conflict(
             "problem.inner",
             "A data drift changes the samples of one worker during training. Each worker must therefore have its own "
             f"samples, but {reason}. "
-            "Create the problem with digits, logistic, mlp or from_sample_loss, with separate data for each worker.",
+            "Create the problem with digits, logistic, mlp or your own model, with separate data for each worker.",
             got=type(inner).__name__,
         )
-    if isinstance(inner, Drifting):
+    if isinstance(inner, Drifting) or (isinstance(inner, ModelProblem) and inner.drift is not None):
         raise Conflict(
             "problem.inner",
             "The given problem was already created by drifting(), and a second data drift cannot be added to it. "
@@ -146,22 +152,16 @@ def drifting(
     if check_integer("problem.worker", worker, 0) >= inner.n_workers:
         raise InvalidInput("problem.worker", worker, f"a worker index from 0 to {inner.n_workers - 1}")
     check_integer("problem.after", after, 0)
+    drift = _Drift(worker, inner.n_workers, after, change, seed, inner.dtype)
+    if isinstance(inner, ModelProblem):
+        problem = inner.with_data(drift(inner.data))
+        problem.drift = drift
+        problem.name = f"drifting_{inner.name}"
+        return problem
     row = worker // inner.workers_per_model
     samples, count = inner.shards["samples"], int(inner.shards["count"][row])
     before = jax.tree.map(lambda leaf: np.asarray(leaf[row, :count]), samples)
-    rng = random_generator(seed, "drift", worker)
-    if callable(change):
-        changed = change(before, rng)
-    else:
-        changed = _changed(before, check_choice("problem.change", change, CHANGES), samples, rng)
-    if jax.tree.map(np.shape, changed) != jax.tree.map(np.shape, before):
-        got = jax.tree.map(np.shape, changed)
-        message = (
-            f"The function that changes the worker's samples must keep their shapes, {jax.tree.map(np.shape, before)}, "
-            f"but it returned the shapes {got}."
-        )
-        raise Conflict("problem.change", message, got=got)
-    changed = check_samples("problem.change", changed, inner.dtype, n_axes=1)
+    changed = drift.applied_to(before, samples)
 
     def both(leaf, new):
         twice = np.repeat(np.asarray(leaf)[:, None], 2, axis=1)
@@ -181,8 +181,57 @@ def drifting(
     return problem
 
 
+@dataclasses.dataclass(frozen=True)
+class _Drift:
+    """A change of one worker's samples. The attributes are described in :func:`drifting`."""
+
+    worker: int
+    n_workers: int
+    after: int
+    change: str | Callable[[PyTree, np.random.Generator], PyTree]
+    seed: int
+    dtype: np.dtype
+
+    def __call__(self, data: Sequence[Shard]) -> list[Shard]:
+        """Add the drift to the data of the worker, or of the pipeline to which it belongs."""
+        if any(shard.dataset.array_bytes is None for shard in data):
+            message = "A data drift rewrites samples in memory, but these are read on demand. Pass the data as arrays."
+            raise Conflict("problem.inner", message)
+        row = self.worker * len(data) // self.n_workers
+        parts = [shard.read_all() for shard in data]
+        changed = Arrays(
+            self.applied_to(parts[row], stack_padded(parts, max(map(len, data)))), "problem.change"
+        )
+        shards = [Shard(shard.dataset, shard.indices) for shard in data]
+        shards[row] = Shard(
+            data[row].dataset, data[row].indices, Shard(changed, range(len(changed))), self.after
+        )
+        return shards
+
+    def applied_to(self, before: PyTree, samples: PyTree) -> PyTree:
+        """Return the changed version of a worker's samples, given the ``samples`` of all workers."""
+        rng = random_generator(self.seed, "drift", self.worker)
+        if callable(self.change):
+            changed = self.change(before, rng)
+        else:
+            changed = _changed(before, check_choice("problem.change", self.change, CHANGES), samples, rng)
+        if jax.tree.map(np.shape, changed) != jax.tree.map(np.shape, before):
+            got = jax.tree.map(np.shape, changed)
+            message = (
+                f"The function that changes the worker's samples must keep their shapes, {jax.tree.map(np.shape, before)}, "
+                f"but it returned the shapes {got}."
+            )
+            raise Conflict("problem.change", message, got=got)
+        return check_samples("problem.change", changed, self.dtype, n_axes=1)
+
+
 def _changed(own: Any, change: str, all_samples: Any, rng: np.random.Generator) -> PyTree:
-    part = "target" if change == "labels" else "features"
+    if isinstance(own, tuple) and len(own) == 2:
+        named = [dict(zip("xy", pair, strict=True)) for pair in (own, all_samples)]
+        changed = _changed(named[0], change, named[1], rng)
+        return jax.tree.structure(own).unflatten(jax.tree.leaves(changed))
+    names = ("target", "y", "labels", "label") if change == "labels" else ("features", "x")
+    part = next((name for name in names if isinstance(own, dict) and name in own), names[0])
     if not isinstance(own, dict) or part not in own:
         found = sorted(own) if isinstance(own, dict) else type(own).__name__
         raise Conflict(
@@ -202,6 +251,7 @@ def _changed(own: Any, change: str, all_samples: Any, rng: np.random.Generator) 
         shape = values.shape[1:] if change == "features" else values.shape
         new = rng.standard_normal(shape) * scale.std()
         return own | {part: values + new if change == "features" else new}
+    scale = scale[scale != IGNORED_LABEL]
     if np.issubdtype(values.dtype, np.floating) or scale.min() < -1 or np.isin(scale, (-1, 1)).all():
         return own | {part: -values}
     classes = int(scale.max()) + 1
@@ -215,6 +265,5 @@ def _changed(own: Any, change: str, all_samples: Any, rng: np.random.Generator) 
     order = rng.permutation(classes)
     other = np.empty(classes, values.dtype)
     other[order] = np.roll(order, 1)
-    return own | {
-        part: np.where(values < 0, values, other[values])
-    }  # The label -1 marks an ignored position.
+    # A negative label marks an ignored position.
+    return own | {part: np.where(values < 0, values, other[np.maximum(values, 0)])}

@@ -12,20 +12,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.data.checks import check_dtype, check_workers
-from decentral.data.conversion import as_columns, is_list_of_workers, listed_by_worker, with_common_dtypes
+from decentral.data.checks import check_dtype
+from decentral.data.conversion import as_columns
 from decentral.data.sampling import SAMPLINGS, batch_rows
+from decentral.data.stacked import check_samples, in_chunks, stacked_shards
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.model.mup import check_roles
-from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, pad, take
+from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
 from decentral.problem.optimum import LARGEST, Minimizer
 from decentral.pytrees import PyTree
-
-AT_ONCE = 256
-"""The number of samples per chunk when a deep model is evaluated on a whole data set, so that the activations fit in cache.
-
-Mini-batch gradients are not split into chunks.
-"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -318,20 +313,6 @@ class FiniteSum(Problem):
         return weights if of_objective is None else weights * np.asarray(of_objective, np.float64)
 
 
-def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
-    """Apply a batched function to all samples, a chunk at a time to limit memory, and return one result per sample.
-
-    The chunks have equal sizes of at most ``AT_ONCE`` (256) samples. The last one is padded with copies of the last sample.
-    """
-    total = jax.tree.leaves(samples)[0].shape[0]
-    chunks = -(-total // AT_ONCE)
-    rows = jnp.minimum(jnp.arange(chunks * -(-total // chunks)), total - 1).reshape(chunks, -1)
-    values = jax.lax.map(
-        lambda chunk: function(jax.tree.map(lambda leaf: jnp.asarray(leaf)[chunk], samples)), rows
-    )
-    return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[:total], values)
-
-
 def present(values: jax.Array, count: jax.Array) -> jax.Array:
     """Return a mask that is 1 for a worker's real samples and 0 for its padding samples.
 
@@ -526,7 +507,7 @@ def data_fields(
     data: PyTree, validation: PyTree, dtype: np.dtype, batch_size: int | None, weights: str, sampling: str
 ) -> dict[str, Any]:
     """Validate the data arguments of :func:`from_sample_loss`, and return them as keyword arguments for ``FiniteSum``."""
-    shards = make_shards(data, dtype)
+    shards = stacked_shards(data, dtype)
     if validation is not None:
         validation = as_columns("validation", validation)
         validation = jax.tree.map(jnp.asarray, check_samples("validation", validation, dtype, n_axes=1))
@@ -544,98 +525,3 @@ def data_fields(
         "weights": check_choice("problem.weights", weights, WEIGHTS),
         "sampling": check_choice("problem.sampling", sampling, SAMPLINGS),
     }
-
-
-def make_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
-    """Pack the data of all workers into stacked arrays, in the format of ``FiniteSum.shards``.
-
-    Args:
-        data: A list with one pytree of arrays per worker, whose first axis runs over that worker's samples. It may also be a
-            single pytree of arrays of shape ``(workers, samples, ...)``.
-        dtype: The dtype to which floating-point arrays are cast. 64-bit integers are always cast to int32.
-
-    Returns:
-        A dict with two entries. ``"samples"`` is a pytree of arrays of shape ``(workers, samples, ...)``, in which smaller data
-        sets are padded to the size of the largest. ``"count"`` holds each worker's number of samples without the padding.
-    """
-    data = listed_by_worker(data)
-    if not is_list_of_workers(data):
-        samples = check_samples("data", as_columns("data", data), dtype, n_axes=2)
-        n, m = jax.tree.leaves(samples)[0].shape[:2]
-        counts = np.full(n, m)
-    else:
-        data = [as_columns(f"data[{i}]", worker) for i, worker in enumerate(data)]
-        counts = np.array([_n_samples(worker) for worker in data])
-        check_workers(counts, "Give every worker data, or use fewer workers.")
-        workers = [
-            check_samples(f"data[{i}]", worker, dtype, n_axes=1)
-            for i, worker in enumerate(with_common_dtypes(data))
-        ]
-        if len({signature(worker, first_axis=1) for worker in workers}) > 1:
-            raise Conflict(
-                "data",
-                "The data are a list, so each entry is read as one worker's data set, but the entries differ in structure, "
-                "dtype or sample shape. Only the number of samples may differ. If the entries are instead fields such as "
-                "[x, y], each of shape (n_workers, m, ...), pass them as a tuple.",
-            )
-        samples = jax.tree.map(
-            lambda *leaves: np.stack([pad(leaf, counts.max()) for leaf in leaves]), *workers
-        )
-    return {"samples": jax.tree.map(jnp.asarray, samples), "count": jnp.asarray(counts, jnp.int32)}
-
-
-def _n_samples(tree: PyTree) -> int:
-    leaves = jax.tree.leaves(tree)
-    return len(leaves[0]) if leaves and np.ndim(leaves[0]) else 0
-
-
-def signature(tree: PyTree, first_axis: int = 0) -> tuple:
-    """Return a hashable summary of a pytree's structure, dtypes and shapes, which ignores the axes before ``first_axis``."""
-    leaves, structure = jax.tree.flatten(tree)
-    return structure, tuple((leaf.shape[first_axis:], leaf.dtype) for leaf in leaves)
-
-
-def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTree:
-    """Validate a pytree of data, and return it as NumPy arrays with the dtypes that the run uses.
-
-    The first ``n_axes`` axes must be non-empty and equal in all arrays, and all values must be finite.
-    """
-    paths = jax.tree_util.tree_flatten_with_path(tree)[0]
-    shapes = {f"{name}{jax.tree_util.keystr(path)}": np.shape(leaf) for path, leaf in paths}
-    axes = "(n_workers, samples, ...)" if n_axes == 2 else "(samples, ...)"
-    leads = {shape[:n_axes] for shape in shapes.values()}
-    lead = next(iter(leads), ())
-    if len(leads) != 1 or len(lead) != n_axes or 0 in lead:
-        raise InvalidInput(
-            name, shapes, f"arrays with the same non-empty leading axes {axes}",
-            "If the workers have unequal numbers of samples, pass a list with one dict per worker, such as "
-            "[{'x': x0, 'y': y0}, {'x': x1, 'y': y1}, ...]." if n_axes == 2 else "",
-        )  # fmt: skip
-
-    def cast(path: tuple, leaf: object) -> np.ndarray:
-        array = np.asarray(leaf)
-        where = f"{name}{jax.tree_util.keystr(path)}"
-        if jnp.issubdtype(array.dtype, jnp.floating):
-            array = array.astype(dtype)
-            if not np.isfinite(array).all():
-                raise Conflict(
-                    where,
-                    f"The data contain values that are NaN or infinite in {dtype}. Remove or replace them.",
-                )
-            return array
-        if array.dtype.kind not in "iub":
-            raise Conflict(
-                where, f"The data must be floating-point, integer or boolean, but the dtype is {array.dtype}."
-            )
-        if array.dtype.itemsize > 4:
-            if np.abs(array).max() > np.iinfo(np.int32).max:
-                raise Conflict(
-                    where, "The data contain integers that do not fit in int32. Map them to smaller values."
-                )
-            return array.astype(np.int32)
-        return array
-
-    return jax.tree_util.tree_map_with_path(cast, tree)
-
-
-Problem.from_sample_loss = staticmethod(from_sample_loss)

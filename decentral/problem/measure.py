@@ -62,7 +62,7 @@ def gradient_noise(
         # Draws beyond the end of a table of recorded noise are NaN, and are skipped.
         return jnp.nanmean(jax.lax.map(squares, jnp.arange(draws, dtype=jnp.uint32)))
 
-    return float(_compiled(problem, f"noise {draws}", noise)(params, problem.shards, chosen, key))
+    return float(_compiled(problem, f"noise {draws}", noise)(params, problem.device_shards, chosen, key))
 
 
 def heterogeneity(problem: Problem, params: PyTree) -> float:
@@ -99,7 +99,7 @@ def heterogeneity(problem: Problem, params: PyTree) -> float:
         )
         return squares / rows
 
-    return float(_compiled(problem, "heterogeneity", spread)(params, problem.shards))
+    return float(_compiled(problem, "heterogeneity", spread)(params, problem.device_shards))
 
 
 def _sum(tree: PyTree) -> jax.Array:

@@ -15,10 +15,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.data.checks import check_dtype
+from decentral.data.stacked import in_chunks, signature
 from decentral.engine.ops import StageShape
 from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
 from decentral.model.zoo.layers import accuracy, cross_entropy, with_loss
-from decentral.problem.finite_sum import FiniteSum, check_scalar, data_fields, in_chunks, shapes_of, signature
+from decentral.problem.finite_sum import FiniteSum, check_scalar, data_fields, shapes_of
 from decentral.pytrees import PyTree
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +16,7 @@ import numpy as np
 from decentral.data.datasets import as_dataset
 from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.data.shards import Shard, make_shards
+from decentral.data.stacked import stack_padded
 from decentral.engine.instructions import Draw, worker_keys
 from decentral.engine.kernel import QUICK_COMPILATION
 from decentral.engine.model_state import MODEL_ORACLE, ModelTensors
@@ -23,9 +25,18 @@ from decentral.model.base import Model, array_digest
 from decentral.model.flops import Operations
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.layouts import observed_layouts
+from decentral.model.losses import sample_count
 from decentral.model.mup import check_roles
 from decentral.model.mup_inference import convert_to_mup
-from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, pad, take
+from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
+from decentral.problem.evaluation import (
+    ALL_TRAINING,
+    LONG_BATCHES,
+    LONG_FLOPS,
+    PASSES_PER_GRADIENT,
+    Evaluator,
+    Source,
+)
 from decentral.pytrees import PyTree
 
 MODEL_STATES = ("average", "local")
@@ -33,6 +44,8 @@ TRAINING_EVAL_SAMPLES = 1024
 """The default number of training samples on which the metric ``loss`` is estimated."""
 DEVICE_DATA_BYTES = 2**26
 """The size in bytes of the largest data set that the batched executor copies to the device. Larger ones are read by index."""
+LARGE_GRADIENT_FLOPS = 10**7
+"""The FLOPs at or above which a gradient takes longer than the dispatch of an event."""
 SURVEYED_BATCHES = 128
 """The number of random micro-batches from which the distribution of their sizes is estimated."""
 SIZE_CLASS_RATIO = 1.5
@@ -65,8 +78,11 @@ class ModelProblem(Problem):
         partition: How a single data set is split among the workers. ``"iid"`` (the default) assigns the samples at random, and
             ``"contiguous"`` gives each worker one block of consecutive samples. For a custom split, pass a list with one array of
             sample indices or one boolean mask per worker. The function :func:`partition` creates such lists of indices.
-        batch_size: The number of samples in a micro-batch. The default is 32, or fewer if a worker has fewer samples.
-        accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).
+            A function ``n -> list`` is also accepted. With ``"shared"``, every worker draws from the whole data set.
+        batch_size: The number of samples in a micro-batch. The default is 32, or fewer if a worker has fewer samples. With
+            ``"full"``, each gradient uses all of the worker's samples.
+        accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation). Each
+            counts in proportion to the weight of its loss (see :class:`WeightedMean`).
         validation: The validation set, in the same form as one training data set.
         model_state: How the workers treat non-trainable state, such as BatchNorm statistics. With ``"average"``, each worker
             sends its state along with every message, and the receiver averages the states. With ``"local"``, each worker keeps
@@ -90,6 +106,12 @@ class ModelProblem(Problem):
             parametrization (µP). Its initialization, output multiplier and attention scale are left as they are.
         mup_base: A function that builds a narrower model from an example batch, relative to which ``model`` is converted to µP.
             The functions such as ``from_torch`` take the narrower model itself.
+        exact_loss: Whether to treat a small JAX model as the convex problems are treated. The data stay on the device whatever
+            their size, ``loss`` is evaluated on all training samples, and 16 workers are evaluated by default (only on the
+            validation set if there is one).
+        initial_per_worker: Whether each worker draws its own initial parameters, which must then be a function of a key.
+        derived: A function that maps the dict of mean validation metrics to a dict of further metrics, such as the PSNR.
+        best_loss: The expected loss of the best possible predictor, if it is known.
         seed: The seed of the IID partition. Batches and dropout depend on the seed of the run instead.
         name: The name of the problem in tables and files.
 
@@ -97,8 +119,9 @@ class ModelProblem(Problem):
         InvalidInput: An argument is invalid, or the model cannot be trained on a batch of the data.
     """
 
-    initial_per_worker = False
-    is_stochastic: Any = True
+    model: Model  # pyright: ignore[reportIncompatibleVariableOverride]
+    drift: Callable[[Sequence[Shard]], list[Shard]] | None = None
+    device_validation: Any = None
     is_deep: Any = True
     mu: Any = None
     L: Any = None
@@ -110,8 +133,8 @@ class ModelProblem(Problem):
         data: Any,
         *,
         n: int | None = None,
-        partition: str | Sequence[Sequence[int] | np.ndarray] | None = None,
-        batch_size: int | None = None,
+        partition: str | Sequence[Sequence[int] | np.ndarray] | Callable | None = None,
+        batch_size: int | str | None = None,
         accumulate: int = 1,
         validation: Any = None,
         model_state: str = "average",
@@ -124,6 +147,10 @@ class ModelProblem(Problem):
         tokens_per_sample: int | None = None,
         roles: PyTree = None,
         mup_base: Callable[[PyTree], Model] | None = None,
+        exact_loss: bool = False,
+        initial_per_worker: bool = False,
+        derived: Callable[[dict], dict] | None = None,
+        best_loss: float | None = None,
         seed: int = 0,
         name: str = "model",
     ) -> None:
@@ -133,12 +160,29 @@ class ModelProblem(Problem):
         self.weights = check_choice("problem.weights", weights, WEIGHTS)
         self.accumulate = check_integer("problem.accumulate", accumulate)
         self.data = make_shards(data, n, partition, check_integer("problem.seed", seed, 0), collate)
-        self.shard_sizes = np.array([len(shard) for shard in self.data])
+        check_flag("problem.exact_loss", exact_loss)
+        check_flag("problem.initial_per_worker", initial_per_worker)
+        if initial_per_worker and not model.draws_initial_params:
+            message = "The initial parameters are fixed, so the workers cannot draw their own. Pass a function key -> params."
+            raise Conflict("problem.initial_per_worker", message, got=True)
+        self.exact_loss = exact_loss
+        self.evaluated_workers = Problem.evaluated_workers if exact_loss else 0
+        self.initial_per_worker = initial_per_worker
+        self.derived = derived
+        self.best_loss = best_loss
+        self.is_full_batch = batch_size == "full"
+        if self.is_full_batch and accumulate > 1:
+            message = (
+                'With batch_size="full" there is only one batch. Remove accumulate, or give a batch size.'
+            )
+            raise Conflict("problem.accumulate", message, got=accumulate)
         smallest = int(self.shard_sizes.min())
+        if self.is_full_batch:
+            batch_size = int(self.shard_sizes.max())
         self.batch_size = (
             min(32, smallest) if batch_size is None else check_integer("problem.batch_size", batch_size)
         )
-        if sampling == "shuffle" and self.batch_size > smallest:
+        if sampling == "shuffle" and self.is_stochastic and self.batch_size > smallest:
             raise Conflict(
                 "problem.batch_size",
                 f"The batch size is {batch_size}, but one worker has only {smallest} samples, so shuffling cannot fill a batch. "
@@ -160,7 +204,9 @@ class ModelProblem(Problem):
                 check_integer(f"problem.{key}", value)
         self.eval_batch_size, self.eval_samples = eval_batch_size or self.batch_size, eval_samples
         self.tokens_per_sample = tokens_per_sample or self.data[0].dataset.tokens_per_sample
-        self.evaluate_training = validation is None if evaluate_training is None else evaluate_training
+        self.evaluate_training = (
+            (exact_loss or validation is None) if evaluate_training is None else evaluate_training
+        )
         check_flag("problem.evaluate_training", self.evaluate_training)
         if not self.evaluate_training and validation is None:
             raise Conflict(
@@ -209,12 +255,45 @@ class ModelProblem(Problem):
             f"{self.samples_per_epoch:,} samples>"
         )
 
+    def with_data(self, data: Sequence[Shard]) -> ModelProblem:
+        """Return a copy of the problem in which copy ``k`` of the model trains on ``data[k]``."""
+        problem = copy.copy(self)
+        for name in vars(self):
+            if isinstance(getattr(type(self), name, None), cached_property) or name in (
+                "_compiled",
+                "_gradient_s",
+            ):
+                del vars(problem)[name]
+        problem.data = list(data) if self.drift is None else self.drift(data)
+        if self.is_full_batch:
+            problem.batch_size = int(problem.shard_sizes.max())
+        return problem
+
     # -- sizes ---------------------------------------------------------------------------------------------------------
 
     @property
     def n_workers(self) -> int:
         """The number of workers."""
         return len(self.data)
+
+    @cached_property
+    def shard_sizes(self) -> np.ndarray:
+        """The number of training samples of each worker."""
+        return np.array([len(shard) for shard in self.data])
+
+    @cached_property
+    def _distinct_shards(self) -> list[Shard]:
+        """The workers' data, in which a data set that all of them share appears once."""
+        return self.data[:1] if len(set(self.data)) == 1 else self.data
+
+    @property
+    def is_stochastic(self) -> bool:
+        """Whether gradients are computed on mini-batches instead of all of a worker's samples."""
+        return not self.is_full_batch
+
+    @property
+    def has_costly_gradient(self) -> bool:  # noqa: D102
+        return not self.exact_loss and self.first_batch_flops >= LARGE_GRADIENT_FLOPS
 
     @cached_property
     def n_parameters(self) -> int:
@@ -224,12 +303,14 @@ class ModelProblem(Problem):
     @property
     def samples_of_workers(self) -> np.ndarray:
         """The number of samples that each worker uses to compute one gradient, as an array of shape ``(n_workers,)``."""
+        if self.is_full_batch:
+            return np.repeat(self.shard_sizes, self.workers_per_model).astype(float)
         return np.full(self.n_workers, float(self.batch_size * self.accumulate))
 
     @property
     def samples_per_epoch(self) -> int:
-        """The number of training samples of all workers together."""
-        return int(self.shard_sizes.sum())
+        """The number of training samples of all workers together. Data that the workers share count once."""
+        return sum(map(len, self._distinct_shards))
 
     @property
     def gradient_bytes(self) -> float:
@@ -293,9 +374,12 @@ class ModelProblem(Problem):
         """Return each worker's weight in the objective, with mean 1, or None if all weights are equal.
 
         Args:
-            shards: This argument is ignored, because the problem already knows each worker's number of samples.
+            shards: The data of all workers, as in the problem's attribute ``shards``.
         """
-        return None if self.weights == "workers" else jnp.asarray(self.shard_sizes / self.shard_sizes.mean())
+        if self.weights == "workers":
+            return None
+        count = jnp.asarray(shards["count"], float)
+        return count / count.mean()
 
     @cached_property
     def _example_batch(self) -> PyTree:
@@ -311,12 +395,14 @@ class ModelProblem(Problem):
         ]
         settings = [
             self.batch_size, self.accumulate, self.model_state, self.sampling, self.weights, self.eval_batch_size,
-            self.eval_samples, self.evaluate_training, self.tokens_per_sample,
+            self.eval_samples, self.evaluate_training, self.tokens_per_sample, self.is_full_batch, self.exact_loss,
+            self.initial_per_worker,
         ]  # fmt: skip
         parts = (
             self.model.digest(self._example_batch),
             [dataset.digest() for dataset in datasets],
             indices,
+            [(shard.changes_after, shard.changed.dataset.digest()) for shard in self.data if shard.changed],
             settings,
             *jax.tree.leaves(self.roles),
         )
@@ -324,13 +410,16 @@ class ModelProblem(Problem):
 
     @cached_property
     def computation_digest(self) -> str:
-        """A hash of how gradients are computed, which decides whether several problems can share one compiled program.
+        """A hash of how gradients and metrics are computed, which decides whether several problems can share one compiled program.
 
         The hash covers the traced code of the model, its frozen parameters and the batch settings. Unlike ``digest``, it does not
         depend on the values of the samples or of the trainable parameters.
         """
-        settings = self.batch_size, self.accumulate, self.sampling
-        return repr((settings, self._traced_model().gradient_digest(self._example_batch)))
+        model = self._traced_model()
+        batch_size = None if self.is_full_batch and model.independent_samples else self.batch_size
+        settings = batch_size, self.is_full_batch, self.accumulate, self.sampling
+        layout = len(self._distinct_shards), self.drift is None
+        return repr((settings, layout, model.computation_digest(self._example_batch)))
 
     # -- training ------------------------------------------------------------------------------------------------------
 
@@ -365,8 +454,11 @@ class ModelProblem(Problem):
         rows, seeds, key = _host_draws(
             self.sampling, self.batch_size, self.accumulate, stream, np.uint32(step), size
         )
+        shard = self.data[worker].at_step(int(step))
+        if self.is_full_batch:
+            rows = np.arange(size)[None]
         draws = zip(np.asarray(rows), np.asarray(seeds).tolist(), strict=True)
-        return [self.data[worker].read(indices, seed) for indices, seed in draws], key
+        return [shard.read(indices, seed) for indices, seed in draws], key
 
     def compute_gradient(
         self, point: ModelTensors, worker: int, stream: jax.Array, step: Any, device: Any
@@ -401,17 +493,25 @@ class ModelProblem(Problem):
         sizes = [dataset.array_bytes for dataset in dict.fromkeys(shard.dataset for shard in self.data)]
         if None in sizes:
             return "its samples are read by Python code"
-        padded = self.gradient_bytes / self.samples_per_gradient * self.n_workers * self.shard_sizes.max()
-        return "its data are too large to be copied to the device" if padded > DEVICE_DATA_BYTES else ""
+        if self.is_full_batch and np.ptp(self.shard_sizes) and not self.model.independent_samples:
+            return "its workers' full batches differ in size"
+        padded = len(self._distinct_shards) * self.shard_sizes.max()
+        return "" if self._fits_on_device(padded) else "its data are too large to be copied to the device"
+
+    def _fits_on_device(self, samples: int) -> bool:
+        sample_bytes = self.gradient_bytes / (self.batch_size * self.accumulate)
+        return self.exact_loss or samples * sample_bytes <= DEVICE_DATA_BYTES
 
     @cached_property
     def shards(self) -> PyTree:  # type: ignore[override]
-        """A dict whose only entry, ``"count"``, holds each worker's number of training samples.
+        """A dict whose entry ``"count"`` holds each worker's number of training samples.
 
-        Other problems also keep their samples in ``shards``, but this problem reads them from its data set on demand. Use
-        :attr:`device_shards` to get a copy of all samples.
+        With ``exact_loss`` it also holds the samples, like :attr:`device_shards`. Otherwise they are read on demand.
         """
-        return {"count": np.asarray(self.shard_sizes, np.int32)}
+        return self._stacked_data() if self.exact_loss and not self.untraceable_reason else self._counts()
+
+    def _counts(self) -> dict[str, np.ndarray]:
+        return {"count": np.array([len(shard) for shard in self._distinct_shards], np.int32)}
 
     @cached_property
     def device_shards(self) -> PyTree:
@@ -422,11 +522,27 @@ class ModelProblem(Problem):
         - ``"samples"`` holds arrays with the leading axes ``(workers, samples)``. Each worker's data are padded to the size of
           the largest worker's data set.
         - ``"count"`` holds each worker's number of samples without the padding.
+
+        With a data drift, a worker's changed samples follow its original ones, and ``"since"`` holds the step of the change.
         """
-        model, longest = self._traced_model(), self.shard_sizes.max()
-        parts = [model.as_input(shard.read(np.arange(len(shard)))) for shard in self.data]
-        samples = jax.tree.map(lambda *leaves: np.stack([pad(leaf, longest) for leaf in leaves]), *parts)
-        return jax.tree.map(jnp.asarray, self.shards | {"samples": samples})
+        return self.shards if "samples" in self.shards else self._stacked_data()
+
+    def _stacked_data(self) -> PyTree:
+        model = self._traced_model()
+        shards = self._counts()
+        length = self.shard_sizes.max()
+        if self.drift is not None:
+            shards["since"] = np.array([shard.changes_after for shard in self.data], np.uint32)
+            length *= 2
+        # The result is cached, so it must not belong to a trace.
+        with jax.core.eval_context():
+            parts = []
+            for shard in self._distinct_shards:
+                versions = [
+                    model.as_input(version.read_all()) for version in (shard, shard.changed) if version
+                ]
+                parts.append(jax.tree.map(lambda *leaves: np.concatenate(leaves), *versions))
+            return jax.device_put(shards | {"samples": stack_padded(parts, length)})
 
     def _traced_model(self) -> JaxModel:
         if self.untraceable_reason:
@@ -458,18 +574,53 @@ class ModelProblem(Problem):
         self, point: ModelTensors, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
     ) -> ModelTensors:
         model = self._traced_model()
-        shards = shards if "samples" in shards else self._constant_shards()
-        size = take(shards["count"], worker)
-        rows, _, key = _draws(self.sampling, self.batch_size, self.accumulate, stream, step, size)
-        batches = jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"])
+        one = jnp.ones((), self.dtype)
+        if self.is_full_batch and model.independent_samples:
+            batches, key = self._gathered(shards, worker, stream, step)
+            samples = jax.tree.map(lambda leaf: leaf[0], batches)
+            count = take(jnp.asarray(shards["count"]), worker)
+            loss, gradient = jax.value_and_grad(model.loss_of_first)(point.tensors, samples, count, key, ())
+            return ModelTensors(gradient, point.model_state, loss, one)
+        batches, key = self.traced_batches(shards, worker, stream, step)
         loss, gradient, state = model.traced_gradient(
             point.tensors, point.model_state, batches, key, model.frozen
         )
-        return ModelTensors(gradient, state, loss, jnp.ones((), self.dtype))
+        return ModelTensors(gradient, state, loss, one)
 
-    def _constant_shards(self) -> PyTree:
-        with jax.ensure_compile_time_eval():
-            return self.device_shards
+    def traced_batches(
+        self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
+    ) -> tuple[PyTree, jax.Array]:
+        """Return the micro-batches of one gradient as arrays ``(accumulate, batch_size, ...)``, and the model's random key.
+
+        Args:
+            shards: The data of all workers, as in the problem's attribute ``shards``.
+            worker: The index of the worker.
+            stream: The worker's JAX random key, which is the same for all its gradients.
+            step: The number of gradients that the worker has computed before.
+
+        Raises:
+            InvalidInput: The workers use full batches of different sizes.
+        """
+        if self.is_full_batch and np.ptp(self.shard_sizes):
+            message = "This method needs batches of one size, but the workers' full batches differ. Give a batch size."
+            raise Conflict("problem.batch_size", message)
+        return self._gathered(shards, worker, stream, step)
+
+    def _gathered(
+        self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
+    ) -> tuple[PyTree, jax.Array]:
+        shards = shards if "samples" in shards else self.device_shards
+        size = take(shards["count"], worker)
+        sampling = "replacement" if self.is_full_batch else self.sampling
+        rows, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, size)
+        if self.is_full_batch:
+            samples = take(shards["samples"], worker)
+            if "since" not in shards:
+                return jax.tree.map(lambda leaf: leaf[None], samples), key
+            rows = jnp.arange(sample_count(samples) // 2)[None]
+        if "since" in shards:
+            rows += size * (jnp.asarray(step, jnp.uint32) >= take(shards["since"], worker))
+        return jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"]), key
 
     def value_and_gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -506,16 +657,20 @@ class ModelProblem(Problem):
         return self.value_and_gradient(params, shards, worker, key, count)[1]
 
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
-        """Always raise :class:`~decentral.InvalidInput`, because this problem cannot compute a worker's exact objective.
+        """Return the training loss on all samples of one worker, with the initial state and a fixed random key.
 
-        Its loss is defined only on mini-batches. Use ``evaluate_model`` to evaluate a model.
+        Args:
+            params: The model parameters.
+            shard: The data of one worker, that is, its slice of every array in :attr:`device_shards`.
+
+        Raises:
+            InvalidInput: The problem has no full gradient, or the shard holds no samples.
         """
-        raise Conflict(
-            "problem",
-            f"A worker's exact loss or gradient on all its data was requested, but the problem {self.name!r} only has a loss on "
-            "mini-batches. To get exact values, create the problem with Problem.from_sample_loss instead.",
-            got=self.name,
-        )
+        model = self._traced_model()
+        if "samples" not in shard:
+            raise Conflict("shard", "The shard holds no samples. Take it from problem.device_shards.")
+        counts = self.shard_sizes.tolist()
+        return model.loss_of_first(params, shard["samples"], shard["count"], jax.random.key(0), counts)
 
     # -- evaluation ----------------------------------------------------------------------------------------------------
 
@@ -535,56 +690,62 @@ class ModelProblem(Problem):
             the metrics include the perplexity.
         """
         params, state = jax.device_put((params, state), device)
-        metrics = {}
-        for split, groups in self._evaluated.items():
-            weights, values = [], []
-            for shard, rows, weight in groups:
-                for first in range(0, len(rows), self.eval_batch_size):
-                    indices = rows[first : first + self.eval_batch_size]
-                    values.append(self.model.evaluate(params, state, shard.read(indices), device))
-                    weights.append(weight * len(indices) / len(rows))
-            means = {
-                key: float(np.average([float(each[key]) for each in values], weights=weights))
-                for key in values[0]
-            }
-            if self.tokens_per_sample is not None:
-                means.setdefault("perplexity", math.inf if means["loss"] > 700 else math.exp(means["loss"]))
-            metrics |= {f"{split}_{key}": value for key, value in means.items()}
-        if "train_loss" in metrics:
-            metrics["loss"] = metrics.pop("train_loss")
-        return metrics
+        metrics = self.evaluator.metrics(params, state, self.evaluated_splits(), device)
+        return {name: float(value) for name, value in metrics.items()}
+
+    def evaluated_splits(self, *, of_workers: bool = False) -> tuple[str, ...]:
+        """Return the data on which the average model is evaluated, or with ``of_workers`` the workers' own models."""
+        if self.validation is None:
+            return ("train",)
+        if not self.evaluate_training or (of_workers and self.exact_loss):
+            return ("validation",)
+        return ("train", "validation")
 
     @cached_property
-    def _evaluated(self) -> dict[str, list[tuple[Shard, np.ndarray, float]]]:
-        """The fixed selection of samples on which the training and validation metrics are computed.
+    def evaluator(self) -> Evaluator:
+        """The object that computes the problem's metrics on a fixed selection of samples."""
+        batch = self._example_batch
+        labels_tokens = (
+            isinstance(batch, dict) and "input_ids" in batch and np.ndim(batch.get("labels", 0)) == 2
+        )
+        return Evaluator(
+            self.model,
+            self._sources,
+            self.eval_batch_size,
+            is_compiled=self.model.is_traceable and self._fits_on_device(self.samples_per_evaluation),
+            has_perplexity=self.tokens_per_sample is not None or labels_tokens,
+            derived=self.derived,
+        )
 
-        This is a dict with the keys ``"train"``, ``"validation"`` or both. Each value is a list of data sources: one per worker
-        for training, and a single one for validation. A source is a tuple ``(data set, sample indices, weight)``. A metric is the
-        weighted mean, over the sources, of its mean on each source's selected samples.
-        """
-
-        def spaced(size: int, most: int) -> np.ndarray:
-            count = min(size, most)
-            return np.arange(count) * size // count
-
-        found = {}
-        if self.evaluate_training:
-            each = math.ceil((self.eval_samples or TRAINING_EVAL_SAMPLES) / self.n_workers)
-            found["train"] = [
-                (shard, spaced(len(shard), each), len(shard) if self.weights == "samples" else 1)
-                for shard in self.data
-            ]
+    @cached_property
+    def _sources(self) -> dict[str, list[Source]]:
+        complete = [
+            Source(shard, len(shard), len(shard) if self.weights == "samples" else 1)
+            for shard in self._distinct_shards
+        ]
+        sources = {ALL_TRAINING: complete, "train": complete}
+        if self.eval_samples or not self.exact_loss:
+            most = math.ceil((self.eval_samples or TRAINING_EVAL_SAMPLES) / len(complete))
+            if (self.eval_samples or 0) < self.samples_per_epoch:
+                sources["train"] = [source._replace(samples=min(source.samples, most)) for source in complete]
         if self.validation is not None:
             size = len(self.validation)
-            found["validation"] = [
-                (Shard(self.validation, range(size)), spaced(size, self.eval_samples or size), 1)
+            sources["validation"] = [
+                Source(Shard(self.validation, range(size)), min(size, self.eval_samples or size), 1)
             ]
-        return found
+        return sources
 
     @property
     def samples_per_evaluation(self) -> int:
         """The total number of training and validation samples that one evaluation of the model processes."""
-        return sum(len(rows) for groups in self._evaluated.values() for _, rows, _ in groups)
+        return sum(source.samples for split in self.evaluated_splits() for source in self._sources[split])
+
+    def is_slow_to_evaluate(self, samples: int) -> bool:  # noqa: D102
+        if self.exact_loss:
+            return False
+        forward_flops = self.first_batch_flops / self.samples_per_gradient / PASSES_PER_GRADIENT
+        has_many_calls = not self.evaluator.is_compiled and samples / self.eval_batch_size >= LONG_BATCHES
+        return has_many_calls or samples * forward_flops >= LONG_FLOPS
 
 
 def _draws(
@@ -637,7 +798,8 @@ def from_loss(
     Args:
         loss: A pure function ``loss(params, state, batch, key) -> (loss, state)``. It returns the mean loss of the batch and the
             updated non-trainable state. The key is new for every batch, and serves for dropout and augmentation. A model that
-            needs neither may pass ``loss(params, batch) -> loss``.
+            needs neither may pass ``loss(params, batch) -> loss``. A mean over anything but the samples, such as the
+            labeled tokens, must be returned as a :class:`WeightedMean`.
         params: The initial trainable parameters, as a pytree of floating-point arrays or as a function of a JAX key. To tie
             parameters, store them once and use them twice in the loss.
         data: The training data, see :class:`ModelProblem`.
@@ -645,7 +807,8 @@ def from_loss(
         frozen: Parameters that are not trained. They are stored once, are never sent, and get no weight decay. If they are
             given, ``loss`` and ``evaluate`` receive them as an additional last argument.
         evaluate: A pure function ``evaluate(params, state, batch)`` that runs the model in evaluation mode. It returns the mean
-            loss, or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, the function ``loss`` is used.
+            loss, or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, the function ``loss`` is used, and no
+            perplexity is reported. The perplexity follows from the metric ``"log_perplexity"``, or else from ``"loss"``.
         dtype: The type of the stored parameters, ``"float32"`` or ``"float64"``. The default is that of ``params``, but at least
             float32.
         compute_dtype: The precision of the forward and backward passes. With ``"bfloat16"``, the parameters and the
@@ -682,6 +845,3 @@ def from_loss(
             loss, mup_base, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype
         )
     return ModelProblem(model, data, **options)
-
-
-Problem.from_loss = staticmethod(from_loss)

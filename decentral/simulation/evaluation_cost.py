@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-from decentral.problem import ModelProblem
+from decentral.problem.evaluation import PASSES_PER_GRADIENT
 from decentral.simulation.setup import Setup
 
-PASSES_PER_GRADIENT = 3
-"""The approximate cost of one gradient, in forward passes."""
 COST_RATIO = 3
 """The ratio of evaluation cost to training cost at which a warning is issued, provided that evaluation is also slow."""
-LONG_FLOPS, LONG_BATCHES = 1e13, 20_000
-"""The number of FLOPs and the number of batches at which the evaluation of a run's metrics counts as slow.
-
-Either amount takes a minute or more for a typical model on a CPU.
-"""
 
 
 def evaluation_warning(setup: Setup) -> str | None:
@@ -23,7 +16,7 @@ def evaluation_warning(setup: Setup) -> str | None:
     timing. The warning therefore comes before the run and is the same on every machine.
     """
     problem, record, events = setup.problems[0], setup.record, setup.events
-    if not isinstance(problem, ModelProblem) or not record.evaluate:
+    if problem.samples_per_evaluation is None or not record.evaluate:
         return None
     assert events is not None
     has_one_model = any(
@@ -34,8 +27,7 @@ def evaluation_warning(setup: Setup) -> str | None:
     trained = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
     if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained <= samples:
         return None
-    forward_flops = problem.first_batch_flops / problem.samples_per_gradient / PASSES_PER_GRADIENT
-    if samples * forward_flops < LONG_FLOPS and samples / problem.eval_batch_size < LONG_BATCHES:
+    if not problem.is_slow_to_evaluate(samples):
         return None
     return (
         f"evaluation will take about {samples / (PASSES_PER_GRADIENT * trained):,.0f} times as long as training, because "

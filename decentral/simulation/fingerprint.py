@@ -5,23 +5,19 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
-import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from decentral.engine.arrays import unwrap_keys
 from decentral.engine.trace import ColumnHash, Trace
-from decentral.problem import ModelProblem, Problem
-from decentral.problem.base import take
+from decentral.problem import Problem
 
 _ADDRESS = re.compile(r"0x[0-9a-f]+")
-_problem_digests: dict[int, str] = {}
 
 
 class Fingerprint(NamedTuple):
@@ -82,32 +78,8 @@ class Fingerprint(NamedTuple):
 
 def problem_hash(problems: Sequence[Problem]) -> str:
     """Return a hash that is equal for problems that compute the same loss and gradient on the same data."""
-    digests = dict.fromkeys(map(_problem_digest, problems))
+    digests = dict.fromkeys(problem.digest for problem in problems)
     return hashlib.sha256("".join(digests).encode()).hexdigest()
-
-
-def _problem_digest(problem: Problem) -> str:
-    if isinstance(problem, ModelProblem):
-        return problem.digest
-    if id(problem) not in _problem_digests:
-        zero = jnp.int32(0)
-
-        def compute(shards: Any, key: jax.Array) -> Any:
-            params, shard = problem.initial(key), take(problem.measured(shards), zero)
-            return (
-                params,
-                problem.loss(params, shard),
-                problem.gradient(params, shards, zero, key, jnp.uint32(0)),
-            )
-
-        with jax.enable_x64(bool(problem.dtype == np.float64)):
-            program = jax.make_jaxpr(compute)(problem.shards, jax.random.key(0))
-        data = program.consts, problem.shards, problem.validation
-        _problem_digests[id(problem)] = _tree_hash(
-            (_ADDRESS.sub("", str(program.jaxpr)), jax.tree.leaves(data))
-        )
-        weakref.finalize(problem, _problem_digests.pop, id(problem), None)
-    return _problem_digests[id(problem)]
 
 
 def _tree_hash(tree: Any) -> str:

@@ -30,7 +30,7 @@ from decentral.errors import Conflict, InvalidInput
 from decentral.optical.feedback import as_feedback, check_feedback
 from decentral.optimizer.base import bound_to
 from decentral.optimizer.noise import own_noise
-from decentral.problem import ModelProblem, Problem
+from decentral.problem import Problem
 from decentral.protocol import Environment
 from decentral.simulation.shapes import Shapes, check_trains_model, shapes_of
 from decentral.simulation.sharding import compiled
@@ -181,11 +181,11 @@ def server_key(key: jax.Array, number: Any) -> jax.Array:
 def initial_model_states(problems: Sequence[Problem]) -> Any:
     """Return the models' initial non-trainable states, such as BatchNorm statistics, stacked over the seeds.
 
-    None is returned unless the problems are of the class ``ModelProblem``.
+    None is returned if the problems have no model.
     """
-    if not isinstance(problems[0], ModelProblem):
+    states = [problem.model.initial_state() for problem in problems if problem.model is not None]
+    if not states:
         return None
-    states = [problem.model.initial_state() for problem in problems]  # type: ignore[attr-defined]
     stacked = jax.tree.map(lambda *leaves: np.stack(leaves), *unwrap_keys(states))
     return wrap_keys(jax.device_put(stacked), states[0])
 
@@ -300,7 +300,7 @@ def targets_of(
         found = [problem.weighted_optimum(of) for problem, of in zip(problems, rates, strict=True)]
         weighted = stacked(found, each=True)
     return Targets(
-        stacked([None if hasattr(problem, "model") else problem.validation for problem in own], dtype=None),
+        stacked([problem.device_validation for problem in own], dtype=None),
         jnp.asarray(np.stack(chosen)),
         stacked([problem.optimum for problem in own]),
         stacked([problem.optimal_value for problem in own]),

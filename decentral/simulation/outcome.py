@@ -24,7 +24,6 @@ from decentral.engine.ops import EXCHANGE, FETCH
 from decentral.engine.stream import Stream, count_events
 from decentral.engine.trace import Trace
 from decentral.errors import DivergenceWarning, RunWarning
-from decentral.problem import ModelProblem
 from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
@@ -195,7 +194,7 @@ class RunOutcome:
         else:
             samples = np.array([problem.samples_per_gradient for problem in self.problems])
             metrics["samples"] = metrics["gradients"] * samples[:, None]
-        if all(isinstance(problem, ModelProblem) for problem in self.problems):
+        if all(problem.model is not None for problem in self.problems):
             metrics["epochs"] = metrics["samples"] / [
                 [problem.samples_per_epoch] for problem in self.problems
             ]

@@ -13,7 +13,7 @@ from decentral.engine.metrics import require_direction, require_recorded
 from decentral.engine.stream import Marks, Stream
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
-from decentral.problem import ModelProblem, Problem
+from decentral.problem import Problem
 
 SPACINGS = ("linear", "log")
 
@@ -49,7 +49,7 @@ class Record:
             It requires ``evaluate``.
         workers: The number of randomly chosen workers whose own models are evaluated in addition to the average model. This gives
             metrics such as ``loss_workers`` and ``loss_worst``. Each of these models costs as much to evaluate as the average
-            model. The default is 0 for a ``ModelProblem``, and 16 for other problems.
+            model. The default is ``problem.evaluated_workers``, which is 0 for your own model and 16 for small built-in problems.
         final: What to keep at the end of the run. ``"checkpoint"`` keeps the final models and the workers' complete states, which
             are needed to extend the run. ``"model"`` keeps only the final models. ``"none"`` writes neither models nor states to
             the run folder. The default is like ``"checkpoint"``, except that a ``Result`` in memory drops the states if they take
@@ -129,13 +129,12 @@ class Record:
     def evaluated_workers(self, problem: Problem) -> int:
         """Return the maximum number of workers whose own models are evaluated in addition to the average model.
 
-        The number is ``Record.workers`` if that option is set. The default is 0 for a ``ModelProblem``, such as a Flax or PyTorch
-        model, and 16 for other problems.
+        The number is ``Record.workers`` if that option is set. The default is ``problem.evaluated_workers``.
 
         Args:
             problem: The problem of the run.
         """
-        return (0 if isinstance(problem, ModelProblem) else 16) if self.workers is None else self.workers
+        return problem.evaluated_workers if self.workers is None else self.workers
 
     def check_target(self, recorded: Iterable[str]) -> None:
         """Check that the option ``target_metric`` can be used to measure the time to a target.

@@ -26,7 +26,7 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.optical.feedback import Feedback
 from decentral.optical.maps import Direction, Features
 from decentral.optical.newma import DETECTORS, Newma
-from decentral.problem import ModelProblem, Problem
+from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.base import as_stop
 from decentral.simulation.budgets import resolved_stop
@@ -308,9 +308,10 @@ def _executor(requested: str, problems: Sequence[Problem], record: Record, devic
     The problems of all seeds must be compatible with each other and with the recording options.
     """
     _check_compatible(problems)
-    if record.gradient_norm and isinstance(problems[0], ModelProblem):
+    if record.gradient_norm and not problems[0].has_full_gradient:
         message = (
-            "The full gradient is not available for a ModelProblem, so set record.gradient_norm to false. The norm of the "
+            f"The problem has no full gradient, because {problems[0].untraceable_reason}. "
+            "Set record.gradient_norm to false. The norm of the "
             "mini-batch gradient is always recorded as batch_gradient_norm."
         )
         raise Conflict("record.gradient_norm", message, True)
@@ -324,11 +325,11 @@ def _check_compatible(problems: Sequence[Problem]) -> None:
     """
 
     def settings(problem: Problem) -> dict[str, Any]:
-        found = {"weights": getattr(problem, "weights", "workers"), "model_state": None}
-        if isinstance(problem, ModelProblem):
+        found = {"weights": problem.weights, "model_state": problem.model_state}
+        if problem.model is not None:
             params = jax.eval_shape(problem.initial, jax.random.key(0))
             arrays = {"parameters": params, "state": problem.model.initial_state()}
-            found |= {"model_state": problem.model_state} | shapes_like(arrays)
+            found |= shapes_like(arrays)
         return found
 
     distinct = list({id(problem): problem for problem in problems}.values())

@@ -10,7 +10,6 @@ import abc
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, ClassVar
 
 import jax
@@ -267,7 +266,7 @@ class Executor(abc.ABC):
 
     def model_metrics(
         self,
-        models: Callable[[int], Iterable[tuple[int | None, Any]]],
+        models: Callable[[int], Iterable[tuple[int | np.ndarray | None, Any]]],
         members: np.ndarray | None,
         device: Any,
     ) -> dict[str, np.ndarray]:
@@ -275,7 +274,8 @@ class Executor(abc.ABC):
 
         Args:
             models: A function that provides the parameters to evaluate. Given the index of a seed, it yields pairs
-                ``(worker, parameters)``, in which ``worker`` is None for the average of the workers' parameters.
+                ``(worker, parameters)``, in which ``worker`` is None for the average of the workers' parameters. It may
+                also be an array of workers, whose parameters are stacked.
             members: A mask ``(seeds, workers)`` of the workers that count, or None for all.
             device: The JAX device on which the models are evaluated.
 
@@ -287,20 +287,22 @@ class Executor(abc.ABC):
         logs = _by_replica(
             self.states(lambda state: state.log, "worker" if layout.served else None), layout.replicas
         )
+        model_members = layout.among_models(members)
         state_members = layout.among_model_states(members)
         for replica, problem in enumerate(layout.problems):
-            values = {}
-            mean = partial(average, members=None if state_members is None else state_members[replica])
-            for worker, params in models(replica):
-                pick = mean if worker is None or layout.holder != "worker" else lambda leaf, k=worker: leaf[k]
-                state = wrap_keys(
-                    jax.tree.map(lambda leaf, k=replica, pick=pick: pick(leaf[k]), states), like
-                )
-                values[worker] = problem.evaluate_model(params, state, device)  # type: ignore[attr-defined]
-            of_mean = values.pop(None, {})
-            of_workers = {
-                name: np.array([each[name] for each in values.values()]) for name in of_mean if values
-            }
+            own_states = jax.tree.map(lambda leaf, k=replica: leaf[k], states)
+            mask = None if state_members is None else state_members[replica]
+            of_mean = {}
+            parts = []
+            for workers, params in models(replica):
+                state = wrap_keys(self._evaluated_state(own_states, workers, mask), like)
+                values = self._evaluate(problem, workers, params, state, device)
+                if workers is None:
+                    of_mean = values
+                    continue
+                is_up = ... if model_members is None else model_members[replica, workers]
+                parts.append({name: value[is_up].ravel() for name, value in values.items()})
+            of_workers = jax.tree.map(lambda *values: np.concatenate(values), *parts) if parts else {}
             metrics, is_set = with_worker_metrics(of_mean, of_workers), logs.is_set[replica]
             if members is not None and (layout.served or layout.holder == "worker"):
                 is_set = is_set & members[replica]
@@ -312,6 +314,29 @@ class Executor(abc.ABC):
                 raise Conflict("problem", f"{reason} Simulate them in separate runs.")
             found.append(metrics)
         return stacked_metrics(found)
+
+    def _evaluated_state(
+        self, states: Any, workers: int | np.ndarray | None, members: np.ndarray | None
+    ) -> Any:
+        """Select the non-trainable state with which the workers' models, or their average, are evaluated."""
+        if workers is not None and self.layout.holder == "worker":
+            return jax.tree.map(lambda leaf: leaf[workers], states)
+        leading = () if workers is None else np.shape(workers)
+        return jax.tree.map(
+            lambda leaf: np.broadcast_to(average(leaf, members=members), leading + leaf.shape[1:]), states
+        )
+
+    def _evaluate(
+        self, problem: Any, workers: int | np.ndarray | None, params: Any, state: Any, device: Any
+    ) -> dict[str, Any]:
+        is_stacked = isinstance(workers, np.ndarray)
+        if self.layout.setup.devices is not None:
+            params = jax.device_put(params, device)
+        splits = problem.evaluated_splits(of_workers=workers is not None)
+        metrics = problem.evaluator.metrics(params, state, splits, device, is_stacked=is_stacked)
+        if workers is None and self.layout.setup.record.gradient_norm:
+            metrics["squared_gradient_norm"] = problem.evaluator.squared_gradient_norm(params, state, device)
+        return metrics
 
 
 def stacked_metrics(of_replicas: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:

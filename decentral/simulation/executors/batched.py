@@ -63,6 +63,10 @@ class BatchedExecutor(Executor):
         super().__init__(layout)
         self.program, self.context, self.mesh = layout.program, layout.context, layout.program.mesh
         self._stream = layout.setup.events if isinstance(layout.setup.events, Stream) else None
+        # The problems of a batched run differ only in their data and initial parameters.
+        evaluators = [problem.evaluator for problem in layout.problems if problem.evaluator is not None]
+        for evaluator in evaluators[1:]:
+            evaluator.share_code_of(evaluators[0])
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
         layout, stream, earlier = self.layout, self._stream, self._earlier_shapes()
@@ -254,12 +258,12 @@ class BatchedExecutor(Executor):
             return recorded.as_dict()
         metrics, models = recorded[0].as_dict(), fetched(recorded[1])
 
-        def of_replica(replica: int) -> Iterable[tuple[int | None, Any]]:
+        def of_replica(replica: int) -> Iterable[tuple[np.ndarray | None, Any]]:
             if models is not None:
                 yield None, jax.tree.map(lambda leaf: leaf[replica], models.mean)
-                for k, worker in enumerate(np.asarray(targets.recorded)[replica].tolist()):
-                    if models.is_up is None or models.is_up[replica, k]:
-                        yield worker, jax.tree.map(lambda leaf, k=k: leaf[replica, k], models.recorded)
+                workers = np.asarray(targets.recorded)[replica]
+                if len(workers):
+                    yield workers, jax.tree.map(lambda leaf: leaf[replica], models.recorded)
 
         return metrics | self.model_metrics(of_replica, members, jax.devices()[0])
 

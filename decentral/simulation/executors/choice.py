@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import jax
-
 from decentral.errors import Conflict, check_choice
-from decentral.problem import ModelProblem, Problem
+from decentral.problem import Problem
 from decentral.problem.workload import parameters_of
 from decentral.simulation.sharding import Devices
 
@@ -16,11 +14,6 @@ LARGE_PARAMETERS = 2**20
 """The number of parameters at or above which a model counts as large, so that the sequential executor is preferred.
 
 For such a model, batching saves no time, and stacking the workers' states costs memory.
-"""
-LARGE_GRADIENT_FLOPS = 10**7
-"""The FLOPs per gradient at or above which the sequential executor is preferred for a ``ModelProblem``.
-
-Such a gradient takes longer than the dispatch of an event.
 """
 
 
@@ -44,34 +37,21 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
     problem = problems[0]
     if problem.workers_per_model > 1:
         return "sequential" if reason else "batched"
-    is_large = reason or parameters_of(problem) >= LARGE_PARAMETERS
-    is_large = is_large or (
-        isinstance(problem, ModelProblem) and problem.first_batch_flops >= LARGE_GRADIENT_FLOPS
-    )
+    is_large = reason or parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
     return "sequential" if is_large else "batched"
 
 
 def _needs_sequential(problems: Sequence[Problem], devices: Devices | None) -> str:
     if devices is not None and devices.memory_gib is not None:
         return "devices.memory_gib keeps states in host memory"
-    models = [
-        problem
-        for problem in {id(each): each for each in problems}.values()
-        if isinstance(problem, ModelProblem)
-    ]
-    for problem in models:
+    distinct = list({id(problem): problem for problem in problems}.values())
+    for problem in distinct:
         if problem.untraceable_reason:
             return problem.untraceable_reason
     # A batch of events runs the first problem's loss and settings on the data of all problems.
-    if len(models) > 1 and len({problem.computation_digest for problem in models}) > 1:
+    if len(distinct) > 1 and len({problem.computation_digest for problem in distinct}) > 1:
         return "the problems of its seeds differ in more than their data and initial parameters"
-    frozen = sum(
-        leaf.size
-        for problem in models[:1]
-        for leaf in jax.tree.leaves(getattr(problem.model, "frozen", None))
-    )
-    return (
-        "its frozen parameters are too large to be compiled as constants"
-        if frozen >= LARGE_PARAMETERS
-        else ""
-    )
+    model = problems[0].model
+    if model is not None and model.frozen_parameters >= LARGE_PARAMETERS:
+        return "its frozen parameters are too large to be compiled as constants"
+    return ""

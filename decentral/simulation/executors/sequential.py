@@ -244,8 +244,7 @@ class SequentialExecutor(Executor):
         layout, trace, problem = self.layout, self._trace, self.layout.program.problem
         sizes, limit = layout.element_bytes, free_device_bytes(self.devices, self._limits)
         unshared = sum(count * sizes[bank] for bank, count in (layout.state_banks | self.slots).items())
-        is_model = isinstance(problem, ModelProblem)
-        model_bytes = problem.working_bytes(self.devices[0]) if is_model else 0.0
+        model_bytes = problem.working_bytes(self.devices[0])
         if layout.holder == "stage" or unshared < min(NEGLIGIBLE_BYTES, (limit - model_bytes) / COPIES):
             parts = {"states and messages": unshared, _WORKING: model_bytes or (COPIES - 1) * unshared}
             self.estimated_bytes = require_memory(parts, _MEMORY_ADVICE)
@@ -253,7 +252,9 @@ class SequentialExecutor(Executor):
         copy_bytes = size_of(self._params)
         # The dry run counts the gradient itself.
         working = [model_bytes - copy_bytes]
-        working.append((EVALUATION_COPIES + (0 if is_model else layout.targets.recorded.size)) * copy_bytes)
+        # A model evaluates its workers one at a time.
+        stacked_copies = layout.targets.recorded.size if problem.model is None else 0
+        working.append((EVALUATION_COPIES + stacked_copies) * copy_bytes)
 
         def on_call(kernel: Kernel, call: Call, device: int) -> None:
             kernel.executable(call, self.devices[device])

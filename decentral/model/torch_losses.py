@@ -1,0 +1,142 @@
+"""The weight, accuracy and perplexity of a PyTorch loss, read from the cross-entropy that it computes.
+
+The arguments of that call hold the labels as the model really uses them, for example after a Hugging Face model has
+shifted them, together with the ignored label and the class weights.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import torch
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from decentral.errors import Conflict, InvalidInput
+from decentral.model.losses import (
+    LOG_PERPLEXITY,
+    RETURN_A_MEAN,
+    WeightedMean,
+    sample_count,
+    weighted,
+    weighted_metrics,
+)
+from decentral.pytrees import PyTree
+
+_SIGNATURES = {loss: inspect.signature(loss) for loss in (functional.cross_entropy, functional.nll_loss)}
+
+
+class _CrossEntropies(TorchFunctionMode):
+    """A context that adds up the statistics of all reduced cross-entropies with integer labels."""
+
+    def __init__(self, *, with_scores: bool) -> None:
+        super().__init__()
+        self._with_scores = with_scores
+        self.denominator: float | None = None
+        self.sizes: list[int] = []
+        self.labeled = 0
+        self.correct = 0
+        self.nats = 0.0
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func in _SIGNATURES:
+            call = _SIGNATURES[func].bind(*args, **(kwargs or {}))
+            call.apply_defaults()
+            self._add(call.arguments)
+        return result
+
+    def _add(self, call: Mapping[str, Any]) -> None:
+        labels = call["target"]
+        # The caller may mask or reweight unreduced losses in any way.
+        if labels.is_floating_point() or call["reduction"] == "none":
+            return
+        labels = labels.long()
+        is_labeled = labels != call["ignore_index"]
+        count = int(is_labeled.sum())
+        self.labeled += count
+        self.sizes.append(labels.numel())
+        if call["reduction"] == "mean":
+            weight = count if call["weight"] is None else call["weight"].detach()[labels[is_labeled]].sum()
+            self.denominator = (self.denominator or 0.0) + float(weight)
+        if self._with_scores:
+            logits = call["input"].to(torch.promote_types(call["input"].dtype, torch.float32))
+            predictions = logits.argmax(min(1, logits.ndim - 1))
+            self.correct += int(((predictions == labels) & is_labeled).sum())
+            self.nats += float(
+                functional.cross_entropy(logits, labels, ignore_index=call["ignore_index"], reduction="sum")
+            )
+
+    def scores(self, batch: PyTree) -> dict[str, WeightedMean]:
+        """Return the accuracy and the log-perplexity, or nothing if the loss has no single prediction per label."""
+        integers = [leaf for leaf in jax.tree.leaves(batch) if not leaf.is_floating_point()]
+        positions = max((leaf.numel() for leaf in integers), default=0)
+        # Several calls are either chunks of one prediction, or separate heads of which the main one is unknown.
+        if not self.sizes or (len(self.sizes) > 1 and sum(self.sizes) > positions):
+            return {}
+        sums = {"accuracy": self.correct, LOG_PERPLEXITY: self.nats}
+        return {
+            name: WeightedMean(total / max(self.labeled, 1), self.labeled) for name, total in sums.items()
+        }
+
+
+def observed_loss(compute: Callable[[], Any]) -> torch.Tensor | WeightedMean:
+    """Call a loss function, and return its result as a ``WeightedMean`` if its weight is known."""
+    with _CrossEntropies(with_scores=False) as seen:
+        loss = compute()
+    value = weighted(loss, None).value
+    if not isinstance(value, torch.Tensor) or value.ndim or not value.is_floating_point():
+        got = f"{type(value).__name__}{list(getattr(value, 'shape', ''))}"
+        raise Conflict(
+            "loss", f"The loss must be a floating-point scalar tensor, but it is {got}. {RETURN_A_MEAN}"
+        )
+    return loss if seen.denominator is None else weighted(loss, seen.denominator)
+
+
+def weighted_loss(compute: Callable[[], Any], batch: PyTree) -> WeightedMean:
+    """Call a loss function, and return its tensor and its weight, which defaults to the number of samples."""
+    return with_weight(observed_loss(compute), batch)
+
+
+def with_weight(loss: torch.Tensor | WeightedMean, batch: PyTree) -> WeightedMean:
+    """Return a loss with a valid Python float as its weight, which defaults to the number of samples."""
+    loss = weighted(loss, sample_count(batch))
+    return WeightedMean(loss.value, _checked_weight(loss.weight))
+
+
+def batch_metrics(
+    compute: Callable[[], Any], batch: PyTree, *, with_accuracy: bool
+) -> dict[str, WeightedMean]:
+    """Call an evaluation function, and return its metrics and their weights as Python floats."""
+    with _CrossEntropies(with_scores=True) as seen:
+        returned = compute()
+    metrics = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
+    if "loss" not in metrics or not all(_is_scalar(weighted(mean, None).value) for mean in metrics.values()):
+        allowed = 'a return value that is either the mean loss of the batch or a dictionary of batch means with a "loss" key'
+        raise InvalidInput("evaluate", returned, allowed)
+    if seen.denominator is not None and not isinstance(metrics["loss"], WeightedMean):
+        # Class weights apply only to the loss.
+        metrics["loss"] = WeightedMean(metrics["loss"], seen.denominator)
+        metrics = {name: weighted(mean, seen.labeled) for name, mean in metrics.items()}
+    scores = seen.scores(batch)
+    if scores:
+        metrics.setdefault(LOG_PERPLEXITY, scores[LOG_PERPLEXITY])
+    if scores and with_accuracy:
+        metrics["accuracy"] = scores["accuracy"]
+    return {
+        name: WeightedMean(float(mean.value), _checked_weight(mean.weight))
+        for name, mean in weighted_metrics(metrics, sample_count(batch)).items()
+    }
+
+
+def _is_scalar(value: Any) -> bool:
+    return isinstance(value, int | float) or getattr(value, "ndim", 1) == 0
+
+
+def _checked_weight(weight: Any) -> float:
+    if not _is_scalar(weight) or weight < 0:
+        raise InvalidInput("WeightedMean.weight", weight, "a nonnegative scalar")
+    return float(weight.detach() if isinstance(weight, torch.Tensor) else weight)

@@ -1,0 +1,244 @@
+"""The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.data.shards import Shard
+from decentral.data.stacked import chunk_rows, signature
+from decentral.engine.kernel import QUICK_COMPILATION
+from decentral.model.base import Model
+from decentral.model.jax_adapter import JaxModel
+from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, share_of
+from decentral.pytrees import PyTree
+
+PASSES_PER_GRADIENT = 3
+"""The approximate cost of one gradient, in forward passes."""
+LONG_FLOPS = 1e13
+LONG_BATCHES = 20_000
+"""The number of FLOPs and the number of batches at which the evaluation of a run's metrics counts as slow.
+
+Either amount takes a minute or more for a typical model on a CPU.
+"""
+ALL_TRAINING = "all_training"
+"""The name of the split that holds every training sample, on which the full gradient is computed."""
+
+
+class Source(NamedTuple):
+    """Evenly spaced samples of one data set. A metric is the weighted mean of its means on several sources."""
+
+    shard: Shard
+    samples: int
+    weight: float
+
+    @property
+    def rows(self) -> np.ndarray:
+        """The positions of the samples in the shard."""
+        return np.arange(self.samples) * len(self.shard) // self.samples
+
+
+class _Split(NamedTuple):
+    """The samples of all sources of one split, as arrays.
+
+    Attributes:
+        stacks: One pytree of arrays ``(batches, samples, ...)`` for each shape of a batch.
+        source_of: The source of each batch, or of each sample if the model treats its samples independently.
+        weights: The weight of each source.
+    """
+
+    stacks: list[PyTree]
+    source_of: Any
+    weights: Any
+
+
+class Evaluator:
+    """The computation of a problem's metrics.
+
+    Args:
+        model: The model to evaluate.
+        sources: The samples of the splits ``"train"``, ``"validation"`` and ``ALL_TRAINING``.
+        batch_size: The number of samples that are evaluated at once.
+        is_compiled: Whether to keep the samples on the device and evaluate them in one call.
+        has_perplexity: Whether the labels are tokens.
+        derived: A function that computes further metrics from the means on the validation set, or None.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        sources: Mapping[str, Sequence[Source]],
+        batch_size: int,
+        *,
+        is_compiled: bool,
+        has_perplexity: bool,
+        derived: Callable | None,
+    ) -> None:
+        self.model = model
+        self.sources = sources
+        self.batch_size = batch_size
+        self.is_compiled = is_compiled
+        self.has_perplexity = has_perplexity
+        self.derived = derived
+        self._on_device: dict[tuple[str, Any], _Split] = {}
+        self._compiled_means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
+        self._compiled_norm = jax.jit(partial(_squared_gradient_norm, model))
+
+    def share_code_of(self, other: Evaluator) -> None:
+        """Reuse the compiled functions of an evaluator whose model computes the same."""
+        self._compiled_means = other._compiled_means
+        self._compiled_norm = other._compiled_norm
+
+    def metrics(
+        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_stacked: bool = False
+    ) -> dict[str, Any]:
+        """Return the metrics of one model, or of the models along the first axis, as NumPy values."""
+        if self.is_compiled:
+            means = self._compiled_means(params, state, *self._inputs(splits, device), is_stacked=is_stacked)
+        elif is_stacked:
+            count = len(jax.tree.leaves(params)[0])
+            models = (jax.tree.map(lambda leaf, k=k: leaf[k], (params, state)) for k in range(count))
+            results = [self.metrics(*model, splits, device) for model in models]
+            return {name: np.array([result[name] for result in results]) for name in results[0]}
+        else:
+            means = {split: self._streamed_means(params, state, split, device) for split in splits}
+        with np.errstate(over="ignore"):
+            metrics = self._reported(jax.tree.map(lambda mean: np.asarray(mean, np.float64), means), np.exp)
+        return {name: np.asarray(value) for name, value in metrics.items()}
+
+    def traced_metrics(
+        self, params: PyTree, state: PyTree, splits: Sequence[str], *, is_stacked: bool = False
+    ) -> dict[str, jax.Array]:
+        """Return the same metrics as :meth:`metrics`, in a way that JAX can differentiate."""
+        means = self._compiled_means(params, state, *self._inputs(splits, None), is_stacked=is_stacked)
+        return self._reported(means, jnp.exp)
+
+    def squared_gradient_norm(self, params: PyTree, state: PyTree, device: Any) -> float:
+        """Return the squared norm of the gradient of the evaluation loss on all training samples."""
+        return float(self._compiled_norm(params, state, *self._inputs([ALL_TRAINING], device)))
+
+    def _reported(self, means_of_splits: Mapping[str, dict], exp: Callable) -> dict[str, Any]:
+        """Add the metrics that are functions of means, and prefix the names with their split."""
+        metrics = {}
+        for split, unordered in means_of_splits.items():
+            means = {"loss": unordered["loss"]} | unordered
+            log_perplexity = means.pop(LOG_PERPLEXITY, None)
+            if self.has_perplexity and log_perplexity is not None:
+                means.setdefault("perplexity", exp(log_perplexity))
+            if self.derived is not None and split == "validation":
+                means |= self.derived(means)
+            if split == "train":
+                metrics["loss"] = means.pop("loss")
+            metrics |= {f"{split}_{name}": mean for name, mean in means.items()}
+        return metrics
+
+    def _batches(self, split: str) -> Iterator[tuple[int, PyTree]]:
+        for number, source in enumerate(self.sources[split]):
+            rows = source.rows
+            for first in range(0, len(rows), self.batch_size):
+                yield number, source.shard.read(rows[first : first + self.batch_size])
+
+    def _weights(self, split: str) -> np.ndarray:
+        return np.array([source.weight for source in self.sources[split]], self.model.dtype)
+
+    def _streamed_means(self, params: PyTree, state: PyTree, split: str, device: Any) -> dict[str, jax.Array]:
+        """Evaluate a split while holding only one batch in memory."""
+        params, state = jax.device_put((params, state), device)
+        source_of = []
+        results = []
+        for number, batch in self._batches(split):
+            source_of.append(number)
+            results.append(jax.device_get(self.model.evaluate(params, state, batch, device)))
+        columns = {}
+        for name in {name for result in results for name in result}:
+            means = [result.get(name, WeightedMean(0.0, 0.0)) for result in results]
+            columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
+        return _combined_quickly(columns, np.array(source_of, np.int32), self._weights(split))
+
+    def _inputs(self, splits: Sequence[str], device: Any) -> tuple[dict[str, _Split], PyTree]:
+        """Return the samples of the splits and the model's frozen parameters on a device."""
+        assert isinstance(self.model, JaxModel)
+        with jax.core.eval_context():
+            for split in splits:
+                if (split, device) not in self._on_device:
+                    self._on_device[split, device] = jax.device_put(self._stacked(self.model, split), device)
+            return {split: self._on_device[split, device] for split in splits}, self.model.frozen_on(device)
+
+    def _stacked(self, model: JaxModel, split: str) -> _Split:
+        sources = self.sources[split]
+        if model.independent_samples:
+            # The shapes then depend only on the total number of samples, so all partitions share the compiled code.
+            parts = [model.as_input(source.shard.read(source.rows)) for source in sources]
+            source_of = np.repeat(np.arange(len(sources)), [source.samples for source in sources])
+            rows = chunk_rows(len(source_of))
+            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *parts)]
+        else:
+            by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
+            for number, batch in self._batches(split):
+                by_shape.setdefault(signature(batch), []).append((number, model.as_input(batch)))
+            source_of = [number for group in by_shape.values() for number, _ in group]
+            stacks = [
+                jax.tree.map(lambda *leaves: np.stack(leaves), *(batch for _, batch in group))
+                for group in by_shape.values()
+            ]
+        return _Split(stacks, np.asarray(source_of, np.int32), self._weights(split))
+
+
+def _means_of_splits(
+    model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree, is_stacked: bool
+) -> dict[str, dict[str, jax.Array]]:
+    def of_model(tensors: tuple[PyTree, PyTree]) -> dict[str, dict[str, jax.Array]]:
+        return {name: _means(model, *tensors, split, frozen) for name, split in splits.items()}
+
+    return jax.lax.map(of_model, (params, state)) if is_stacked else of_model((params, state))
+
+
+def _means(
+    model: JaxModel, params: PyTree, state: PyTree, split: _Split, frozen: PyTree
+) -> dict[str, jax.Array]:
+    # A gradient of the metrics recomputes the activations instead of storing them for all batches.
+    @jax.checkpoint
+    def of_batch(batch: PyTree) -> dict[str, WeightedMean]:
+        if not model.independent_samples:
+            return model.traced_metrics(params, state, batch, frozen)
+        singletons = jax.tree.map(lambda leaf: leaf[:, None], batch)
+        return jax.vmap(model.traced_metrics, (None, None, 0, None))(params, state, singletons, frozen)
+
+    parts = [jax.lax.map(of_batch, stack) for stack in split.stacks]
+    columns = jax.tree.map(lambda *leaves: jnp.concatenate(leaves).ravel()[: len(split.source_of)], *parts)
+    return _combined(columns, split.source_of, split.weights)
+
+
+def _combined(
+    columns: Mapping[str, WeightedMean], source_of: jax.Array, source_weights: jax.Array
+) -> dict[str, jax.Array]:
+    """Average the batches of each source, and then the sources that have any weight."""
+    # Perplexities of batches combine by their geometric mean.
+    values = [jnp.log(mean.value) if name == "perplexity" else mean.value for name, mean in columns.items()]
+    weights = jnp.stack([mean.weight for mean in columns.values()])
+    terms = jnp.stack([weights * jnp.where(weights == 0, 0, jnp.stack(values)), weights])
+    if len(source_weights) > 1:
+        zeros = jnp.zeros((*terms.shape[:2], len(source_weights)), terms.dtype)
+        sums, totals = zeros.at[..., source_of].add(terms)
+        weights = jnp.where(totals == 0, 0, source_weights)
+        terms = jnp.stack([weights * share_of(sums, totals), weights])
+    sums, totals = terms.sum(-1)
+    means = zip(columns, sums / totals, strict=True)
+    return {name: jnp.exp(mean) if name == "perplexity" else mean for name, mean in means}
+
+
+_combined_quickly = jax.jit(_combined, compiler_options=QUICK_COMPILATION)
+
+
+def _squared_gradient_norm(
+    model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree
+) -> jax.Array:
+    gradient = jax.grad(lambda params: _means(model, params, state, splits[ALL_TRAINING], frozen)["loss"])(
+        params
+    )
+    return jnp.asarray(sum(jnp.sum(leaf**2) for leaf in jax.tree.leaves(gradient)))
