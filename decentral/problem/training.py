@@ -410,7 +410,7 @@ class ModelProblem(Problem):
 
     @cached_property
     def computation_digest(self) -> str:
-        """A hash of how gradients and metrics are computed, which decides whether several problems can share one compiled program.
+        """A hash of how gradients and metrics are computed, which decides whether problems can share one compiled program.
 
         The hash covers the traced code of the model, its frozen parameters and the batch settings. Unlike ``digest``, it does not
         depend on the values of the samples or of the trainable parameters.
@@ -807,8 +807,8 @@ def from_loss(
         frozen: Parameters that are not trained. They are stored once, are never sent, and get no weight decay. If they are
             given, ``loss`` and ``evaluate`` receive them as an additional last argument.
         evaluate: A pure function ``evaluate(params, state, batch)`` that runs the model in evaluation mode. It returns the mean
-            loss, or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, the function ``loss`` is used, and no
-            perplexity is reported. The perplexity follows from the metric ``"log_perplexity"``, or else from ``"loss"``.
+            loss, or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, the function ``loss`` is used, and
+            no perplexity is reported. The perplexity follows from the metric ``"log_perplexity"``, or else from ``"loss"``.
         dtype: The type of the stored parameters, ``"float32"`` or ``"float64"``. The default is that of ``params``, but at least
             float32.
         compute_dtype: The precision of the forward and backward passes. With ``"bfloat16"``, the parameters and the

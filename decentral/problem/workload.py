@@ -26,10 +26,11 @@ from decentral.cost.workload.models import (
     Transformer,
     Workload,
 )
+from decentral.data.stacked import AT_ONCE
 from decentral.errors import InvalidInput, RunWarning
 from decentral.model.flops import Operations, count_operations, gradient_operations
 from decentral.problem.base import Problem
-from decentral.problem.finite_sum import AT_ONCE, FiniteSum
+from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.stages import StagedProblem, Stages
 from decentral.problem.training import ModelProblem
 

@@ -189,7 +189,7 @@ def test_the_default_loss_ignores_padding_and_does_not_hide_bad_labels():
     problem = Problem.from_flax(module, loops.DATA, n=2)
 
     def loss(*labels):
-        return problem.model.evaluate(problem.initial(None), None, (x, np.array(labels)), CPU)["loss"]
+        return problem.model.evaluate(problem.initial(None), None, (x, np.array(labels)), CPU)["loss"].value
 
     assert loss(1, -100) == pytest.approx(float(cross_entropy(module(x[:1]), np.array([1]))))
     assert np.isnan([loss(1, 3), loss(1, -1)]).all()

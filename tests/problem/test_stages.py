@@ -14,6 +14,7 @@ from jax.flatten_util import ravel_pytree
 import decentral
 from decentral import A2CiD2, Record
 from decentral.data.sampling import batch_rows
+from decentral.data.stacked import AT_ONCE
 from decentral.engine.ops import StageShape
 from decentral.model.zoo.layers import cross_entropy
 from decentral.problem import (
@@ -26,7 +27,6 @@ from decentral.problem import (
     stack_shards,
     transformer,
 )
-from decentral.problem.finite_sum import AT_ONCE
 from decentral.problem.networks import residual_block
 from tests.helpers import engine_stages
 from tests.helpers.chains import reversible_mlp

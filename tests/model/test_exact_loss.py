@@ -1,0 +1,53 @@
+"""A model with an exact loss behaves like the same objective given as a finite sum."""
+
+import jax
+import numpy as np
+import pytest
+
+import decentral
+from decentral.model.jax_adapter import JaxModel
+from decentral.problem import ModelProblem, drifting, from_sample_loss, heterogeneity
+
+START = np.ones(2, np.float32)
+
+
+def _loss(params, batch):
+    return ((batch["x"] @ params - batch["y"]) ** 2).mean()
+
+
+def _pair(sizes, batch_size, independent):
+    generator = np.random.default_rng(sizes)
+    *data, validation = (
+        {"x": generator.normal(size=(m, 2)), "y": generator.normal(size=m)} for m in (*sizes, 6)
+    )
+    options = {"validation": validation, "sampling": "replacement", "weights": "samples"}
+    model = JaxModel(_loss, START, architecture="linear", independent_samples=independent)
+    problems = (
+        ModelProblem(model, data, batch_size=batch_size or "full", exact_loss=True, **options),
+        from_sample_loss(_loss, START, data, batch_size=batch_size, **options),
+    )
+    return [drifting(problem, worker=1, after=2) for problem in problems]
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "independent", "executor"),
+    [(None, True, "batched"), pytest.param(2, False, "sequential", marks=pytest.mark.slow)],
+)
+def test_seeds_with_unequal_drifting_shards(batch_size, independent, executor):
+    models, sums = zip(*(_pair(sizes, batch_size, independent) for sizes in ((3, 5), (6, 2))), strict=True)
+    graph = decentral.topology.named("complete", n=2)
+    sgd = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})
+    options = {"stop": 6.0, "seeds": 2, "record": decentral.Record(count=2, gradient_norm=True)}
+    actual = decentral.simulate(list(models), graph, sgd, executor=executor, **options).metrics
+    expected = decentral.simulate(list(sums), graph, sgd, **options).metrics
+    for name in ("loss", "validation_loss", "validation_loss_worst", "squared_gradient_norm", "samples"):
+        np.testing.assert_allclose(actual[name], expected[name], rtol=1e-4)
+    assert heterogeneity(models[0], START) == pytest.approx(heterogeneity(sums[0], START), rel=1e-4)
+
+
+def test_workers_share_one_copy_of_the_data():
+    data = {"x": np.ones((5, 2)), "y": np.zeros(5)}
+    problem = decentral.Problem.from_loss(_loss, START, data, n=3, partition="shared")
+    assert (problem.n_workers, problem.samples_per_epoch) == (3, 5)
+    assert problem.device_shards["samples"]["x"].shape == (1, 5, 2)
+    assert problem.evaluate_model(START, None, jax.devices()[0]) == {"loss": 4.0}
