@@ -157,7 +157,7 @@ def first_success(attempts: Iterable[Callable[[], Stages]]) -> Stages:
             errors.append(error)
 
     def progress(error: InvalidInput) -> float:
-        position = re.fullmatch(r"stages\[(\d+)\]", error.key)
+        position = re.fullmatch(r"stages\[(\d+)\]", error.name)
         return int(position[1]) if position else np.inf
 
     raise max(errors, key=progress)
