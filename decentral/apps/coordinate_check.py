@@ -118,7 +118,7 @@ def _changes(
 
 def _gradient_of(problem: Any) -> Callable:
     """Return the first worker's gradient as a function of the parameters, the random stream and the step."""
-    if not hasattr(problem, "compute_gradient"):
+    if problem.model is None:
         return jax.jit(
             lambda params, key, step: problem.gradient(params, problem.shards, jnp.int32(0), key, step)
         )

@@ -60,8 +60,10 @@ class _Conversion:
         self.wide = model.observe(params, batch)
         self.layouts = jax.tree.leaves(observed_layouts(self.wide.uses, model.conventional_layouts()))
         base_tensors = jax.tree.leaves(self.base_params)
+        multiplied = {use.leaf for use in self.wide.uses if use.kind == "product"}
         self.roles = [
-            _role(layout, tensor.shape) for layout, tensor in zip(self.layouts, base_tensors, strict=True)
+            _role(self.layouts[leaf], tensor.shape, leaf in multiplied)
+            for leaf, tensor in enumerate(base_tensors)
         ]
         self.corrections = list(map(_initial_factor, self.roles, self.tensors, base_tensors))
         self._assign_kinds_by_position()
@@ -237,7 +239,7 @@ def _check_same_tensors(params: PyTree, base_params: PyTree) -> None:
         )
 
 
-def _role(layout: Layout, base_shape: tuple[int, ...]) -> Role:
+def _role(layout: Layout, base_shape: tuple[int, ...], is_multiplied: bool) -> Role:
     base = dataclasses.replace(layout, shape=base_shape)
     if not layout.inputs:
         kind = "vector"
@@ -247,6 +249,9 @@ def _role(layout: Layout, base_shape: tuple[int, ...]) -> Role:
         kind = "output"
     else:
         kind = "hidden"
+    if kind == "output" and not is_multiplied and (layout.window or layout.fan_out == 1):
+        # This is a scale or a shift with the channels first, such as one of shape (channels, 1, 1).
+        return Role("vector", 1, math.prod(layout.shape), 1, math.prod(base_shape))
     return Role(kind, layout.fan_in, layout.fan_out, base.fan_in, base.fan_out)
 
 

@@ -75,6 +75,15 @@ def test_a_layer_of_fixed_size_is_scaled_only_for_learned_optimizers():
     assert [role.update_factor(kind) for kind in ("adam", "sgd", "learned")] == [1, 4, 1 / 64]
 
 
+def test_a_scale_with_several_axes_is_not_an_output_weight():
+    def network(width):
+        return nn.Sequential(
+            nn.Embedding(16, width), nn.Unflatten(2, (-1, 1, 1)), nn.LayerNorm([width, 1, 1]), nn.Flatten(2)
+        )
+
+    assert problem_of(network(32), network(16)).roles["2.weight"].kind == "vector"
+
+
 def test_more_heads_need_no_correction_and_a_tied_output_scales_its_normalization():
     problem = problem_of(Transformer(64, heads=8, tied=True), Transformer(16, tied=True))
     assert scales(problem) == {"norm.weight": 0.25, "norm.bias": 0.25}
