@@ -848,7 +848,7 @@ def network_loop(trace, problem, algorithm, keys) -> Callable[[], tuple[float, n
 
     n, decay = trace.n_workers, -2.0 * algorithm.eta
     steps = algorithm.optimizer.transformation()
-    samples = {name: np.asarray(leaf[0]) for name, leaf in problem.shards["samples"].items()}
+    samples = [np.asarray(leaf[0]) for leaf in problem.shards["samples"]]
 
     def flow(x, tilde, dt):
         middle = jax.tree.map(lambda a, b: (a + b) / 2, x, tilde)
@@ -857,7 +857,7 @@ def network_loop(trace, problem, algorithm, keys) -> Callable[[], tuple[float, n
 
     def gradient_step(state, batch, dt):
         x, tilde = flow(*state[:2], dt)
-        gradient = jax.grad(lambda params: jnp.mean(problem.sample_loss(params, batch)))(x)
+        gradient = jax.grad(lambda params: problem.model.network.loss(params, None, batch, None)[0])(x)
         change, optimizer = steps.update(gradient, state[2], x)
         return optax.apply_updates(x, change), optax.apply_updates(tilde, change), optimizer
 
@@ -907,7 +907,7 @@ def network_loop(trace, problem, algorithm, keys) -> Callable[[], tuple[float, n
         for i, j, dt, dt_other in events:
             if j is None:
                 chosen = next(order)
-                batch = {name: leaf[chosen] for name, leaf in samples.items()}
+                batch = [leaf[chosen] for leaf in samples]
                 states[i] = gradient_step(states[i], batch, dt)
             else:
                 states[i], states[j] = exchange(states[i], states[j], dt, dt_other)
@@ -1080,7 +1080,7 @@ def pipelines(table: Table, quick: bool) -> None:
         f"Pipeline: PETRA, tanh MLP of two streams of 32 units, J={stages}, batches of 32, {ticks:,} ticks"
     )
     task = problem.mlp(
-        stages, data="clusters", hidden=(32,), activation="tanh", blocks=stages - 2, reversible=True, pipeline=True,
+        stages, data="clusters", hidden=(32,), activation="tanh", blocks=stages - 2, reversible=True,
         initialization="lecun_normal", batch_size=32,
     )  # fmt: skip
     algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": rate, "momentum": momentum})

@@ -241,7 +241,7 @@ clips.plot("suboptimality", title="Effect of the clipping threshold")
 # ## Next steps
 #
 # * To use your own model and data, call `decentral.Problem.from_sample_loss(loss, params, data)` with any JAX loss function.
-# * To train a neural network, use `problem.mlp(n=8)`, `cnn` or `transformer`. The algorithm's code does not change.
+# * To train a neural network, use `problem.mlp(n=8)`, `image_classifier` or `transformer`. The algorithm's code does not change.
 # * For continuous dynamics between events, as in A²CiD², define `flow(state, dt)`. For default step sizes from theory, define
 #   `resolve(problem, environment)`. The guide `docs/write_an_algorithm.md` covers both, and algorithms with a server.
 # * To use the algorithm in specs, sweeps and the command line, or to add an op or a protocol, see `docs/extend.md`.

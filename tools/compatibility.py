@@ -117,7 +117,6 @@ def task(is_pipeline: bool) -> tuple[Any, Any]:
             hidden=(4,),
             blocks=STAGES - 2,
             reversible=True,
-            pipeline=True,
             batch_size=4,
             dtype="float32",
         )

@@ -21,7 +21,7 @@ import numpy as np
 
 from decentral import files
 from decentral.data.checks import random_generator, scikit_datasets, scikit_table
-from decentral.data.partitions import PARTITIONS, check_alpha, partition
+from decentral.data.partitions import partition
 from decentral.errors import Conflict, InvalidInput, MissingExtra, check_choice, check_integer, check_number
 
 Pair = tuple[np.ndarray, np.ndarray]
@@ -85,18 +85,26 @@ class DataSet:
             else None
         )
 
-    def partitioned(self, n: int, kind: str, seed: int, alpha: float = 1.0, at_least: int = 1) -> list[Pair]:
-        """Split the training samples among ``n`` workers, and return one pair ``(features, labels)`` per worker.
+    @property
+    def training(self) -> Pair:
+        """All training samples as ``(features, labels)``."""
+        return self._as_inputs(self.train_features, self.train_labels)
 
-        ``kind`` is ``"iid"``, ``"label"`` or ``"dirichlet"``, and the function ``partition`` describes the other arguments.
-        ``kind`` may also be ``"shared"``, which returns a single pair with all training samples for all workers to use.
-        """
-        if check_choice("problem.partition", kind, (*PARTITIONS, "shared")) == "shared":
-            check_alpha(kind, alpha)
-            return [self._as_inputs(self.train_features, self.train_labels)]
+    def partition_indices(
+        self, n: int, kind: str, seed: int, alpha: float = 1.0, at_least: int = 1
+    ) -> list[np.ndarray]:
+        """Return the indices of the training samples of ``n`` workers. The function ``partition`` describes the arguments."""
         kinds = self.train_labels if self.kinds is None else self.kinds
-        parts = partition(kinds, n, kind, random_generator(seed, "partition"), alpha, at_least)
+        return partition(kinds, n, kind, random_generator(seed, "partition"), alpha, at_least)
+
+    def partitioned(self, n: int, kind: str, seed: int, alpha: float = 1.0) -> list[Pair]:
+        """Split the training samples among ``n`` workers, and return one pair ``(features, labels)`` per worker."""
+        parts = self.partition_indices(n, kind, seed, alpha)
         return [self._as_inputs(self.train_features[part], self.train_labels[part]) for part in parts]
+
+    def astype(self, dtype: np.dtype) -> DataSet:
+        """Return a copy whose floating-point features have the given dtype."""
+        return self.mapped(lambda x: x.astype(dtype, copy=False) if x.dtype.kind == "f" else x)
 
     def _as_inputs(self, features: np.ndarray, labels: np.ndarray) -> Pair:
         return self.joined(features, labels) if self.joined else (features, labels)

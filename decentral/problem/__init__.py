@@ -10,22 +10,24 @@ from decentral.model.conventions import classification_metrics
 from decentral.model.flops import Operations
 from decentral.model.losses import WeightedMean
 from decentral.model.mup import Role
+from decentral.model.zoo.convnet import ConvNet
+from decentral.model.zoo.transformer import CausalTransformer
 from decentral.problem.adapters import from_equinox, from_flax, from_torch
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
 from decentral.problem.drift import Drifting, drifting
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
-from decentral.problem.language import CausalTransformer, language_model
+from decentral.problem.language import language_model
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity
-from decentral.problem.networks import cnn, mlp, moe, revnet, transformer
+from decentral.problem.networks import mlp, moe, revnet, transformer
 from decentral.problem.other_networks import coordinates, gcn, recommender
 from decentral.problem.proxies import proxy
 from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.stages import Stage, StagedProblem, Stages, from_stages, residual
 from decentral.problem.synthetic import least_squares, logistic
 from decentral.problem.training import ModelProblem, from_loss
-from decentral.problem.vision import ConvNet, image_classifier
+from decentral.problem.vision import image_classifier
 
 PROBLEMS |= {
     "quadratic": quadratic,
@@ -36,7 +38,6 @@ PROBLEMS |= {
     "language_model": language_model,
     "image_classifier": image_classifier,
     "mlp": mlp,
-    "cnn": cnn,
     "transformer": transformer,
     "moe": moe,
     "revnet": revnet,
@@ -67,7 +68,6 @@ __all__ = [
     "WeightedMean",
     "breast_cancer",
     "classification_metrics",
-    "cnn",
     "coordinates",
     "digits",
     "drifting",

@@ -4,165 +4,21 @@ from __future__ import annotations
 
 import importlib
 import os
-from dataclasses import dataclass
 from functools import cache
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 
 from decentral import files
 from decentral.data.shards import PARTITIONS
+from decentral.data.splits import Subset, training_size
 from decentral.data.tokens import Tokens
-from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer, check_number
-from decentral.model.zoo.layers import (
-    attended,
-    attention_scores,
-    cross_entropy,
-    dense,
-    layer_norm,
-    neutral,
-)
-from decentral.problem.packaged import Subset, dropped, normal_arrays, shared_model, training_size
+from decentral.errors import Conflict, InvalidInput, check_choice
+from decentral.model.zoo.adapter import shared_model
+from decentral.model.zoo.layers import Linear
+from decentral.model.zoo.transformer import BYTE_VALUES, CausalTransformer
 from decentral.problem.training import ModelProblem
-from decentral.pytrees import PyTree
 
-BYTE_VALUES = 256
-MOST_LAYERS = 256
-"""The maximum number of transformer blocks. The blocks are unrolled, so the time to trace them grows with their number."""
 _TOKEN_SUFFIXES = (".bin", ".npy")
-
-
-@dataclass(frozen=True)
-class CausalTransformer:
-    """The neural network that :func:`language_model` trains, as pure functions that a custom training loop can also use.
-
-    It has GPT-2's architecture: learned position embeddings, layer normalization before each sublayer, and MLPs with
-    ``4 * width`` hidden units and the GELU activation. There are about ``12 * layers * width**2`` parameters besides the
-    embeddings. Normalization, softmax and the loss are computed in float32 even if the parameters are bfloat16.
-
-    Args:
-        vocabulary_size: The number of different tokens.
-        sequence_length: The largest number of tokens in a sequence.
-        width: The size of the residual stream.
-        layers: The number of transformer blocks.
-        heads: The number of attention heads, which must divide ``width``.
-        dropout: The dropout rate of the embeddings and of each sublayer's output.
-        tie_embeddings: Whether the output layer uses the weights of the token embedding.
-
-    Raises:
-        InvalidInput: An argument is out of range.
-
-    Example:
-        >>> import jax
-        >>> from decentral.problem import CausalTransformer
-        >>> network, key = CausalTransformer(width=16, layers=1), jax.random.key(0)
-        >>> tokens = jax.random.randint(key, (4, 33), 0, 256)
-        >>> loss, _ = network.loss(network.init(key), None, (tokens[:, :-1], tokens[:, 1:]), key)
-    """
-
-    vocabulary_size: int = BYTE_VALUES
-    sequence_length: int = 64
-    width: int = 64
-    layers: int = 2
-    heads: int = 4
-    dropout: float = 0.0
-    tie_embeddings: bool = True
-
-    def __post_init__(self) -> None:
-        for name in ("vocabulary_size", "sequence_length", "width", "heads"):
-            check_integer(f"problem.{name}", getattr(self, name), 1, 2**24)
-        check_integer("problem.layers", self.layers, 1, MOST_LAYERS)
-        check_number("problem.dropout", self.dropout, high=1.0, below=True)
-        check_flag("problem.tie_embeddings", self.tie_embeddings)
-        if self.width % self.heads:
-            raise InvalidInput(
-                "problem.heads", self.heads, f"a divisor of problem.width, which is {self.width}"
-            )
-
-    def init(self, key: jax.Array) -> PyTree:
-        """Return random initial parameters of the transformer in float32, drawn with the JAX random key ``key``."""
-        width, tables = self.width, ["embedding"] if self.tie_embeddings else ["embedding", "head"]
-        matrices = {
-            "attention_in": (width, 3 * width),
-            "attention_out": (width, width),
-            "mlp_in": (width, 4 * width),
-            "mlp_out": (4 * width, width),
-        }
-        shapes = [(self.vocabulary_size, width)] * len(tables) + [(self.sequence_length, width)]
-        drawn = iter(normal_arrays(key, shapes + [*matrices.values()] * self.layers))
-        # This is GPT-2's 0.02 at a width of about 600. With that constant, narrow models stall at the unigram loss.
-        deviation = 0.5 * width**-0.5
-
-        def linear(name: str) -> PyTree:
-            scale = deviation * (2 * self.layers) ** -0.5 if name.endswith("_out") else deviation
-            return {"weight": scale * next(drawn), "bias": jnp.zeros(matrices[name][1], jnp.float32)}
-
-        params = {name: deviation * next(drawn) for name in (*tables, "positions")}
-        blocks = [
-            {"attention_norm": neutral(width), "mlp_norm": neutral(width)}
-            | {name: linear(name) for name in matrices}
-            for _ in range(self.layers)
-        ]
-        return params | {"blocks": blocks, "final_norm": neutral(width)}
-
-    def logits(self, params: PyTree, tokens: jax.Array, key: jax.Array | None = None) -> jax.Array:
-        """Return the logits of the next token at every position of a batch of sequences.
-
-        Args:
-            params: The model's parameters, as ``init`` returns them.
-            tokens: Integer tokens of shape ``(batch, length)``. A token that is too large for the vocabulary gives NaN.
-            key: The JAX random key for dropout, or None to disable dropout.
-
-        Returns:
-            A float32 array of shape ``(batch, length, vocabulary_size)``.
-        """
-        batch, length = tokens.shape
-        x = jnp.take(params["embedding"], tokens, axis=0, mode="fill") + params["positions"][:length]
-        # With two axes, the gradients of the weights are plain matrix products, which XLA computes faster.
-        x = dropped(x.reshape(batch * length, self.width), self.dropout, key)
-        for index, block in enumerate(params["blocks"]):
-            mixed = dense(block["attention_in"], _normalized(block["attention_norm"], x))
-            mixed = mixed.reshape(batch, length, -1)
-            values = attended(attention_scores(mixed, self.heads).astype(jnp.float32), mixed, self.heads)
-            update = dense(block["attention_out"], values.reshape(x.shape).astype(x.dtype))
-            x += dropped(update, self.dropout, key, 2 * index + 1)
-            hidden = jax.nn.gelu(dense(block["mlp_in"], _normalized(block["mlp_norm"], x)))
-            x += dropped(dense(block["mlp_out"], hidden), self.dropout, key, 2 * index + 2)
-        head = params["embedding" if self.tie_embeddings else "head"]
-        logits = _normalized(params["final_norm"], x) @ head.T
-        return logits.astype(jnp.float32).reshape(batch, length, -1)
-
-    def loss(
-        self, params: PyTree, state: None, batch: tuple[jax.Array, jax.Array], key: jax.Array | None
-    ) -> tuple[jax.Array, None]:
-        """Return the training loss of a batch, in the form that :func:`from_loss` expects.
-
-        Args:
-            params: The model's parameters, as ``init`` returns them.
-            state: None, because this model has no non-trainable state.
-            batch: A pair ``(inputs, targets)`` of integer tokens, each of shape ``(batch, length)``.
-            key: The JAX random key for dropout, or None to disable dropout.
-
-        Returns:
-            The mean cross-entropy in nats per token, and the unchanged ``state``.
-        """
-        inputs, targets = batch
-        return cross_entropy(self.logits(params, inputs, key), targets), state
-
-    def evaluate(self, params: PyTree, state: None, batch: tuple[jax.Array, jax.Array]) -> jax.Array:
-        """Return the mean cross-entropy of a batch in nats per token, with dropout disabled.
-
-        Args:
-            params: The model's parameters, as ``init`` returns them.
-            state: None, because this model has no non-trainable state.
-            batch: A pair ``(inputs, targets)`` of integer tokens, each of shape ``(batch, length)``.
-        """
-        return self.loss(params, state, batch, None)[0]
-
-
-def _normalized(params: PyTree, x: jax.Array) -> jax.Array:
-    return layer_norm(params, x.astype(jnp.float32)).astype(x.dtype)
 
 
 def language_model(
@@ -178,7 +34,9 @@ def language_model(
     layers: int = 2,
     heads: int = 4,
     dropout: float = 0.0,
-    tie_embeddings: bool = True,
+    tie_embeddings: bool = False,
+    reversible: bool = False,
+    parametrization: str = "standard",
     compute_dtype: str | None = None,
     batch_size: int = 8,
     accumulate: int = 1,
@@ -209,7 +67,11 @@ def language_model(
         layers: The number of transformer blocks.
         heads: The number of attention heads, which must divide ``width``.
         dropout: The dropout rate.
-        tie_embeddings: Whether the output layer uses the weights of the token embedding.
+        tie_embeddings: Whether the output layer uses the weights of the token embedding, as in GPT-2. A pipeline cannot
+            train tied weights, because two workers would hold them.
+        reversible: Whether the blocks are reversible, so that PETRA reconstructs their inputs instead of storing them.
+        parametrization: ``"standard"`` for GPT-2's initialization, or ``"mup"`` for the maximal update parametrization that
+            :func:`transformer` describes. The learned optimizer µLO needs ``"mup"``.
         compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The parameters stay float32.
         batch_size: The number of sequences in a micro-batch.
         accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).
@@ -227,7 +89,7 @@ def language_model(
     Example:
         >>> from decentral.problem import language_model
         >>> language_model(8, width=512, layers=6, heads=8).n_parameters
-        19079168
+        19210240
     """
     check_choice("problem.partition", partition, PARTITIONS)
     sources = {"problem.data": data} | ({} if validation is None else {"problem.validation": validation})
@@ -238,22 +100,35 @@ def language_model(
             "Use two text files or two token files.",
             got=str(validation),
         )
-    training, *held_out = found = [
+    datasets = [
         _tokens(name, path, sequence_length, token_dtype, vocabulary_size) for name, path in sources.items()
     ]
     if vocabulary_size is None:
         is_text = not _holds_tokens(data, token_dtype)
-        vocabulary_size = BYTE_VALUES if is_text else 1 + max(each.largest_token() for each in found)
-    if not held_out:
-        size = training_size(len(training), validation_fraction)
-        training, held_out = Subset(training, range(size)), [Subset(training, range(size, len(training)))]
+        vocabulary_size = BYTE_VALUES if is_text else 1 + max(tokens.largest_token() for tokens in datasets)
+    if validation is None:
+        (tokens,) = datasets
+        size = training_size(len(tokens), validation_fraction)
+        training_set = Subset(tokens, range(size))
+        validation_set = Subset(tokens, range(size, len(tokens)))
+    else:
+        training_set, validation_set = datasets
+    linear = None if parametrization == "standard" else Linear(parametrization=parametrization)
     network = CausalTransformer(
-        vocabulary_size, sequence_length, width, layers, heads, dropout, tie_embeddings
+        vocabulary_size, sequence_length, width, layers, heads, dropout, tie_embeddings, reversible, linear
     )
     return ModelProblem(
-        shared_model(network, compute_dtype), training, n=n, partition=partition, batch_size=batch_size,
-        accumulate=accumulate, validation=held_out[0], eval_samples=eval_samples, seed=seed, name="language_model",
-    )  # fmt: skip
+        shared_model(network, compute_dtype=compute_dtype),
+        training_set,
+        n=n,
+        partition=partition,
+        batch_size=batch_size,
+        accumulate=accumulate,
+        validation=validation_set,
+        eval_samples=eval_samples,
+        seed=seed,
+        name="language_model",
+    )
 
 
 def _holds_tokens(path: str | None, dtype: str | None) -> bool:

@@ -1,94 +1,91 @@
-"""Parts that the packaged models ``language_model`` and ``image_classifier`` have in common."""
+"""The assembly of a problem from a built-in network and a built-in data set."""
 
 from __future__ import annotations
 
-import math
-import weakref
-from collections.abc import Sequence
+import dataclasses
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 
-from decentral.data.datasets import Dataset
-from decentral.data.shards import Shard
-from decentral.errors import Conflict, check_number
-from decentral.model.base import check_compute_dtype
-from decentral.model.jax_adapter import JaxModel
-from decentral.pytrees import PyTree
+from decentral.data.builtin import DataSet
+from decentral.data.partitions import PARTITIONS, check_alpha
+from decentral.errors import check_choice, check_integer
+from decentral.model.zoo.adapter import shared_model
+from decentral.model.zoo.network import Network
+from decentral.problem.training import ModelProblem
 
-_models: weakref.WeakValueDictionary[Any, JaxModel] = weakref.WeakValueDictionary()
-
-
-def shared_model(network: Any, compute_dtype: str | None, state: PyTree = None) -> JaxModel:
-    """Return a cached ``JaxModel`` for a built-in neural network, such as a ``ConvNet``.
-
-    ``network`` must be hashable and have the methods ``init``, ``loss`` and ``evaluate``. An experiment builds one problem per
-    seed. With the cache, all problems that have the same architecture share one ``JaxModel``, which is compiled only once.
-    """
-    key = network, check_compute_dtype(compute_dtype)
-    if (model := _models.get(key)) is None:
-        model = _models[key] = JaxModel(
-            network.loss, network.init, state=state, evaluate=network.evaluate, compute_dtype=compute_dtype
-        )
-    return model
+EVAL_BATCH_SIZE = 256
+"""The number of samples that are evaluated at once. Their activations fit in the cache of a CPU."""
 
 
-class Subset(Dataset):
-    """A view of selected samples of another data set, which does not copy them."""
+@dataclasses.dataclass(frozen=True)
+class TrainingOptions:
+    """The arguments that all small built-in networks accept. They are described in :func:`~decentral.problem.mlp`."""
 
-    def __init__(self, dataset: Dataset, indices: np.ndarray | range) -> None:
-        self._shard, self.tokens_per_sample = Shard(dataset, indices), dataset.tokens_per_sample
+    n: int
+    partition: str
+    alpha: float
+    weights: str
+    batch_size: int | None
+    sampling: str
+    initial: str
+    seed: int
+    dtype: str
 
-    def __len__(self) -> int:
-        return len(self._shard)
-
-    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
-        return self._shard.read(indices, seed)
-
-    @property
-    def array_bytes(self) -> int | None:  # noqa: D102
-        whole = self._shard.dataset
-        return None if whole.array_bytes is None else whole.array_bytes * len(self) // len(whole)
+    def __post_init__(self) -> None:
+        check_integer("problem.n", self.n)
+        check_choice("problem.partition", self.partition, (*PARTITIONS, "shared"))
+        check_alpha(self.partition, self.alpha)
+        check_choice("problem.initial", self.initial, ("common", "per_worker"))
+        if self.batch_size is not None:
+            check_integer("problem.batch_size", self.batch_size)
 
 
-def training_size(samples: int, validation_fraction: float) -> int:
-    """Return the number of samples that remain for training after a validation set is held out.
-
-    The validation set takes the share ``validation_fraction`` of all ``samples``, but at least one sample.
-
-    Raises:
-        InvalidInput: The fraction is not strictly between 0 and 1, or no sample remains.
-    """
-    fraction = check_number(
-        "problem.validation_fraction", validation_fraction, high=1.0, above=True, below=True
+def network_problem(
+    kind: str,
+    network: Network,
+    dataset: DataSet,
+    options: TrainingOptions,
+    derived: Callable[[dict[str, jax.Array]], dict[str, jax.Array]] | None = None,
+) -> ModelProblem:
+    """Create the problem of training ``network`` on ``dataset``. ``derived`` computes further metrics from the mean metrics."""
+    model = shared_model(network, dtype=options.dtype)
+    dataset = dataset.astype(model.dtype)
+    data, partition = _data_and_partition(dataset, options)
+    return ModelProblem(
+        model,
+        data,
+        n=options.n,
+        partition=partition,
+        batch_size=options.batch_size or "full",
+        validation=dataset.validation,
+        sampling=options.sampling,
+        weights=options.weights,
+        eval_batch_size=EVAL_BATCH_SIZE,
+        exact_loss=True,
+        initial_per_worker=options.initial == "per_worker",
+        tokens_per_sample=dataset.shape[0] if dataset.language else None,
+        best_loss=dataset.language.entropy_rate if dataset.language else None,
+        derived=derived,
+        name=f"{kind}_{dataset.name}" if dataset.name else kind,
     )
-    if (size := samples - max(1, round(fraction * samples))) < 1:
-        raise Conflict(
-            "problem.data",
-            f"The data have {samples} samples, and validation_fraction = {fraction:g} leaves none for training. "
-            "Use more data or a smaller fraction.",
-        )
-    return size
 
 
-def normal_arrays(key: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
-    """Return one standard normal float32 array for each of the given shapes.
-
-    All arrays are slices of a single random vector, because XLA needs about a second to compile each separate draw.
-    """
-    sizes = [math.prod(shape) for shape in shapes]
-    pieces = jax.lax.split(jax.random.normal(key, (sum(sizes),), jnp.float32), sizes)
-    return [piece.reshape(shape) for piece, shape in zip(pieces, shapes, strict=True)]
-
-
-def dropped(x: jax.Array, rate: float, key: jax.Array | None, site: int = 0) -> jax.Array:
-    """Apply dropout to ``x`` and scale the kept entries by ``1 / (1 - rate)``. If ``key`` is None, return ``x`` unchanged.
-
-    ``site`` is the index of this dropout layer in the model. It lets different layers derive different masks from one key.
-    """
-    if key is None or not rate:
-        return x
-    kept = jax.random.bernoulli(jax.random.fold_in(key, site), jnp.float32(1 - rate), x.shape)
-    return jnp.where(kept, x / (1 - rate), 0)
+def _data_and_partition(dataset: DataSet, options: TrainingOptions) -> tuple[Any, Any]:
+    """Return the arguments ``data`` and ``partition`` of the problem."""
+    if options.partition == "shared":
+        return dataset.training, "shared"
+    if dataset.joined:
+        return dataset.partitioned(options.n, options.partition, options.seed, options.alpha), None
+    # Shuffling needs a full batch on every worker.
+    at_least = options.batch_size if options.sampling == "shuffle" and options.batch_size else 1
+    # The partition is a function of the number of shards, because a pipeline has fewer shards than workers.
+    return dataset.training, functools.partial(
+        dataset.partition_indices,
+        kind=options.partition,
+        seed=options.seed,
+        alpha=options.alpha,
+        at_least=at_least,
+    )

@@ -4,167 +4,23 @@ from __future__ import annotations
 
 import os
 import zipfile
-from dataclasses import dataclass
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 
 from decentral import files
 from decentral.data import partitions
 from decentral.data.checks import random_generator, scikit_table
 from decentral.data.datasets import Arrays, Dataset
-from decentral.errors import Conflict, InvalidInput, check_integer, check_number
-from decentral.model.zoo.layers import accuracy, convolution, cross_entropy, dense, halved, neutral
-from decentral.problem.packaged import Subset, dropped, normal_arrays, shared_model, training_size
+from decentral.data.splits import Subset, training_size
+from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.model.zoo.adapter import shared_model
+from decentral.model.zoo.convnet import MOST_CLASSES, ConvNet
 from decentral.problem.training import ModelProblem
-from decentral.pytrees import PyTree
 
 ARRAY_NAMES = (("images", "labels"), ("x", "y"), ("x_train", "y_train"))
 """The names under which an ``.npz`` file may hold the images and their labels."""
-MOST_BLOCKS, MOST_CLASSES, MOST_COLORS = 64, 2**20, 4
-MOMENTUM, EPSILON = 0.1, 1e-5
-"""The constants of BatchNorm, which are PyTorch's defaults."""
+MOST_COLORS = 4
 _STATISTICS_SAMPLES = 256
-
-
-@dataclass(frozen=True)
-class ConvNet:
-    """The neural network that :func:`image_classifier` trains, as pure functions that a custom training loop can also use.
-
-    Each block consists of a 3 x 3 convolution, 2 x 2 max pooling, BatchNorm and ReLU. The pooling is omitted once a side of the
-    image has a single pixel. Dropout and a linear layer follow the last block.
-
-    Args:
-        image_shape: The height, width and number of color channels of an image.
-        classes: The number of classes.
-        channels: The number of output channels of each block.
-        dropout: The dropout rate before the linear layer.
-        shift: The largest number of pixels by which a training image is randomly shifted along each axis.
-
-    Raises:
-        InvalidInput: An argument is out of range.
-
-    Example:
-        >>> import jax
-        >>> from decentral.problem import ConvNet
-        >>> network, key = ConvNet((8, 8, 1), classes=10), jax.random.key(0)
-        >>> batch = jax.random.normal(key, (4, 8, 8, 1)), jax.numpy.arange(4)
-        >>> loss, state = network.loss(network.init(key), network.initial_state(), batch, key)
-    """
-
-    image_shape: tuple[int, int, int]
-    classes: int
-    channels: tuple[int, ...] = (16, 32)
-    dropout: float = 0.1
-    shift: int = 1
-
-    def __post_init__(self) -> None:
-        if not isinstance(self.channels, tuple | list) or not 1 <= len(self.channels) <= MOST_BLOCKS:
-            raise InvalidInput("problem.channels", self.channels, f"a list of 1 to {MOST_BLOCKS} integers")
-        channels = tuple(check_integer("problem.channels", count, 1, 2**16) for count in self.channels)
-        object.__setattr__(self, "channels", channels)
-        check_integer("classes", self.classes, 2, MOST_CLASSES)
-        check_number("problem.dropout", self.dropout, high=1.0, below=True)
-        check_integer("problem.shift", self.shift, 0, min(self.image_shape[:2]) - 1)
-
-    def init(self, key: jax.Array) -> PyTree:
-        """Return random initial parameters of the model in float32, drawn with the JAX random key ``key``."""
-        (height, width, inputs), shapes = self.image_shape, []
-        for outputs in self.channels:
-            shapes.append((3, 3, inputs, outputs))
-            inputs = outputs
-            if min(height, width) > 1:
-                height, width = height // 2, width // 2
-        *kernels, weight = normal_arrays(key, [*shapes, (height * width * inputs, self.classes)])
-        blocks = [
-            {"kernel": (2 / kernel[..., 0].size) ** 0.5 * kernel, **neutral(kernel.shape[-1])}
-            for kernel in kernels
-        ]
-        head = {"weight": 0.1 * len(weight) ** -0.5 * weight, "bias": jnp.zeros(self.classes, jnp.float32)}
-        return {"blocks": blocks, "head": head}
-
-    def initial_state(self) -> PyTree:
-        """Return the running mean and variance of each block's BatchNorm before training."""
-        return [
-            {"mean": np.zeros(count, np.float32), "variance": np.ones(count, np.float32)}
-            for count in self.channels
-        ]
-
-    def logits(
-        self, params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None = None
-    ) -> tuple[jax.Array, PyTree]:
-        """Return the class logits for a batch of images, and the updated BatchNorm statistics.
-
-        Args:
-            params: The model's parameters, as ``init`` returns them.
-            state: The running BatchNorm statistics, in the form that ``initial_state`` returns.
-            images: An array of shape ``(batch, height, width, colors)``.
-            key: A JAX random key for training mode, or None for evaluation mode. Training mode shifts the images at random,
-                normalizes with the statistics of the batch and applies dropout. Evaluation mode normalizes with ``state`` and
-                returns it unchanged.
-
-        Returns:
-            The float32 logits of shape ``(batch, classes)``, and the new state.
-        """
-        x = (
-            images
-            if key is None or not self.shift
-            else _shifted(images, self.shift, jax.random.fold_in(key, 1))
-        )
-        updated = []
-        for block, running in zip(params["blocks"], state, strict=True):
-            # BatchNorm would cancel a bias of the convolution.
-            hidden = convolution({"weight": block["kernel"], "bias": 0}, x).astype(jnp.float32)
-            # The derivative of a maximum compares its inputs with the result. After BatchNorm, XLA may recompute these inputs
-            # with other rounding, so that none is equal and the gradient is NaN. Pooling first is also cheaper.
-            hidden = halved(hidden) if min(hidden.shape[1:3]) > 1 else hidden
-            mean, variance = running["mean"], running["variance"]
-            if key is not None:
-                mean, variance, count = hidden.mean((0, 1, 2)), hidden.var((0, 1, 2)), hidden[..., 0].size
-                seen = {"mean": mean, "variance": variance * count / max(count - 1, 1)}
-                running = jax.tree.map(lambda old, new: old + MOMENTUM * (new - old), running, seen)
-            updated.append(running)
-            hidden = (hidden - mean) * jax.lax.rsqrt(variance + EPSILON) * block["scale"] + block["bias"]
-            x = jax.nn.relu(hidden).astype(x.dtype)
-        features = dropped(x.reshape(len(x), -1), self.dropout, key)
-        return dense(params["head"], features).astype(jnp.float32), updated
-
-    def loss(
-        self, params: PyTree, state: PyTree, batch: tuple[jax.Array, jax.Array], key: jax.Array
-    ) -> tuple[jax.Array, PyTree]:
-        """Return the mean cross-entropy of a batch in training mode, and the updated BatchNorm statistics.
-
-        Args:
-            params: The model's parameters, as ``init`` returns them.
-            state: The running BatchNorm statistics, in the form that ``initial_state`` returns.
-            batch: A pair of images ``(batch, height, width, colors)`` and integer labels ``(batch,)``.
-            key: The JAX random key for dropout and for the random shifts of the images.
-        """
-        logits, state = self.logits(params, state, batch[0], key)
-        return cross_entropy(logits, batch[1]), state
-
-    def evaluate(
-        self, params: PyTree, state: PyTree, batch: tuple[jax.Array, jax.Array]
-    ) -> dict[str, jax.Array]:
-        """Return a dict with the mean ``"loss"`` and the ``"accuracy"`` of a batch in evaluation mode.
-
-        Args:
-            params: The model's parameters, as ``init`` returns them.
-            state: The running BatchNorm statistics, in the form that ``initial_state`` returns.
-            batch: A pair of images ``(batch, height, width, colors)`` and integer labels ``(batch,)``.
-        """
-        logits, _ = self.logits(params, state, batch[0])
-        return {"loss": cross_entropy(logits, batch[1]), "accuracy": accuracy(logits, batch[1])}
-
-
-def _shifted(images: jax.Array, shift: int, key: jax.Array) -> jax.Array:
-    """Move each image by its own random offset, and repeat the border pixels where it leaves a gap."""
-    count, height, width, _ = images.shape
-    down, right = jax.random.randint(key, (2, count, 1), -shift, shift + 1, jnp.int32)
-    rows = jnp.clip(jnp.arange(height) + down, 0, height - 1)
-    columns = jnp.clip(jnp.arange(width) + right, 0, width - 1)
-    return images[jnp.arange(count)[:, None, None], rows[:, :, None], columns[:, None, :]]
 
 
 class _Standardized(Dataset):
@@ -266,7 +122,7 @@ def image_classifier(
     if validation is None and validation_labels is None:
         order = random_generator(seed, "validation split").permutation(len(targets))
         kept, others = map(np.sort, np.split(order, [training_size(len(targets), validation_fraction)]))
-        training, held_out, targets = Subset(training, kept), Subset(training, others), targets[kept]
+        training, validation_set, targets = Subset(training, kept), Subset(training, others), targets[kept]
     else:
         validation_data = _labeled_images(
             "problem.validation", validation, "problem.validation_labels", validation_labels
@@ -279,25 +135,34 @@ def image_classifier(
         if forms[0] != forms[1]:
             message = f"The validation set has {forms[0]}, but the training set has {forms[1]}. Store both in the same format."
             raise Conflict("problem.validation", message)
-        held_out, classes = (
+        validation_set, classes = (
             Arrays(validation_data, "problem.validation"),
             max(classes, int(validation_data[1].max()) + 1),
         )
     spaced = np.unique(np.arange(_STATISTICS_SAMPLES) * len(training) // _STATISTICS_SAMPLES)
     pixels = training.read(spaced)[0]
     mean, deviation = pixels.mean((0, 1, 2), np.float64), pixels.std((0, 1, 2), np.float64)
-    training, held_out = (
-        _Standardized(each, mean, np.where(deviation > 0, deviation, 1.0)) for each in (training, held_out)
+    training, validation_set = (
+        _Standardized(each, mean, np.where(deviation > 0, deviation, 1.0))
+        for each in (training, validation_set)
     )
     parts = partitions.partition(
         targets, n, partition, random_generator(seed, "partition"), alpha, at_least=batch_size
     )
     network = ConvNet(images.shape[1:], classes, channels, dropout, shift)
     return ModelProblem(
-        shared_model(network, compute_dtype, network.initial_state()), training, partition=parts, batch_size=batch_size,
-        accumulate=accumulate, validation=held_out, model_state=model_state, weights=weights, eval_samples=eval_samples,
-        eval_batch_size=max(batch_size, 128), name="image_classifier",
-    )  # fmt: skip
+        shared_model(network, compute_dtype=compute_dtype),
+        training,
+        partition=parts,
+        batch_size=batch_size,
+        accumulate=accumulate,
+        validation=validation_set,
+        model_state=model_state,
+        weights=weights,
+        eval_samples=eval_samples,
+        eval_batch_size=max(batch_size, 128),
+        name="image_classifier",
+    )
 
 
 def _labeled_images(

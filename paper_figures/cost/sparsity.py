@@ -184,9 +184,7 @@ def penalty(runs, pair, precision):
 
     The two runs of a seed use the same data, initialization and minibatches.
     """
-    low, full = (
-        final(runs[RUNS[pair, p]], "sgd", "validation_prediction_loss") for p in (precision, "float32")
-    )
+    low, full = (final(runs[RUNS[pair, p]], "sgd", "validation_loss") for p in (precision, "float32"))
     return 1e3 * (low - full)
 
 

@@ -1,15 +1,15 @@
 """PETRA, inversion: the error with which a chain of reversible blocks reconstructs its input in float32, by depth."""
 
-from functools import cache
+from functools import cache, partial
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.model.zoo.layers import dense, layers
+from decentral.model.zoo.layers import Linear, dense
+from decentral.model.zoo.network import Output, residual
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GRAY, PURPLE, RED
-from decentral.problem import residual
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, series, ticks
 
@@ -27,21 +27,21 @@ def chain(precision: str):
 
     One program serves all depths, because compilation takes longer than execution.
     """
-    layer = layers("lecun_normal")
+    init = partial(Linear("lecun_normal").init, shape=(WIDTH, WIDTH))
     block = residual(
-        lambda key: layer(key, (WIDTH, WIDTH)), lambda p, x: jnp.tanh(dense(p, x)), reversible=True
+        "block", lambda params, state, x, key: Output(jnp.tanh(dense(params, x))), reversible=True
     )
 
     def missed(depth, gain, key):
         keys = jax.random.split(key, DEPTHS[-1] + 2)
-        params = jax.tree.map(lambda leaf: (gain * leaf).astype(precision), jax.vmap(block.init)(keys[2:]))
+        params = jax.tree.map(lambda leaf: (gain * leaf).astype(precision), jax.vmap(init)(keys[2:]))
         x = tuple(jax.random.normal(k, (BATCH, WIDTH), "float32").astype(precision) for k in keys[:2])
 
         def own(j):
             return jax.tree.map(lambda leaf: leaf[j], params)
 
-        y = jax.lax.fori_loop(0, depth, lambda j, x: block.apply(own(j), x), x)
-        back = jax.lax.fori_loop(0, depth, lambda j, y: block.inverse(own(depth - 1 - j), y), y)
+        y = jax.lax.fori_loop(0, depth, lambda j, x: block.forward(own(j), None, x, None).value, x)
+        back = jax.lax.fori_loop(0, depth, lambda j, y: block.inverse(own(depth - 1 - j), None, y, None), y)
         x, back = jnp.stack(x), jnp.stack(back)
         return jnp.max(jnp.abs(back - x)), jnp.max(jnp.abs(x))
 

@@ -9,12 +9,10 @@ import jax
 from decentral import problem
 
 
-def reversible_mlp(n: int, *, stages: int = 10, hidden: int = 32, pipeline: bool = True, **options: Any):
+def reversible_mlp(n: int, *, stages: int = 10, hidden: int = 32, **options: Any):
     """Return an MLP of reversible blocks x + tanh(x W + b) on two streams, between a first and a last stage."""
     usual = {"data": "clusters", "activation": "tanh", "initialization": "lecun_normal", "batch_size": 32}
-    return problem.mlp(
-        n, hidden=(hidden,), blocks=stages - 2, reversible=True, pipeline=pipeline, **usual | options
-    )
+    return problem.mlp(n, hidden=(hidden,), blocks=stages - 2, reversible=True, **usual | options)
 
 
 def model(state, index=0):

@@ -33,8 +33,8 @@ def size_of(network: CausalTransformer) -> int:
 
 def test_sizes_are_those_of_gpt2():
     gpt2 = {"vocabulary_size": 50257, "sequence_length": 1024, "width": 768, "layers": 12, "heads": 12}
-    assert size_of(CausalTransformer(**gpt2)) == 124_439_808
-    assert size_of(CausalTransformer(**gpt2, tie_embeddings=False)) == 124_439_808 + 50257 * 768
+    assert size_of(CausalTransformer(**gpt2, tie_embeddings=True)) == 124_439_808
+    assert size_of(CausalTransformer(**gpt2)) == 124_439_808 + 50257 * 768
 
 
 @pytest.mark.slow
@@ -43,7 +43,8 @@ def test_network_is_causal_and_drops_only_in_training():
         CausalTransformer(**TINY, dropout=0.5),
         np.array([[1, 2, 3, 4], [1, 2, 9, 4], [256] * 4]),
     )
-    params, logits = jax.jit(network.init)(KEY), jax.jit(network.logits)
+    params = jax.jit(network.init)(KEY)
+    logits = jax.jit(lambda params, tokens, key=None: network.apply(params, None, tokens, key).value)
     first, changed, outside = np.asarray(logits(params, tokens))
     np.testing.assert_allclose(first[:2], changed[:2], atol=1e-6)
     assert np.abs(first[3] - changed[3]).max() > 1e-4
@@ -51,7 +52,7 @@ def test_network_is_causal_and_drops_only_in_training():
     assert not np.allclose(*(logits(params, tokens[:1], jax.random.key(seed)) for seed in (0, 1)))
     batch = tokens[:2], tokens[:2] + 1
     without = float(jax.jit(CausalTransformer(**TINY).loss)(params, None, batch, KEY)[0])
-    assert float(jax.jit(network.evaluate)(params, None, batch)) == pytest.approx(without, rel=1e-6)
+    assert float(jax.jit(network.evaluate)(params, None, batch)["loss"]) == pytest.approx(without, rel=1e-6)
     assert without == pytest.approx(math.log(256), abs=0.5)
 
 
@@ -89,7 +90,7 @@ def test_tail_of_a_token_file_is_held_out(tmp_path):
     problem = tiny(data=token_file(tmp_path / "train.bin", 300 + np.arange(41)), validation_fraction=0.2)
     assert [inputs_of(shard) for shard in problem.data] == [[*range(300, 316)], [*range(316, 332)]]
     assert inputs_of(problem.validation) == [*range(332, 340)]
-    assert jax.eval_shape(problem.initial, KEY)["embedding"].shape == (341, 8)
+    assert jax.eval_shape(problem.initial, KEY)[0]["tokens"].shape == (341, 8)
 
 
 def test_text_files_are_read_as_bytes(tmp_path):
@@ -98,7 +99,7 @@ def test_text_files_are_read_as_bytes(tmp_path):
     problem = tiny(data=str(tmp_path / "train.txt"), validation=str(tmp_path / "other.md"))
     assert bytes(inputs_of(problem.data[0].dataset)) == ("déjà vu " * 9).encode()[:88]
     assert bytes(inputs_of(problem.validation)) == b"held out"
-    assert jax.eval_shape(problem.initial, KEY)["embedding"].shape == (256, 8)
+    assert jax.eval_shape(problem.initial, KEY)[0]["tokens"].shape == (256, 8)
 
 
 def test_large_file_is_not_copied_and_its_rarest_token_is_in_the_vocabulary(tmp_path):
@@ -111,7 +112,7 @@ def test_large_file_is_not_copied_and_its_rarest_token_is_in_the_vocabulary(tmp_
         assert tracemalloc.get_traced_memory()[1] < tokens.nbytes / 4
     finally:
         tracemalloc.stop()
-    assert jax.eval_shape(problem.initial, KEY)["embedding"].shape == (60_001, 8)
+    assert jax.eval_shape(problem.initial, KEY)[0]["tokens"].shape == (60_001, 8)
 
 
 def test_bad_files_are_rejected(tmp_path):

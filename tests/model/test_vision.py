@@ -25,6 +25,15 @@ def saved(folder, name="data.npz", **arrays) -> str:
     return str(folder / name)
 
 
+def forward(network):
+    @jax.jit
+    def logits_and_state(params, state, images, key=None):
+        output = network.apply(params, state, images, key)
+        return output.value, output.state
+
+    return logits_and_state
+
+
 def everything(samples):
     return samples.read(np.arange(len(samples)))
 
@@ -32,17 +41,17 @@ def everything(samples):
 @pytest.mark.slow
 def test_batch_norm_tracks_statistics_and_uses_them_in_evaluation():
     network, images = ConvNet((6, 5, 3), 4, (2,), dropout=0.0, shift=0), IMAGES.astype(np.float32) / 50
-    params, logits = jax.jit(network.init)(KEY), jax.jit(network.logits)
-    kernel = np.asarray(params["blocks"][0]["kernel"])
+    params, logits = jax.jit(network.init)(KEY), forward(network)
+    kernel = np.asarray(params[0]["kernel"])
     hidden = np.stack(
         [scipy.ndimage.correlate(images, kernel[None, ..., k], mode="constant")[..., 1] for k in range(2)], -1
     )
     hidden = hidden[:, :, :4].reshape(40, 3, 2, 2, 2, 2).max((2, 4))
     mean, variance = hidden.mean((0, 1, 2)), hidden.var((0, 1, 2))
-    trained, (running,) = logits(params, network.initial_state(), images, KEY)
+    trained, (running, _) = logits(params, network.initial_state(), images, KEY)
     np.testing.assert_allclose(running["mean"], 0.1 * mean, rtol=1e-4)
     np.testing.assert_allclose(running["variance"], 0.9 + 0.1 * hidden.var((0, 1, 2), ddof=1), rtol=1e-4)
-    alone, _ = logits(params, [{"mean": mean, "variance": variance}], images[:1])
+    alone, _ = logits(params, [{"mean": mean, "variance": variance}, None], images[:1])
     np.testing.assert_allclose(alone[0], trained[0], atol=1e-5)
 
 
@@ -50,11 +59,11 @@ def test_batch_norm_tracks_statistics_and_uses_them_in_evaluation():
 def test_each_training_image_gets_its_own_shift_and_dropout_follows_the_key():
     network, image = ConvNet((6, 5, 3), 4, (2,), dropout=0.0), IMAGES[0].astype(np.float32) / 50
     params, state, copies = jax.jit(network.init)(KEY), network.initial_state(), np.stack([image] * 200)
-    found, (running,) = jax.jit(network.logits)(params, state, copies, KEY)
+    found, (running, _) = forward(network)(params, state, copies, KEY)
     padded = np.pad(image, [(1, 1), (1, 1), (0, 0)], "edge")
     shifts = np.stack([padded[i : i + 6, j : j + 5] for i, j in itertools.product(range(3), repeat=2)])
     seen = {"mean": running["mean"] * 10, "variance": (running["variance"] - 0.9) * 10}
-    expected, _ = jax.jit(network.logits)(params, [seen], shifts)
+    expected, _ = forward(network)(params, [seen, None], shifts)
     distances = np.abs(np.asarray(found)[:, None] - np.asarray(expected)).max(-1)
     assert distances.min(1).max() < 1e-3
     assert set(distances.argmin(1)) == set(range(9))
@@ -99,7 +108,7 @@ def test_all_file_layouts_give_the_same_standardized_images(tmp_path):
         np.testing.assert_array_equal(labels, LABELS)
     problem = tiny(**layouts[0], validation=validation)
     np.testing.assert_allclose(everything(problem.validation)[0], expected[:3], atol=1e-5)
-    assert jax.eval_shape(problem.initial, KEY)["head"]["bias"].shape == (7,)
+    assert jax.eval_shape(problem.initial, KEY)[-1]["bias"].shape == (7,)
 
 
 def test_npy_file_is_not_copied(tmp_path):

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
-from decentral.errors import check_choice
+from decentral.errors import Conflict, check_choice
+from decentral.model.mup import PARAMETRIZATIONS
+from decentral.model.zoo.precision import PRECISIONS, product
 from decentral.pytrees import PyTree
 
 INITIALIZATIONS: dict[str, Callable[..., Any]] = {
@@ -28,47 +33,113 @@ INITIALIZATIONS: dict[str, Callable[..., Any]] = {
 from U(-1/sqrt(fan_in), 1/sqrt(fan_in)), as stated in PyTorch's documentation of ``Linear``. The other names are those of
 ``jax.nn.initializers``, and set the biases to 0.
 """
-Layer = Callable[[jax.Array, tuple[int, ...]], dict[str, jax.Array]]
-"""A function ``(key, shape) -> {"weight", "bias"}`` that initializes a layer. The last axis of ``shape`` is the output axis."""
+EPSILON = 1e-5
+"""The constant that normalization layers add to the variance, as in PyTorch."""
+MOMENTUM = 0.1
+"""The weight of a new batch in the running statistics of BatchNorm, as in PyTorch."""
+MOST_ONE_HOT_ROWS = 128
+"""The size of the largest embedding table that is read by a matrix product instead of by indexing."""
 
 
-def layers(initialization: str) -> Layer:
-    """Return a function ``(key, shape) -> {"weight", "bias"}`` that draws the initial parameters of one layer.
+@dataclasses.dataclass(frozen=True)
+class Linear:
+    """How a network initializes and applies its linear layers. :func:`~decentral.problem.mlp` lists the choices.
 
-    ``initialization`` names the distribution of the weights, such as ``"pytorch"`` or ``"he_normal"``.
+    Attributes:
+        initialization: The distribution of the weights.
+        precision: The low-precision format to emulate. The output layer always uses full precision.
+        parametrization: ``"standard"``, or ``"mup"`` for the maximal update parametrization (µP).
+        mup_bias: The standard deviation of the initial biases under µP.
     """
-    draw = INITIALIZATIONS[check_choice("problem.initialization", initialization, INITIALIZATIONS)]()
 
-    def layer(key: jax.Array, shape: tuple[int, ...]) -> dict[str, jax.Array]:
-        first, second = jax.random.split(key)
-        weight = draw(first, shape, jnp.float32)
+    initialization: str = "pytorch"
+    precision: str = "float32"
+    parametrization: str = "standard"
+    mup_bias: float = 0.0
+
+    def __post_init__(self) -> None:
+        check_choice("problem.initialization", self.initialization, INITIALIZATIONS)
+        check_choice("problem.precision", self.precision, PRECISIONS)
+        check_choice("problem.parametrization", self.parametrization, PARAMETRIZATIONS)
+        if self.is_mup and self.initialization != "pytorch":
+            raise Conflict(
+                "problem.initialization",
+                f"parametrization = 'mup' defines its own initialization, but initialization is {self.initialization!r}. "
+                "Remove problem.initialization.",
+                got=self.initialization,
+            )
+
+    @property
+    def is_mup(self) -> bool:
+        """Whether the layers use the maximal update parametrization."""
+        return self.parametrization == "mup"
+
+    @property
+    def has_independent_samples(self) -> bool:
+        """Whether the samples of a batch are rounded independently, instead of sharing one quantization scale."""
+        return self.precision != "fp8_tensor"
+
+    def init(self, key: jax.Array, shape: tuple[int, ...]) -> dict[str, jax.Array]:
+        """Draw the weight and the bias of a layer. The last axis of ``shape`` is the output axis."""
+        weight_key, bias_key = jax.random.split(key)
+        scale = math.prod(shape[:-1]) ** -0.5
+        if self.is_mup:
+            return {
+                "weight": jax.random.truncated_normal(weight_key, -2.0, 2.0, shape, jnp.float32) * scale,
+                "bias": self.mup_bias * jax.random.normal(bias_key, shape[-1:], jnp.float32),
+            }
+        weight = INITIALIZATIONS[self.initialization]()(weight_key, shape, jnp.float32)
         bias = jnp.zeros(shape[-1], jnp.float32)
-        if initialization == "pytorch":
-            limit = (weight.size // shape[-1]) ** -0.5
-            bias = jax.random.uniform(second, bias.shape, jnp.float32, -limit, limit)
+        if self.initialization == "pytorch":
+            bias = jax.random.uniform(bias_key, bias.shape, jnp.float32, -scale, scale)
         return {"weight": weight, "bias": bias}
 
-    return layer
+    def init_output(self, key: jax.Array, shape: tuple[int, ...]) -> dict[str, jax.Array]:
+        """Draw the output layer, which starts at zero under µP."""
+        if self.is_mup:
+            return {"weight": jnp.zeros(shape, jnp.float32), "bias": jnp.zeros(shape[-1], jnp.float32)}
+        return self.init(key, shape)
+
+    def apply(self, params: PyTree, x: jax.Array) -> jax.Array:
+        """Apply a hidden layer in the emulated precision."""
+        return dense(params, x, product(self.precision))
+
+    def apply_output(self, params: PyTree, x: jax.Array) -> jax.Array:
+        """Apply the output layer, whose result is divided by its fan-in under µP."""
+        outputs = dense(params, x)
+        return outputs / x.shape[-1] if self.is_mup else outputs
 
 
-def mup_layer(key: jax.Array, shape: tuple[int, ...], bias: float = 1.0) -> dict[str, jax.Array]:
-    """Draw the initial weights and biases of a layer for the maximal update parametrization (µP).
+def normal_arrays(key: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
+    """Return one standard normal float32 array for each of the given shapes.
 
-    The weights are truncated normal draws divided by ``sqrt(fan_in)``. The biases are normal with standard deviation ``bias``.
+    All arrays are slices of a single random vector, because XLA needs about a second to compile each separate draw.
     """
-    first, second = jax.random.split(key)
-    weight = jax.random.truncated_normal(first, -2.0, 2.0, shape, jnp.float32) * shape[0] ** -0.5
-    return {"weight": weight, "bias": bias * jax.random.normal(second, shape[1:], jnp.float32)}
+    sizes = [math.prod(shape) for shape in shapes]
+    pieces = jax.lax.split(jax.random.normal(key, (sum(sizes),), jnp.float32), sizes)
+    return [piece.reshape(shape) for piece, shape in zip(pieces, shapes, strict=True)]
+
+
+def dropout(x: jax.Array, rate: float, key: jax.Array | None, site: int = 0) -> jax.Array:
+    """Apply dropout to ``x`` and scale the kept entries by ``1 / (1 - rate)``. If ``key`` is None, return ``x`` unchanged.
+
+    ``site`` is the index of this dropout layer in its block. It lets different layers derive different masks from one key.
+    """
+    if key is None or not rate:
+        return x
+    kept = jax.random.bernoulli(jax.random.fold_in(key, site), jnp.float32(1 - rate), x.shape)
+    return jnp.where(kept, x / (1 - rate), 0)
 
 
 def dense(
     params: PyTree, x: jax.Array, multiply: Callable[[jax.Array, jax.Array], jax.Array] = jnp.matmul
 ) -> jax.Array:
-    """Apply a fully connected layer, ``x @ weight + bias``.
+    """Apply a fully connected layer, ``x @ weight + bias``. The bias is optional.
 
     ``multiply`` is the function that computes the matrix product, for example in emulated low precision.
     """
-    return multiply(x, params["weight"]) + params["bias"]
+    outputs = multiply(x, params["weight"])
+    return outputs + params["bias"] if "bias" in params else outputs
 
 
 def convolution(params: PyTree, x: jax.Array, stride: int = 1) -> jax.Array:
@@ -86,7 +157,7 @@ def convolution(params: PyTree, x: jax.Array, stride: int = 1) -> jax.Array:
         padded[:, *(slice(s, s + side, stride) for s, side in zip(shift, space, strict=True))]
         for shift in itertools.product(*map(range, sides))
     ]
-    return jnp.concatenate(around, axis=-1) @ kernel.reshape(-1, kernel.shape[-1]) + params["bias"]
+    return dense(params | {"weight": kernel.reshape(-1, kernel.shape[-1])}, jnp.concatenate(around, axis=-1))
 
 
 def halved(x: jax.Array) -> jax.Array:
@@ -100,12 +171,18 @@ def halved(x: jax.Array) -> jax.Array:
     return x
 
 
-def one_hot(indices: jax.Array, table: jax.Array) -> jax.Array:
-    """Look up rows of an embedding table by multiplying it with one-hot vectors.
+def embedding(table: jax.Array, indices: jax.Array) -> jax.Array:
+    """Look up rows of an embedding table. An index that is too large gives NaN."""
+    if len(table) > MOST_ONE_HOT_ROWS:
+        return jnp.take(table, indices, axis=0, mode="fill")
+    # The derivative of indexing is a scatter operation, which on CPU is slower than a small matrix product.
+    one_hot = jax.nn.one_hot(indices, len(table), dtype=table.dtype)
+    return jnp.where(indices[..., None] < len(table), one_hot, jnp.nan) @ table
 
-    Indexing is avoided because its derivative is a scatter operation, which is slow in XLA on CPU.
-    """
-    return jax.nn.one_hot(indices, len(table), dtype=table.dtype) @ table
+
+def at_least_float32(x: jax.Array) -> jax.Array:
+    """Convert an array of a 16-bit type to float32, and return any wider array unchanged."""
+    return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
 
 def neutral(width: int) -> dict[str, jax.Array]:
@@ -114,19 +191,38 @@ def neutral(width: int) -> dict[str, jax.Array]:
 
 
 def layer_norm(params: PyTree, x: jax.Array) -> jax.Array:
-    """Apply layer normalization over the last axis, with an epsilon of 1e-5."""
-    return _normed(params, x, (-1,))
+    """Apply layer normalization over the last axis."""
+    exact = at_least_float32(x)
+    centered = exact - exact.mean(-1, keepdims=True)
+    variance = jnp.square(centered).mean(-1, keepdims=True)
+    return _rescaled(params, centered, variance).astype(x.dtype)
 
 
-def batch_norm(params: PyTree, x: jax.Array) -> jax.Array:
-    """Apply batch normalization with the mean and the biased variance of each channel in this batch, and an epsilon of 1e-5."""
-    return _normed(params, x, tuple(range(x.ndim - 1)))
+def initial_statistics(channels: int) -> dict[str, np.ndarray]:
+    """Return the running mean and variance of a BatchNorm layer before training."""
+    return {"mean": np.zeros(channels, np.float32), "variance": np.ones(channels, np.float32)}
 
 
-def _normed(params: PyTree, x: jax.Array, axes: tuple[int, ...]) -> jax.Array:
-    centered = x - x.mean(axes, keepdims=True)
-    variance = jnp.square(centered).mean(axes, keepdims=True)
-    return centered * jax.lax.rsqrt(variance + 1e-5) * params["scale"] + params["bias"]
+def batch_norm(params: PyTree, running: PyTree, x: jax.Array, *, training: bool) -> tuple[jax.Array, PyTree]:
+    """Apply batch normalization as PyTorch does, and return the result and the new running statistics.
+
+    Training normalizes each channel with the statistics of the batch. Evaluation uses ``running`` and leaves it unchanged.
+    """
+    exact = at_least_float32(x)
+    if not training:
+        return _rescaled(params, exact - running["mean"], running["variance"]).astype(x.dtype), running
+    axes = tuple(range(x.ndim - 1))
+    mean = exact.mean(axes)
+    centered = exact - mean
+    variance = jnp.square(centered).mean(axes)
+    count = math.prod(x.shape[:-1])
+    unbiased = {"mean": mean, "variance": variance * count / max(count - 1, 1)}
+    running = jax.tree.map(lambda old, new: old + MOMENTUM * (new - old), running, unbiased)
+    return _rescaled(params, centered, variance).astype(x.dtype), running
+
+
+def _rescaled(params: PyTree, centered: jax.Array, variance: jax.Array) -> jax.Array:
+    return centered * jax.lax.rsqrt(variance + EPSILON) * params["scale"] + params["bias"]
 
 
 def attention_scores(mixed: jax.Array, heads: int, power: float = -0.5) -> jax.Array:
@@ -163,22 +259,6 @@ def _by_head(mixed: jax.Array, heads: int) -> list[jax.Array]:
     Each of the three arrays has shape ``(batch, tokens, heads, head dimension)``.
     """
     return jnp.split(mixed.reshape(*mixed.shape[:-1], 3 * heads, -1), 3, axis=-2)
-
-
-@jax.custom_vjp
-def with_loss(x: jax.Array, loss: jax.Array) -> jax.Array:
-    """Return ``x`` unchanged, but add the gradient of the auxiliary ``loss`` during backpropagation.
-
-    The gradients are the same as if ``loss`` were added to the model's final loss. A pipeline stage can therefore have an
-    auxiliary loss without sending it to the last stage.
-
-    The class ``MoEAuxLossAutoScaler`` of the training framework Megatron-LM uses the same technique.
-    """
-    del loss
-    return x
-
-
-with_loss.defvjp(lambda x, loss: (x, jnp.ones_like(loss)), lambda one, cotangent: (cotangent, one))
 
 
 def cross_entropy(scores: jax.Array, labels: jax.Array) -> jax.Array:

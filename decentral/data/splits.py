@@ -1,0 +1,48 @@
+"""The split of one data set into training and validation samples."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from decentral.data.datasets import Dataset
+from decentral.data.shards import Shard
+from decentral.errors import Conflict, check_number
+from decentral.pytrees import PyTree
+
+
+class Subset(Dataset):
+    """A view of selected samples of another data set, which does not copy them."""
+
+    def __init__(self, dataset: Dataset, indices: np.ndarray | range) -> None:
+        self._shard, self.tokens_per_sample = Shard(dataset, indices), dataset.tokens_per_sample
+
+    def __len__(self) -> int:
+        return len(self._shard)
+
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
+        return self._shard.read(indices, seed)
+
+    @property
+    def array_bytes(self) -> int | None:  # noqa: D102
+        whole = self._shard.dataset
+        return None if whole.array_bytes is None else whole.array_bytes * len(self) // len(whole)
+
+
+def training_size(samples: int, validation_fraction: float) -> int:
+    """Return the number of samples that remain for training after a validation set is held out.
+
+    The validation set takes the share ``validation_fraction`` of all ``samples``, but at least one sample.
+
+    Raises:
+        InvalidInput: The fraction is not strictly between 0 and 1, or no sample remains.
+    """
+    fraction = check_number(
+        "problem.validation_fraction", validation_fraction, high=1.0, above=True, below=True
+    )
+    if (size := samples - max(1, round(fraction * samples))) < 1:
+        raise Conflict(
+            "problem.data",
+            f"The data have {samples} samples, and validation_fraction = {fraction:g} leaves none for training. "
+            "Use more data or a smaller fraction.",
+        )
+    return size
