@@ -87,6 +87,9 @@ class Annealed(Wrapper):
     def reduce(self, state, gradient, count, key):
         return state._replace(inner=self._at(state).reduce(state.inner, gradient, count, key))
 
+    def local_optimizer(self, state):
+        return self._at(state).local_optimizer(state.inner)
+
     def message(self, state, local, key):
         has_global_model = type(self.inner).message is Algorithm.message
         return (None, state) if has_global_model else super().message(state, local, key)

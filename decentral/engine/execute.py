@@ -8,7 +8,7 @@ and differentiation. Chunking, buffer donation and checkpoints are built around 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache, partial
 from typing import Any, NamedTuple
 
@@ -30,8 +30,14 @@ from decentral.engine.instructions import (
     reduce,
     step,
 )
-from decentral.engine.model_state import ModelStateRule, WithModelState, scaled
-from decentral.engine.ops import AVERAGE, Op
+from decentral.engine.model_state import (
+    ModelStateRule,
+    WithModelState,
+    accumulated_gradients,
+    largest,
+    scaled,
+)
+from decentral.engine.ops import AVERAGE, COPY, Op, Operand
 
 BLOCKS, EVERYWHERE = P("workers"), P()
 """The two shardings of an array over several devices: split along its first axis, or replicated on every device."""
@@ -111,6 +117,17 @@ class Program:
     persistent: tuple[str, ...] = ("worker", "server")
     mesh: Mesh | None = None
     model_state: ModelStateRule | None = None
+
+    @property
+    def has_local_parameters(self) -> bool:
+        """Whether some parameters stay on their worker, so that only the workers hold complete models."""
+        return self.model_state is not None and self.model_state.local_parameters is not None
+
+    def as_executed(self, op: Op) -> Op:
+        """Return an op with the operands that it reads in this run: a worker that copies a state keeps its local parameters."""
+        if op.name == COPY.name and self.has_local_parameters:
+            return replace(op, operands=(Operand("worker"), op.operands[1]))
+        return op
 
     @property
     def devices(self) -> int:
@@ -238,7 +255,7 @@ class Program:
 
         All-reduces and mixing steps are executed separately, so they are left out.
         """
-        return [op for op in self.ops if op.name in self.occurs and not op.is_group]
+        return [self.as_executed(op) for op in self.ops if op.name in self.occurs and not op.is_group]
 
     def active_groups(self) -> list[Op]:
         """Return the types of all-reduces and mixing steps (group ops) that occur in the trace."""
@@ -464,18 +481,18 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, load
     """
 
     def of_replica(state, replica, elapsed, count, slot, sender, weight, entry_count):
-        workers = replica * program.n_workers + sender
-
         def mean_gradient(point):
-            def one(worker, number):
+            def one(point, member, number):
+                worker = replica * program.n_workers + member
                 actor = program.actor(context, None, worker, elapsed[0], number)
                 return actor.oracle(point, actor.stream(Draw.GRADIENT), number)
 
             def mean(leaf):
                 is_number = jnp.issubdtype(leaf.dtype, jnp.inexact)
-                return jnp.tensordot(weight.astype(leaf.dtype), leaf, 1) if is_number else leaf[0]
+                return jnp.tensordot(weight.astype(leaf.dtype), leaf, 1) if is_number else largest(leaf)
 
-            return jax.tree.map(mean, jax.vmap(one)(workers, entry_count))
+            gradients = accumulated_gradients(one, point, sender, entry_count, weight > 0, program.n_workers)
+            return jax.tree.map(mean, gradients)
 
         server = program.actor(context, state, replica * program.n_workers, elapsed[0], count)
         if loaded is None:

@@ -16,7 +16,15 @@ import jax
 import jax.numpy as jnp
 
 from decentral.engine.arrays import as_inexact
-from decentral.engine.model_state import as_summand, with_current_model_state
+from decentral.engine.model_state import (
+    ModelTensors,
+    as_summand,
+    rebased_on_server,
+    rebased_on_worker,
+    with_current_model_state,
+    with_start,
+    without_start,
+)
 
 __all__ = ["INSTRUCTIONS"]
 
@@ -220,7 +228,8 @@ def gradient_start(worker: Actor, slot: None) -> tuple[None, Any]:
     algorithm, state = worker.algorithm, worker.state
     if not algorithm.reads_before_flow:
         state = algorithm.flow(state, worker.elapsed)
-    return None, algorithm.query_point(state)
+    point = algorithm.query_point(state)
+    return None, with_start(point, point)
 
 
 def gradient_commit(worker: Actor, point) -> tuple[Any, None]:
@@ -228,7 +237,14 @@ def gradient_commit(worker: Actor, point) -> tuple[Any, None]:
 
     The gradient is computed at ``point``, the parameters that :func:`gradient_start` saved when the computation began.
     """
+    if isinstance(point, ModelTensors) and worker.algorithm.rule.is_live:
+        return apply_live_gradient(worker, evaluate(worker, point)[1])
     return apply_gradient(worker, evaluate(worker, with_current_model_state(point, worker.state))[1])
+
+
+def apply_live_gradient(worker: Actor, grad) -> tuple[Any, None]:
+    """Apply a gradient that a real process has computed while it kept receiving messages."""
+    return apply_gradient(worker, rebased_on_worker(grad, worker.state))
 
 
 def apply_gradient(worker: Actor, grad) -> tuple[Any, None]:
@@ -318,7 +334,8 @@ def pull(worker: Actor, server: Actor, slot: None) -> tuple[None, None, Any]:
         A tuple ``(None, None, parameters)``. The two Nones mean that the states of the worker and of the server do not change.
     """
     algorithm = server.algorithm
-    return None, None, algorithm.query_point(algorithm.flow(server.state, server.elapsed))
+    point = algorithm.query_point(algorithm.flow(server.state, server.elapsed))
+    return None, None, with_start(point, point)
 
 
 def evaluate(worker: Actor, point) -> tuple[None, Any]:
@@ -330,13 +347,15 @@ def evaluate(worker: Actor, point) -> tuple[None, Any]:
         A pair ``(None, gradient)``. The None means that the worker's state does not change.
     """
     # The gradient does not depend on the time of this event, so the executor may compute it at any moment before it is applied.
-    return None, worker.oracle(point, worker.stream(Draw.GRADIENT), worker.count)
+    grad = worker.oracle(without_start(point), worker.stream(Draw.GRADIENT), worker.count)
+    return None, with_start(grad, point)
 
 
 def push(worker: Actor, server: Actor, grad) -> tuple[None, Any, None]:
     """Apply a worker's gradient to the server's current state."""
     algorithm = server.algorithm
     state = algorithm.flow(server.state, server.elapsed)
+    grad = rebased_on_server(grad, state, algorithm)
     return None, algorithm.update(state, grad, worker.draw(Draw.UPDATE)), None
 
 
@@ -422,7 +441,10 @@ def adopt(worker: Actor, server: Actor, pair: Pair) -> tuple[None, Any, None]:
 
 def copy(worker: Actor, source: Actor) -> tuple[Any, None]:
     """Replace the state of a worker that rejoins after a failure with the current state of its neighbor ``source``."""
-    return source.algorithm.flow(source.state, source.elapsed), None
+    state = source.algorithm.flow(source.state, source.elapsed)
+    if worker.state is not None:  # The op reads this state only if it has local parameters.
+        state = worker.algorithm.with_own_arrays(state, worker.state)
+    return state, None
 
 
 def reset(worker: Actor) -> tuple[Any]:

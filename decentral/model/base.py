@@ -32,6 +32,7 @@ class Model(abc.ABC):
     Attributes:
         dtype: The NumPy dtype of the trainable parameters, their gradients and the optimizer's state.
         is_traceable: Whether JAX can trace the model, so that a simulation can compute gradients inside a compiled program.
+        state_paths: The dotted path in the model of each leaf of the state, if the state's own keys do not tell it.
         frozen_parameters: The number of parameters that are not trained.
         draws_initial_params: Whether the initial parameters depend on a random key.
         independent_samples: Whether the model is known to treat the samples of a batch independently.
@@ -45,6 +46,7 @@ class Model(abc.ABC):
     frozen_parameters: int = 0
     draws_initial_params: bool = False
     independent_samples: bool = False
+    state_paths: Sequence[str] | None = None
     declares_stages: bool = False
     config: Mapping[str, Any] | None = None
     roles: PyTree | None = None

@@ -61,7 +61,9 @@ def make_model(model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, **
             raise Conflict("loss", message)
         return returned, state
 
-    return conventions.named_model(run, params, named_leaves(state), frozen, **options)
+    adapted = conventions.named_model(run, params, named_leaves(state), frozen, **options)
+    adapted.state_paths = _state_paths(model, state)
+    return adapted
 
 
 def load_into(model: Any, params: Any, state: Any) -> Any:
@@ -81,6 +83,15 @@ def load_into(model: Any, params: Any, state: Any) -> Any:
             "into. Call load_into((model, state)).",
         )
     return with_leaves(model, loaded(params, _parameters(model)), _is_index)
+
+
+def _state_paths(model: eqx.Module, state: Any) -> list[str]:
+    """Return, for the arrays of the state in the order of their names, the path of the ``StateIndex`` that refers to each."""
+    names = sorted(named_leaves(state))
+    labeled = with_leaves(state, {name: name for name in names})
+    indices = {path: node for path, node in named_leaves(model, _is_index).items() if _is_index(node)}
+    paths = {name: path for path, index in indices.items() for name in jax.tree.leaves(labeled.get(index))}
+    return [paths.get(name, name) for name in names]
 
 
 def _is_index(node: Any) -> bool:

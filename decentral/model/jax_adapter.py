@@ -96,6 +96,10 @@ class JaxModel(Model):
         self._jitted_gradient = jax.jit(self.traced_gradient)
         self.traced_metrics = jax.jit(self._metrics)
 
+    def __getstate__(self) -> dict[str, Any]:
+        # Executables and devices belong to one process.
+        return vars(self) | {"_compiled": {}, "_frozen_on": {}}
+
     def initial_params(self, key: jax.Array) -> PyTree:  # noqa: D102
         return self._params if self._draw is None else _cast(self._draw(key), self.dtype)
 

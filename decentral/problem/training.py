@@ -28,6 +28,7 @@ from decentral.model.layouts import observed_layouts
 from decentral.model.losses import sample_count
 from decentral.model.mup import check_roles
 from decentral.model.mup_inference import convert_to_mup
+from decentral.model.sharing import local_arrays
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
 from decentral.problem.evaluation import (
     ALL_TRAINING,
@@ -88,6 +89,9 @@ class ModelProblem(Problem):
             sends its state along with every message, and the receiver averages the states. With ``"local"``, each worker keeps
             its own state, as in FedBN. In both cases, the average of the workers' models is evaluated with the average of their
             states.
+        local: The parameters and statistics that stay on their worker, as shell-style patterns of dotted names such as
+            ``["*.bn.*", "head.*"]``, or a function ``name -> bool``. The worker's optimizer trains these parameters, but they are
+            never sent. With ``model_state="local"``, the default is the scale and the bias of every BatchNorm layer.
         sampling: With ``"shuffle"``, each worker goes through its samples in a new random order in every epoch and drops the
             incomplete last batch. With ``"replacement"``, samples are drawn independently.
         weights: With ``"workers"``, all workers have the same weight in the objective. With ``"samples"``, a worker's weight is
@@ -138,6 +142,7 @@ class ModelProblem(Problem):
         accumulate: int = 1,
         validation: Any = None,
         model_state: str = "average",
+        local: Any = None,
         sampling: str = "shuffle",
         weights: str = "workers",
         collate: Callable | None = None,
@@ -216,6 +221,7 @@ class ModelProblem(Problem):
                 got=False,
             )
         model.check(self._example_batch)
+        self.local_arrays = local_arrays(model, local, self.model_state)
         self._set_roles(roles, mup_base)
 
     def _set_roles(self, roles: PyTree, mup_base: Callable[[PyTree], Model] | None) -> None:
@@ -255,8 +261,8 @@ class ModelProblem(Problem):
             f"{self.samples_per_epoch:,} samples>"
         )
 
-    def with_data(self, data: Sequence[Shard]) -> ModelProblem:
-        """Return a copy of the problem in which copy ``k`` of the model trains on ``data[k]``."""
+    def without_caches(self) -> ModelProblem:
+        """Return a copy of the problem without its derived values and compiled code."""
         problem = copy.copy(self)
         for name in vars(self):
             if isinstance(getattr(type(self), name, None), cached_property) or name in (
@@ -264,6 +270,11 @@ class ModelProblem(Problem):
                 "_gradient_s",
             ):
                 del vars(problem)[name]
+        return problem
+
+    def with_data(self, data: Sequence[Shard]) -> ModelProblem:
+        """Return a copy of the problem in which copy ``k`` of the model trains on ``data[k]``."""
+        problem = self.without_caches()
         problem.data = list(data) if self.drift is None else self.drift(data)
         if self.is_full_batch:
             problem.batch_size = int(problem.shard_sizes.max())
@@ -398,6 +409,8 @@ class ModelProblem(Problem):
             self.eval_samples, self.evaluate_training, self.tokens_per_sample, self.is_full_batch, self.exact_loss,
             self.initial_per_worker,
         ]  # fmt: skip
+        if any(self.local_arrays):
+            settings.append(self.local_arrays)
         parts = (
             self.model.digest(self._example_batch),
             [dataset.digest() for dataset in datasets],

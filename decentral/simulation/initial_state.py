@@ -466,10 +466,10 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
         raise Conflict("problem.pipeline", message, per_model > 1)
     if holder == "stage":
         _check_pipeline(trace, program.problem, algorithm)
-    if program.mesh is not None and holder != "worker":
+    if program.mesh is not None and (served or holder != "worker"):
         message = (
             f"The batched executor can shard a run over {program.mesh.size} devices only if each worker has its own model, but "
-            f"{kind} uses {ONE_MODEL[holder]}. Set devices.count to 1."
+            f"{kind} uses {ONE_MODEL['server' if served else holder]}. Set devices.count to 1."
         )
         raise Conflict("devices.count", message, program.mesh.size)
     if trace.persistent["server"] > 1 and program.active_groups():

@@ -90,6 +90,7 @@ class Setup:
             ``BatchShapes()`` marks the first run of such a series, which allocates spare message buffers for the sake of later
             runs.
         events: The events of all replicas, once they are known.
+        is_live: Whether the events were measured on real processes.
         is_observed: Whether the events depend on the workers' states. Such events cannot be shared with other runs.
         diverged_s: For each replica, the time at which a diverged state ended the generation of events, or infinity. It can be
             finite only if ``is_observed`` is true.
@@ -122,6 +123,7 @@ class Setup:
     shapes: BatchShapes | None = None
     events: Trace | Stream | None = None
     is_observed: bool = False
+    is_live: bool = False
     diverged_s: tuple[float, ...] | float = math.inf
     trace_name: str = ""
     events_wall_s: float = 0.0
@@ -329,7 +331,7 @@ def _check_compatible(problems: Sequence[Problem]) -> None:
         if problem.model is not None:
             params = jax.eval_shape(problem.initial, jax.random.key(0))
             arrays = {"parameters": params, "state": problem.model.initial_state()}
-            found |= shapes_like(arrays)
+            found |= {"local arrays": problem.local_arrays} | shapes_like(arrays)
         return found
 
     distinct = list({id(problem): problem for problem in problems}.values())

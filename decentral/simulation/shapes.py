@@ -11,11 +11,11 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import ServerAlgorithm
 from decentral.engine.instructions import Actor, Local, Pair
-from decentral.engine.model_state import ModelStateRule, WithModelState
+from decentral.engine.model_state import ModelStateRule, WithModelState, with_start
 from decentral.errors import Conflict
 from decentral.problem import ModelProblem, Problem, StagedProblem
 
@@ -57,7 +57,7 @@ def model_state_rule(problem: Problem, servers: int = 1) -> ModelStateRule | Non
     # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level from lagging behind.
     regions = servers - 1
     senders = max(1, min(regions, problem.n_workers // regions)) if regions else problem.n_workers
-    return ModelStateRule(problem.model_state == "average", senders)
+    return ModelStateRule(problem.model_state == "average", senders, *problem.local_arrays)
 
 
 def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
@@ -83,16 +83,40 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
         raise Conflict("algorithm", message, name)
 
 
+def _check_trains_local_parameters(algorithm: Algorithm, params: Any, key: Any) -> None:
+    """Raise :class:`InvalidInput` unless every worker has its own model, and an optimizer for its local parameters."""
+
+    def check(params, key):
+        has_own_models = type(innermost(algorithm)).message is not Algorithm.message
+        if (
+            not has_own_models
+            or isinstance(algorithm, StageAlgorithm)
+            or algorithm.local_optimizer(algorithm.init(params, key)) is None
+        ):
+            raise Conflict(
+                "problem.local",
+                f"Local parameters need a whole model and an optimizer on each worker, which {name_in_messages(algorithm)} does "
+                "not have. Use a method such as LocalSGD, DiLoCo, FedBuff or Gossip, or share all parameters with local=[].",
+            )
+
+    jax.eval_shape(check, params, key)
+
+
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     """Return the shapes of an algorithm's states and messages on a problem. All step sizes of the algorithm must be set."""
     key, kind, rule = jax.eval_shape(lambda: jax.random.key(0)), type(algorithm), model_state_rule(problem)
     point = model = params = jax.eval_shape(problem.initial, key)
     own: Any = algorithm
     if rule is not None:
+        if rule.local_parameters is not None:
+            _check_trains_local_parameters(algorithm, params, key)
         own = WithModelState(algorithm, rule, problem.model.initial_state())  # type: ignore[attr-defined]
     state = jax.eval_shape(own.init, params, key)
     if rule is not None:
-        point, model = jax.eval_shape(own.query_point, state), (params, own.sent_state(state.model_state))
+        point, model = (
+            jax.eval_shape(own.query_point, state),
+            (own.shared(params), own.sent_state(state.model_state)),
+        )
         downloaded = algorithm.recovery_state(state.algorithm), state.model_state
     else:
         downloaded = algorithm.recovery_state(state)
@@ -200,7 +224,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
     elements = {
         "worker": shapes.state,
         "server": shapes.state if shapes.server is None else shapes.server,
-        "gradient": shapes.point,
+        "gradient": with_start(shapes.point, shapes.point),
         "message": shapes.message,
         "held": shapes.message,
         "reply": Pair(shapes.reply, shapes.message),

@@ -115,12 +115,15 @@ class Simulation:
         )
         persistent = tuple(persistent_banks(trace))
         rule = model_state_rule(problems[0], trace.persistent["server"])
+        if rule is not None:
+            rule = rule._replace(is_live=self.setup.is_live)
         self.program = Program(problems[0], trace.ops, occurs, per_replica, n, persistent, self.mesh, rule)
         # A single global model is stored at a server, and a pipeline's model in its stages. Otherwise each worker has a model.
         # If workers have their own states and also synchronize with servers, the servers' model is the one that is evaluated.
         self.served = any(op.pattern == SYNC.pattern for op in trace.ops)
         used = {operand.bank for op in trace.ops if op.name in occurs for operand in op.operands}
-        has_global_model = self.served or "server" in used
+        # With local parameters, the servers have no complete model.
+        has_global_model = not self.program.has_local_parameters if self.served else "server" in used
         self.holder = "stage" if trace.has_stages else "server" if has_global_model else "worker"
         shapes = checked_shapes(self.program, trace, self.algorithms[0], self.holder, self.served)
         per_model = problems[0].workers_per_model

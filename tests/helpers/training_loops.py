@@ -85,6 +85,14 @@ def diloco(problem, replicas):
     return result
 
 
+def exchanged_statistics(current, theirs, sent):
+    bounds = {name: [current[name], theirs[name], sent[name]] for name in current}
+    return {
+        name: np.clip(current[name] + (theirs[name] - sent[name]) / 2, np.min(values, 0), np.max(values, 0))
+        for name, values in bounds.items()
+    }
+
+
 def gossip(problem, replicas):
     cluster = Cluster(links=Links(latency_s=0.3), speed_sigma=0.2)
     result = _run(problem, Gossip(OPTIMIZER, step_sizes="paper"), Rendezvous(), cluster)
@@ -104,13 +112,13 @@ def gossip(problem, replicas):
             steps[worker] += 1
         elif name == "exchange_start":
             other_params, other_statistics = replicas[second].arrays()
-            messages[slots[0]] = params, other_params, other_statistics
-            messages[slots[1]] = other_params, params, statistics
+            messages[slots[0]] = params, other_params, other_statistics, statistics
+            messages[slots[1]] = other_params, params, statistics, other_statistics
         else:
             assert name == "exchange_commit"
-            sent, received, their_statistics = messages.pop(second)
+            sent, received, their_statistics, sent_statistics = messages.pop(second)
             replica.assign({key: params[key] + (received[key] - sent[key]) / 2 for key in params})
-            replica.assign(_mean([statistics, their_statistics]))
+            replica.assign(exchanged_statistics(statistics, their_statistics, sent_statistics))
     return result
 
 

@@ -11,6 +11,7 @@ from decentral import Cluster, Links, Problem, Record, simulate
 from decentral.topology import named
 from tests.helpers import models
 from tests.helpers.errors import raises_invalid, warns_with
+from tests.helpers.training_loops import exchanged_statistics
 
 N, SGD = 3, {"kind": "sgd", "learning_rate": 0.05}
 GRAPH, ONCE = named("complete", n=N), Record(count=1)
@@ -97,11 +98,14 @@ def test_gossip_with_latency_equals_a_hand_written_loop(executor):
                 _, gradient, states[a] = gradient_of(problem, a, steps[a], points[b], states[a])
                 params[a], steps[a] = descend(params[a], gradient), steps[a] + 1
             case "exchange_start":
-                pairs[c], pairs[d] = (params[b], params[a], states[b]), (params[a], params[b], states[a])
+                pairs[c] = params[b], params[a], states[b], states[a]
+                pairs[d] = params[a], params[b], states[a], states[b]
             case "exchange_commit":
-                theirs, mine, their_state = pairs[b]
+                theirs, mine, their_state, sent_state = pairs[b]
                 params[a] = jax.tree.map(lambda x, t, m: x + (t - m) / 2, params[a], theirs, mine)
-                states[a] = mean_of([states[a], their_state]) | {"batches": states[a]["batches"]}
+                states[a] = exchanged_statistics(states[a], their_state, sent_state) | {
+                    "batches": states[a]["batches"]
+                }
     assert len(pairs) > 10
     assert_close(
         [(result.model(k), result.model_state(k)) for k in range(N)], list(zip(params, states, strict=True))

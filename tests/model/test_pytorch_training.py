@@ -185,10 +185,6 @@ def test_features_that_trace_the_gradient_are_rejected(small_problem):
         simulate(
             *arguments, decentral.Gossip(loops.OPTIMIZER, feedback=as_feedback({"kind": "shallow"})), stop=1.0
         )
-    with raises_invalid("problem"):
-        pytest.importorskip("decentral.apps.live.api").live(
-            *arguments, decentral.Gossip(loops.OPTIMIZER), stop=1.0
-        )
 
 
 def test_the_parameters_of_a_module_can_be_the_initial_point():

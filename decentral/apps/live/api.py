@@ -33,12 +33,13 @@ from decentral.apps.live.wire import Wire, new_key
 from decentral.cluster import Cluster
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
+from decentral.engine.external import external_call
 from decentral.engine.groups import Groups
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.trace import Trace, merge
 from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, check_number
 from decentral.host_memory import available_bytes
-from decentral.problem import ModelProblem, Problem
+from decentral.problem import Problem
 from decentral.progress import bar
 from decentral.protocol import (
     Environment,
@@ -59,7 +60,7 @@ from decentral.simulation.initial_state import with_objective_weights, worker_we
 from decentral.simulation.outcome import with_target
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, replay_setup, user_setup
-from decentral.simulation.shapes import flows
+from decentral.simulation.shapes import flows, model_state_rule
 from decentral.simulation.simulation import Simulation
 from decentral.topology import Topology
 
@@ -282,7 +283,11 @@ class Processes:
                 require_gradients(trace, [None] * len(events))
                 measured.append(
                     dataclasses.replace(
-                        setup, events=trace, environments=tuple(environments), events_wall_s=wall_s
+                        setup,
+                        events=trace,
+                        environments=tuple(environments),
+                        events_wall_s=wall_s,
+                        is_live=True,
                     )
                 )
         return measured
@@ -395,13 +400,12 @@ def _check(run: Setup) -> None:
             "To make the two agree, set cluster.faults.on_return = 'keep'.",
             stacklevel=2,
         )
-    if isinstance(problem, ModelProblem):
-        advice = (
-            "A live run sends the gradient function and its data to the worker processes as compiled code, which is not "
-            "possible for this problem. Use simulate instead."
-        )
-        raise InvalidInput(
-            "problem", problem.name, "a built-in problem, or one from Problem.from_sample_loss", advice
+    rule = model_state_rule(problem)
+    if has_outages and rule is not None and rule.local_parameters is not None:
+        raise Conflict(
+            "problem.local",
+            "A live worker that copies a state after an outage would lose its local parameters. Remove the outages, or use "
+            "simulate.",
         )
     reason = (
         "needs the realized rates of gradients and exchanges, which are measured from the events. In a live run, these are "
@@ -486,8 +490,28 @@ def at_start(
     """
     # Setting up a simulation requires events. The real ones are not known yet, so one event of the type ops[0] stands in.
     trace = _one_event(ops, problem.n_workers, seed=seed)
-    start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor="batched"))
-    return export(start.program, start.context, start.elements), states_of(start), start.elements
+    is_external = bool(problem.untraceable_reason)
+    executor = "sequential" if is_external else "batched"
+    start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor=executor))
+    context = start.context
+    if is_external and algorithm.feedback is None:
+        context = context._replace(gradient=_external_gradient(problem))
+    return export(start.program, context, start.elements), states_of(start), start.elements
+
+
+def _external_gradient(problem: Any) -> Callable:
+    """Return a gradient oracle that reads the data and runs the model in an external call, which can be pickled."""
+    portable = problem.without_caches()
+
+    def compute(point, worker, stream, count):
+        return portable.compute_gradient(
+            point, int(worker), stream, np.asarray(count), jax.local_devices()[0]
+        )
+
+    def oracle(point, shards, worker, stream, count):
+        return external_call(compute, point, point, worker, stream, count)
+
+    return oracle
 
 
 def states_of(simulation: Simulation) -> Elements:

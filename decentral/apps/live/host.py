@@ -12,12 +12,12 @@ from typing import Any
 
 from decentral.apps.live.coordinator import Coordinator
 from decentral.apps.live.job import Tensors
-from decentral.apps.live.kernels import parts_of, weighted_sum
+from decentral.apps.live.kernels import APPLY_MEAN, parts_of
 from decentral.apps.live.process import Process
 from decentral.apps.live.worker import Holder, Worker
 from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.transport import Link
-from decentral.engine.ops import EVALUATE, OFFER, PUSH, RESET, SEND, STEP, Op
+from decentral.engine.ops import EVALUATE, OFFER, PULL, RESET, SEND, STEP, Op
 from decentral.errors import ProtocolError
 from decentral.protocol.context import Context, Message, Slot, plain_copy
 
@@ -62,6 +62,7 @@ class LiveContext(Context):
         self._process = process
         self.slots: dict[Slot | None, Tensors] = {}
         self._offered: dict[Slot, Tensors] = {}
+        self._senders: dict[Slot, int] = {}  # The origins of the gradients that wait for a step.
         self._recorded = {op.name for op in self.protocol.ops(self.environment)}
         self._unrecorded = {op.name for op in self.protocol.unrecorded_ops(self.environment)}
         self._deferred: deque[tuple[Callable, tuple]] = deque()
@@ -123,18 +124,30 @@ class LiveContext(Context):
             self.slots.update(
                 zip(outputs, process.do(op, names, *values, recorded=recorded, **fields), strict=True)
             )
+            if op.name == PULL.name:
+                self._continue_model_state(int(given[0]), outputs[0])
         elif recorded:
             process.log(process.stamp(), op.name, *names, **fields)
             process.counts[op.name, names[0]] += 1
+
+    def _continue_model_state(self, worker: int, point: Slot) -> None:
+        """Let a worker's next forward pass start from the statistics of its last gradient that waits for the current step."""
+        self._senders = {slot: sender for slot, sender in self._senders.items() if slot in self.slots}
+        for slot, sender in reversed(self._senders.items()):
+            if sender == worker:
+                self.slots[point] = self._process.kernels.with_model_state(
+                    self.slots[point], self.slots[slot]
+                )
+                return
 
     def step(
         self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
     ) -> None:
         process = self._process
-        mean = weighted_sum(workers, weights, [self.slots.pop(slot) for slot in slots])
+        mean = process.kernels.mean_gradient(workers, weights, [self.slots.pop(slot) for slot in slots])
         time_ns, table = process.stamp(), ([-1] * len(workers), workers, weights)
         count, elapsed = process.counts[STEP.name, 0], process.elapsed(time_ns)
-        (state,) = process.kernels(PUSH, 0, count, process.state, mean, elapsed=elapsed)
+        (state,) = process.kernels(APPLY_MEAN, 0, count, process.state, mean, elapsed=elapsed)
         process.write(state, time_ns, STEP.name, 0, 0, took_ns=took_ns, table=table)
         process.counts[STEP.name, 0] += 1
         process.gradients += len(workers)
@@ -240,6 +253,8 @@ class LiveContext(Context):
         """
         if slot is not None:
             self.slots[slot] = tensors
+            if STEP.name in self._recorded and self.rank == self._process.job.n:
+                self._senders[slot] = sender
         return Message(sender, slot, _decode(tag), sent_ns, lost)
 
     # -- gradients ---------------------------------------------------------------------------------------------------

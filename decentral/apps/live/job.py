@@ -21,20 +21,53 @@ Tensors = list[np.ndarray]
 """The leaves of a state, a gradient or a message."""
 
 
+class Part(NamedTuple):
+    """The compiled code of an event up to its end, or up to an external call such as a PyTorch gradient.
+
+    Attributes:
+        code: The function, serialized with ``jax.export``.
+        inputs: The indices of its arguments among the event's arrays, to which each earlier part and call adds its results.
+        carried: The number of leading results that later parts need. The others are the arguments of the external call.
+    """
+
+    code: bytes
+    inputs: tuple[int, ...]
+    carried: int
+
+
+class Function(NamedTuple):
+    """The computation of one event type.
+
+    Attributes:
+        parts: The compiled parts, with one external call between each two.
+        shapes: The shape and the dtype of each array that the event reads.
+        results: For each state or buffer that it writes, the indices of its arrays among the results of the last part.
+    """
+
+    parts: list[Part]
+    shapes: list[tuple[tuple[int, ...], np.dtype]]
+    results: list[range]
+
+
 class Code(NamedTuple):
     """The computations of a live run in serialized form, as they are sent to the worker processes.
 
-    A worker can execute them without importing the Python code of the algorithm or the problem.
+    Only external calls need the Python code of the problem. Nothing needs that of the algorithm.
 
     Attributes:
-        functions: A dictionary from the name of each event type to the JAX function that executes it. The functions are
-            serialized with ``jax.export``.
-        constants: The data, random keys and hyperparameters that these functions take as arguments.
+        functions: The function of each event type, by name.
+        calls: The external calls of each event type, by name. They are pickled together, so that they share one model.
+        constants: The data, random keys and hyperparameters that the functions take as arguments.
+        model_state: The positions of the model's non-trainable state among the arrays of a gradient.
+        dtype: The dtype of the parameters.
         x64: Whether JAX's 64-bit mode was enabled during the export.
     """
 
-    functions: dict[str, bytes]
+    functions: dict[str, Function]
+    calls: Any
     constants: Tensors
+    model_state: slice
+    dtype: np.dtype
     x64: bool
 
 

@@ -1,12 +1,15 @@
 """Separately compiled functions (kernels) that compute each event type of a live run.
 
 The processes of the run and the replay that verifies it execute the same kernels. The kernels are serialized with ``jax.export``,
-so an algorithm that is defined in a notebook needs no module and no pickle.
+so an algorithm that is defined in a notebook needs no module and no pickle. What JAX cannot trace, such as a PyTorch model,
+is pickled and runs between the compiled parts of a kernel.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache, reduce
 from typing import Any
@@ -14,11 +17,15 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.apps.live.job import Code, Tensors
+from decentral.apps.live.job import Code, Function, Part, Tensors
 from decentral.engine.arrays import as_inexact, as_stored, unwrap_keys, wrap_keys
 from decentral.engine.execute import ExecutionContext, Program
-from decentral.engine.instructions import INSTRUCTIONS, Actor, apply_gradient, summand
+from decentral.engine.instructions import INSTRUCTIONS, Actor, apply_live_gradient, step, summand
+from decentral.engine.kernel import Kernel
+from decentral.engine.model_state import as_summand, state_leaves
 from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
+from decentral.errors import Conflict
+from decentral.runner.packing import pack, unpack
 
 _DECODED = Operand("decoded", writes=False)
 DECODE = Op(
@@ -27,6 +34,14 @@ DECODE = Op(
 )
 COMBINE = Op("meet", (Operand("worker"), _DECODED, _DECODED))
 """The op with which one worker applies the combined messages of a collective. It follows the worker's ``send`` op."""
+APPLY_MEAN = Op("apply_mean", PUSH.operands)
+"""The op that updates the global model with the mean gradient of a step."""
+_EXTERNAL_CALLS = threading.Lock()
+"""External calls take turns, because they share a module and the global random generators."""
+
+
+def _apply_mean(worker: Actor, server: Actor, mean):
+    return None, step(lambda point: mean, server), None
 
 
 def _decode(worker: Actor, message, slot: None):
@@ -38,7 +53,12 @@ def _combine(worker: Actor, theirs, mine):
 
 
 # The evaluate kernel computes a gradient in another thread, so the commit receives the gradient and not the query point.
-_PARTS = {DECODE.name: _decode, COMBINE.name: _combine, GRADIENT_COMMIT.name: apply_gradient}
+_PARTS = {
+    DECODE.name: _decode,
+    COMBINE.name: _combine,
+    GRADIENT_COMMIT.name: apply_live_gradient,
+    APPLY_MEAN.name: _apply_mean,
+}
 
 
 def parts_of(op: Op) -> tuple[Op, ...]:
@@ -51,7 +71,7 @@ def parts_of(op: Op) -> tuple[Op, ...]:
         A tuple with the type (``Op``) of each computation. It is empty if the event computes nothing.
     """
     if op.is_group:
-        return (PULL, PUSH) if op.is_reduction else (SEND, DECODE, COMBINE)
+        return (PULL, APPLY_MEAN) if op.is_reduction else (SEND, DECODE, COMBINE)
     return () if op.is_mark or op.discards or op == RESET else (op,)
 
 
@@ -66,17 +86,22 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, A
         elements: The array shapes of a worker's state, of a message and so on, under keys such as ``"worker"`` and
             ``"message"``.
     """
+    gradient = context.gradient
+    context = context._replace(gradient=None)
     leaves, structure = jax.tree.flatten(unwrap_keys(context))
     constants = [np.asarray(leaf) for leaf in leaves]
     ops = {EVALUATE, *itertools.chain(*map(parts_of, program.ops))}
     if DECODE in ops:
-        decode, dtype = context.algorithm.decode, program.problem.dtype
-        decoded = jax.eval_shape(lambda message: as_inexact(decode(message), dtype), elements["message"])
+        decode, dtype = program.algorithm_of(context, 0).decode, program.problem.dtype
+        decoded = jax.eval_shape(
+            lambda message: as_inexact(as_summand(decode(message), dtype), dtype), elements["message"]
+        )
         elements = {**elements, "decoded": decoded}
 
-    def exported(op: Op) -> bytes:
+    def traced(op: Op) -> Kernel:
         def kernel(constants, worker, elapsed, count, values):
             own, read, arguments = wrap_keys(structure.unflatten(constants), context), iter(values), []
+            own = own._replace(gradient=gradient)
             for operand in op.operands:
                 like = elements[operand.bank]
                 value = (
@@ -95,16 +120,43 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, A
             for operand in op.operands if operand.reads
         ]  # fmt: skip
         scalars = np.int32(0), np.zeros((), program.problem.dtype), np.uint32(0)
-        return bytes(jax.export.export(jax.jit(kernel))(constants, *scalars, values).serialize())
+        return Kernel(kernel, constants, *scalars, values, cut=True)
 
-    return Code({op.name: exported(op) for op in ops}, constants, bool(jax.config.read("jax_enable_x64")))
+    kernels = {op.name: traced(op) for op in ops}
+    try:
+        calls = pack({name: [cut.callee for cut in kernel.cuts] for name, kernel in kernels.items()})
+    except Conflict as error:
+        raise Conflict(
+            "problem",
+            f"A live run sends the model and its data to every process, but they cannot be pickled ({error.__cause__}). "
+            "Create open files, locks and connections inside the methods that use them.",
+        ) from error
+    return Code(
+        {name: _serialized(kernel) for name, kernel in kernels.items()},
+        calls,
+        constants,
+        state_leaves(elements["gradient"]),
+        np.dtype(program.problem.dtype),
+        bool(jax.config.read("jax_enable_x64")),
+    )
+
+
+def _serialized(kernel: Kernel) -> Function:
+    def part(carried: Sequence[int], arguments: Sequence[int], *, is_last: bool) -> Part:
+        call = kernel.call((*carried, *arguments), effects=is_last)
+        exported = jax.export.export(jax.jit(call.function))(*(kernel.input_shapes[k] for k in call.inputs))
+        return Part(bytes(exported.serialize()), call.inputs, len(carried))
+
+    parts = [part(cut.carried, cut.arguments, is_last=False) for cut in kernel.cuts]
+    parts.append(part(list(itertools.chain(*kernel.result_outputs)), (), is_last=True))
+    read = [kernel.input_shapes[k] for k in kernel.argument_inputs[-1]]
+    return Function(parts, [(leaf.shape, leaf.dtype) for leaf in read], kernel.result_outputs)
 
 
 @lru_cache(maxsize=32)  # One process is reused for successive seeds.
-def _loaded(function: bytes) -> tuple[Callable, tuple]:
-    """Deserialize a function that ``jax.export`` has serialized, and return it jitted, with the shapes of its arguments."""
-    exported = jax.export.deserialize(bytearray(function))
-    return jax.jit(exported.call), exported.in_tree.unflatten(exported.in_avals)[0]
+def _loaded(function: bytes) -> Callable:
+    """Deserialize a function that ``jax.export`` has serialized, and return it jitted."""
+    return jax.jit(jax.export.deserialize(bytearray(function)).call)
 
 
 class Kernels:
@@ -116,14 +168,16 @@ class Kernels:
     def __init__(self, code: Code) -> None:
         # Otherwise an exchange would queue behind the gradient that another thread computes.
         jax.config.update("jax_cpu_enable_async_dispatch", False)
-        self._x64 = code.x64
+        self._code = code
         with jax.enable_x64(code.x64):
             self._constants = jax.device_put(code.constants)
-            self._functions = {name: _loaded(function) for name, function in code.functions.items()}
-        for name, (_, shapes) in self._functions.items():
-            self._run(
-                name, 0, 0.0, 0, jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), shapes[-1])
-            )
+            self._calls = unpack(code.calls)
+            parts = itertools.chain(*(function.parts for function in code.functions.values()))
+            self._compiled = {part.code: _loaded(part.code) for part in parts}
+        for name, function in code.functions.items():
+            # A user's model may reject parameters that are all zero. Any other error recurs in the run.
+            with contextlib.suppress(Exception) if self._calls[name] else contextlib.nullcontext():
+                self._run(name, 0, 0.0, 0, [[np.zeros(*shape) for shape in function.shapes]])
 
     def __call__(
         self, op: Op, worker: int, count: int, *values: Tensors, elapsed: float = 0.0
@@ -140,20 +194,53 @@ class Kernels:
         return self._run(op.name, worker, elapsed, count, list(values))
 
     def _run(self, name: str, worker: int, elapsed: float, count: int, values: list) -> list[Tensors]:
-        function, shapes = self._functions[name]
-        scalars = np.int32(worker), np.asarray(elapsed, shapes[2].dtype), np.uint32(count)
-        with jax.enable_x64(self._x64):
-            return [list(map(np.asarray, value)) for value in function(self._constants, *scalars, values)]
+        function = self._code.functions[name]
+        scalars = np.int32(worker), np.asarray(elapsed, self._code.dtype), np.uint32(count)
+        arrays = [*self._constants, *scalars, *itertools.chain(*values)]
+
+        def compute(part: Part) -> list:
+            return self._compiled[part.code](*(arrays[k] for k in part.inputs))
+
+        with jax.enable_x64(self._code.x64):
+            for part, call in zip(function.parts[:-1], self._calls[name], strict=True):
+                results = compute(part)
+                with _EXTERNAL_CALLS:
+                    arrays += results[: part.carried] + call(results[part.carried :])
+            results = compute(function.parts[-1])
+        return [[np.asarray(results[k]) for k in result] for result in function.results]
+
+    def with_model_state(self, value: Tensors, gradient: Tensors) -> Tensors:
+        """Return a point or a gradient with the model state that the forward pass of ``gradient`` has left."""
+        value = list(value)
+        value[self._code.model_state] = gradient[self._code.model_state]
+        return value
+
+    def mean_gradient(
+        self, senders: Sequence[int], weights: Sequence[float], gradients: Sequence[Tensors]
+    ) -> Tensors:
+        """Return the weighted sum of a step's gradients, in which each worker counts with its last model state."""
+        last = dict(zip(senders, gradients, strict=True))
+        pairs = zip(senders, gradients, strict=True)
+        return weighted_sum(
+            senders, weights, [self.with_model_state(own, last[sender]) for sender, own in pairs]
+        )
+
+
+def _is_counter(tensor: np.ndarray) -> bool:
+    return tensor.dtype.kind in "iub"
 
 
 def total(values: Iterable[Tensors]) -> Tensors:
     """Return the elementwise sum of several lists of tensors, adding the lists from left to right.
 
     Because the order is fixed, an all-reduce that sums the tensors slice by slice gives the same bits as a sum of the whole
-    tensors.
+    tensors. Integer tensors, which are the counters of a model, are combined by their maximum.
     """
     with np.errstate(all="ignore"):  # The replay reports divergence.
-        return [np.asarray(reduce(np.add, tensors)) for tensors in zip(*values, strict=True)]
+        return [
+            np.asarray(reduce(np.maximum if _is_counter(tensors[0]) else np.add, tensors))
+            for tensors in zip(*values, strict=True)
+        ]
 
 
 def weighted_sum(senders: Sequence[int], weights: Sequence[float], values: Sequence[Tensors]) -> Tensors:
@@ -166,6 +253,9 @@ def weighted_sum(senders: Sequence[int], weights: Sequence[float], values: Seque
     """
     entries = itertools.groupby(zip(senders, weights, values, strict=True), lambda entry: entry[0])
     return total(
-        total([x * np.asarray(weight).astype(x.dtype) for x in value] for _, weight, value in own)
+        total(
+            [x if _is_counter(x) else x * np.asarray(weight).astype(x.dtype) for x in value]
+            for _, weight, value in own
+        )
         for _, own in entries
     )

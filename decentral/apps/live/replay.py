@@ -10,9 +10,9 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from decentral.apps.live.job import Code, Tensors
-from decentral.apps.live.kernels import COMBINE, DECODE, Kernels, parts_of, weighted_sum
+from decentral.apps.live.kernels import APPLY_MEAN, COMBINE, DECODE, Kernels, parts_of, weighted_sum
 from decentral.apps.live.log import Kept, checksums
-from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, MIX, PULL, PUSH, RESET, SEND, Op
+from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, MIX, PULL, RESET, SEND, Op
 from decentral.engine.sequential.clock import EventClock
 from decentral.engine.trace import Trace
 
@@ -117,9 +117,14 @@ class _Replay:
         count, senders, weights = group.count, group.sender, group.weight
         if op.is_reduction:
             (point,) = kernels(PULL, 0, 0, elements["server", 0])
-            draws = zip(senders, group.steps, strict=True)
-            mean = weighted_sum(senders, weights, [kernels(EVALUATE, *draw, point)[0] for draw in draws])
-            (elements["server", 0],) = kernels(PUSH, 0, count, elements["server", 0], mean)
+            gradients = []
+            last: dict[int, Tensors] = {}
+            for sender, step in zip(senders, group.steps, strict=True):
+                start = kernels.with_model_state(point, last.get(sender, point))
+                (last[sender],) = kernels(EVALUATE, sender, step, start)
+                gradients.append(last[sender])
+            mean = kernels.mean_gradient(senders, weights, gradients)
+            (elements["server", 0],) = kernels(APPLY_MEAN, 0, count, elements["server", 0], mean)
             return
         sent = {worker: kernels(SEND, worker, count, elements["worker", worker]) for worker in set(senders)}
         messages = {worker: kernels(DECODE, worker, 0, message)[0] for worker, (_, message) in sent.items()}

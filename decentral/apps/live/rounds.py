@@ -16,7 +16,7 @@ import numpy as np
 
 from decentral.apps.live.coordinator import Coordinator
 from decentral.apps.live.job import Tensors
-from decentral.apps.live.kernels import COMBINE, DECODE, total, weighted_sum
+from decentral.apps.live.kernels import APPLY_MEAN, COMBINE, DECODE, total, weighted_sum
 from decentral.apps.live.log import APPLIED
 from decentral.apps.live.worker import Worker
 from decentral.cluster.transport import LinkTable
@@ -27,7 +27,6 @@ from decentral.engine.ops import (
     EXCHANGE_START,
     GATHER,
     PULL,
-    PUSH,
     SEND,
     STEP,
     WORK,
@@ -281,6 +280,7 @@ class AllReduceWorker(Member):
 
         def computed(gradient: Tensors, took_ns: int) -> None:
             self.taken.append(gradient)
+            self.point = self.kernels.with_model_state(self.point, gradient)
             took.append(took_ns)
             proceed()
 
@@ -298,12 +298,14 @@ class AllReduceWorker(Member):
             self.report()
             return
         size, counts = len(self.taken), self.number in senders
-        mine = weighted_sum([self.number] * size, [weight] * size, self.taken) if counts else None
+        mine = (
+            self.kernels.mean_gradient([self.number] * size, [weight] * size, self.taken) if counts else None
+        )
         self.all_reduce(mine, senders, members, self.point)
 
     def on_commit(self, _: int, time_ns: int, count: int) -> None:
         """Apply the averaged gradient to this worker's copy of the global state, once the coordinator has confirmed the step."""
-        self.write(self.kernels(PUSH, 0, count, self.state, self.sum)[0], time_ns, APPLIED)
+        self.write(self.kernels(APPLY_MEAN, 0, count, self.state, self.sum)[0], time_ns, APPLIED)
 
 
 class Leader(Coordinator):

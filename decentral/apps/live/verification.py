@@ -320,7 +320,10 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
             environment.with_time_unit(trace.replicas[0].unit_s or 1.0) for environment in environments
         )
     return _Claim(
-        dataclasses.replace(setup, events=trace, environments=environments), kept, metrics, folder.diverged
+        dataclasses.replace(setup, events=trace, environments=environments, is_live=True),
+        kept,
+        metrics,
+        folder.diverged,
     )
 
 

@@ -24,6 +24,7 @@ from decentral.engine.execute import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.engine.external import Cut, external_call
 from decentral.engine.instructions import Draw
 from decentral.engine.kernel import shapes_like
+from decentral.engine.model_state import largest, state_leaves, without_start
 from decentral.engine.ops import AVERAGE, RESET, Op
 from decentral.engine.sequential.clock import EventClock, GroupEvent
 from decentral.engine.sequential.runner import Routine, Runner, supplied_gradient
@@ -132,7 +133,7 @@ class EventInterpreter:
             if op.is_mark:
                 continue
             if not op.is_group:
-                self._single(op, event)
+                self._single(self.program.as_executed(op), event)
             elif op.is_reduction:
                 self._reduction(op, self.clock.tick_group(event))
             else:
@@ -246,7 +247,7 @@ class EventInterpreter:
         def add(context, total, is_first, weight, term):
             def leaf(so_far, new):
                 if not jnp.issubdtype(new.dtype, jnp.inexact):
-                    return so_far
+                    return largest(jnp.stack([so_far, new]))
                 return jnp.where(is_first, 0, so_far) + weight.astype(new.dtype) * new
 
             return ([leaf(*pair) for pair in zip(total, term, strict=True)],)
@@ -319,7 +320,12 @@ class EventInterpreter:
     def _reduction(self, op: Op, group: GroupEvent) -> None:
         """Update the global model with a weighted sum of gradients, which are computed and added one at a time."""
         store, runner, program, shapes = self.store, self.runner, self.program, self.shapes
-        first, point_shapes = group.replica * program.n_workers, shapes["gradient"]
+        first = group.replica * program.n_workers
+        point_shapes = without_start(shapes["gradient"])
+        # The forward passes of a worker that accumulates gradients each start from the model state that the previous one left.
+        accumulates = len(set(group.sender)) < len(group.sender)
+        chained = state_leaves(point_shapes) if accumulates else slice(0, 0)
+        model_states: dict[int, Element] = {}
         closes = any(operand.closes for operand in op.operands)
         member = self._actor_routine("member", _member_gradient, "", [point_shapes])
 
@@ -329,12 +335,22 @@ class EventInterpreter:
                 numbers = scalars([group.replica, worker], np.int32)
                 actor = [*numbers, *scalars(group.elapsed, self.dtype), *scalars([step], np.uint32)]
                 gradient_for = partial(self._compute_gradient, worker, device)
-                yield weight, runner.run(member, [self.context, actor, [], point], device, gradient_for)[0]
+                start = list(point)
+                start[chained] = model_states.get(sender, point[chained])
+                (gradient,) = runner.run(member, [self.context, actor, [], start], device, gradient_for)
+                store.release(model_states.get(sender, ()))
+                model_states[sender] = store.hold(gradient[chained])
+                yield weight, gradient
 
         def mean_gradient(routine: Routine, cut: Cut, inputs: list[Buffer]) -> Element:
             point = runner.evaluate(routine, cut.arguments, inputs, 0)
             total = self.weighted_sum(terms(point), point_shapes, 0)
             store.release(point)
+            if total[chained]:
+                store.release(total[chained])
+                shares = np.bincount(group.sender, group.weight)
+                final = [(shares[sender], state) for sender, state in model_states.items()]
+                total[chained] = self.weighted_sum(final, point_shapes.model_state, 0)
             return total
 
         def compute(context, scalars, state, members, point):
@@ -357,7 +373,7 @@ class EventInterpreter:
                 [index, index, elapsed, count],
                 shapes["server"],
                 index,
-                point_shapes if closes else None,
+                shapes["gradient"] if closes else None,
             ]
             self._routines[op.name] = Routine(compute, [self._context_shapes, *arguments], {2: 0, 4: None})
         place, slot = ("server", group.replica), ("gradient", group.slot)

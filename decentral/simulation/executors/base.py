@@ -124,7 +124,8 @@ class RunLayout:
         """The kind of node whose non-trainable state is evaluated."""
         rule = self.program.model_state
         # A server that receives no model state cannot be evaluated with its own.
-        return "worker" if self.served and rule is not None and not rule.is_averaged else self.holder
+        has_local_state = rule is not None and (rule.local_state or not rule.is_averaged)
+        return "worker" if self.served and has_local_state else self.holder
 
 
 class Executor(abc.ABC):

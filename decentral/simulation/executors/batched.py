@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +17,7 @@ from decentral.engine.batching import ROW_BYTES, BatchPlan, BatchShapes, Carry, 
 from decentral.engine.evaluation import held, recorder, state_recorder
 from decentral.engine.execute import BLOCKS, EVERYWHERE, Banks, executor
 from decentral.engine.kernel import shapes_like
+from decentral.engine.model_state import WithModelState
 from decentral.engine.ops import RESET
 from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import Trace
@@ -288,8 +289,9 @@ class BatchedExecutor(Executor):
         if models.stop - models.start < len(elapsed):
             states, elapsed = jax.tree.map(lambda leaf: leaf[models], (states, elapsed))
         final, like = fetched(states), shapes_like(states)
-        own, like = (final, like) if self.program.model_state is None else (final.algorithm, like.algorithm)
-        return lambda: final, partial(_final_models, algorithms, own, like, elapsed)
+        if (rule := self.program.model_state) is not None:
+            algorithms = [cast(Algorithm, WithModelState(algorithm, rule, None)) for algorithm in algorithms]
+        return lambda: final, partial(_final_models, algorithms, final, like, elapsed)
 
     def arrays(self) -> dict[str, np.ndarray]:  # noqa: D102
         return {f"state_{number}": leaf for number, leaf in enumerate(jax.tree.leaves(fetched(self.banks)))}

@@ -1,0 +1,50 @@
+"""The choice of the parameters and the statistics that stay on their worker."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import jax
+
+from decentral.engine.local_parameters import LocalParameters
+from decentral.errors import Conflict
+from decentral.model.base import Model
+from decentral.model.conventions import matching, named_leaves
+
+_RUNNING_MEANS = ("running_mean", "mean", "ema_state_index", "batch_state_index")
+"""The attributes in which the BatchNorm layers of PyTorch, Flax and Equinox keep their running means."""
+
+
+class LocalArrays(NamedTuple):
+    """The arrays of a model that are never sent: some parameters (or None), and the indices of leaves of its state."""
+
+    parameters: LocalParameters | None = None
+    state: tuple[int, ...] = ()
+
+
+def local_arrays(model: Model, patterns: Any, model_state: str) -> LocalArrays:
+    """Interpret the arguments ``local`` and ``model_state`` of a :class:`~decentral.problem.ModelProblem`."""
+    if patterns is None and model_state != "local":
+        return LocalArrays()
+    params = list(named_leaves(jax.eval_shape(model.initial_params, jax.random.key(0))))
+    state = model.state_paths or list(named_leaves(model.initial_state()))
+    state = [name.removeprefix("batch_stats.") for name in state]
+    if patterns is None:
+        layers = {_layer(name) for name in state if name.rpartition(".")[2] in _RUNNING_MEANS} - {""}
+        names = {name for name in params if _layer(name) in layers}
+    else:
+        names = matching("problem.local", patterns, [*params, *state])
+    is_local = tuple(name in names for name in params)
+    if all(is_local):
+        raise Conflict(
+            "problem.local",
+            "All parameters are local, so the workers have nothing to send. Select fewer with the argument local.",
+        )
+    return LocalArrays(
+        LocalParameters(is_local) if any(is_local) else None,
+        tuple(index for index, name in enumerate(state) if name in names),
+    )
+
+
+def _layer(name: str) -> str:
+    return name.rpartition(".")[0]

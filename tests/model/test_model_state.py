@@ -1,0 +1,131 @@
+"""Running statistics advance once per forward pass, and local parameters stay on their worker."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import decentral as dc
+
+GRAPH = dc.topology.named("complete", n=2)
+ONCE = dc.Record(count=1)
+EXECUTORS = pytest.mark.parametrize("executor", ["batched", "sequential"])
+SLOW_LINKS = dc.Cluster(links=dc.Links(latency_s=2.4))
+
+
+def counting(**options):
+    """Return a problem whose state counts forward passes, and whose two workers pull the bias to 1 and to -1."""
+
+    def evaluate(params, state, batch):
+        return jnp.mean((params["bias"] - batch["y"]) ** 2) + jnp.sum((params["weight"] - 1) ** 2)
+
+    def loss(params, state, batch, key):
+        return evaluate(params, state, batch), jax.tree.map(lambda leaf: leaf + 1, state)
+
+    params = {"bias": np.zeros(1), "weight": np.zeros(3)}
+    state = {"passes": np.zeros(()), "counter": np.int32(0)}
+    data = {"y": np.array([[[1.0]] * 4, [[-1.0]] * 4])}
+    return dc.Problem.from_loss(loss, params, data, state=state, evaluate=evaluate, **options)
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@EXECUTORS
+@pytest.mark.parametrize(
+    ("algorithm", "protocol"),
+    [
+        (dc.ACCO(0.01), dc.Overlapped()),
+        (dc.SGD(0.01), dc.Server()),
+        (dc.FedBuff(0.01, local_steps=1), dc.Federated()),
+        slow(dc.DPU(0.01), dc.Overlapped()),
+        slow(dc.SGD(0.01), dc.Server(batch=6)),
+        slow(dc.Ringleader(0.01), None),
+        slow(dc.Gossip(0.01), dc.Rendezvous()),
+    ],
+)
+def test_statistics_advance_once_per_forward_pass(algorithm, protocol, executor):
+    result = dc.simulate(
+        counting(), GRAPH, algorithm, protocol, cluster=SLOW_LINKS, stop=200.0, record=ONCE, executor=executor
+    )
+    passes = result.metrics["gradients"][0, -1] / 2
+    assert result.model_state()["passes"] == pytest.approx(passes, rel=0.04)
+    assert result.model_state()["counter"] == pytest.approx(passes, rel=0.04)
+
+
+def test_a_stale_gradient_does_not_turn_back_the_statistics_of_the_server():
+    cluster = dc.Cluster(speeds=(1.0, 0.095))
+    result = dc.simulate(
+        counting(), GRAPH, dc.SGD(0.01), dc.Server(), cluster=cluster, stop=10.9, record=ONCE
+    )
+    assert result.model_state() == {"passes": 5, "counter": 10}
+
+
+@EXECUTORS
+def test_gradients_inside_a_message_advance_the_statistics(executor):
+    @dc.algorithm.pytree
+    class Probing(dc.LocalSGD):
+        def message(self, state, local, key):
+            local.gradient(local.gradient(state.x))
+            return super().message(state, local, key)
+
+    result = dc.simulate(
+        counting(), GRAPH, Probing(0.1, local_steps=1), stop=4.0, record=ONCE, executor=executor
+    )
+    assert result.model_state() == {"passes": 12, "counter": 12}
+
+
+@EXECUTORS
+@pytest.mark.parametrize(
+    ("algorithm", "protocol"),
+    [
+        (dc.FedBuff(0.1, local_steps=2), None),
+        (dc.LocalSGD(0.1, local_steps=2), dc.Rounds(participants=1)),
+        slow(dc.DiLoCo(0.1, local_steps=2), None),
+        slow(dc.A2CiD2(0.1, step_sizes="paper"), None),
+        slow(dc.GradientTracking(0.1), None),
+    ],
+)
+def test_local_parameters_follow_their_own_gradients(algorithm, protocol, executor):
+    problem = counting(local=["bias", "passes"])
+    result = dc.simulate(problem, GRAPH, algorithm, protocol, stop=16.0, record=ONCE, executor=executor)
+    steps = result.trace.gradients_of_workers
+    assert steps.all()
+    np.testing.assert_allclose([result.model(k)["bias"][0] for k in (0, 1)], (1 - 0.8**steps) * [1, -1])
+    np.testing.assert_array_equal([result.model_state(k)["passes"] for k in (0, 1)], steps)
+    assert result.model()["weight"].min() > 0.5
+
+
+def test_local_parameters_are_not_sent_but_count_in_the_clipped_norm():
+    algorithm = dc.LocalSGD({"kind": "sgd", "learning_rate": 1.0, "clip": 1.0}, local_steps=1)
+    result = dc.simulate(counting(local="bias"), GRAPH, algorithm, stop=1.0, record=ONCE)
+    assert result.info["message_bytes"] == 8 * (3 + 1)
+    np.testing.assert_allclose(np.concatenate(list(result.model(0).values())), 0.5)
+
+
+@pytest.mark.parametrize("algorithm", [dc.SGD(0.1), dc.ACCO(0.1), dc.Ringleader(0.1)])
+def test_one_global_model_cannot_have_local_parameters(algorithm):
+    with pytest.raises(dc.InvalidInput, match="Local parameters need"):
+        dc.simulate(counting(local="bias"), GRAPH, algorithm, stop=1.0)
+
+
+@pytest.mark.parametrize("patterns", ["*", "bais"])
+def test_local_must_select_some_but_not_all_parameters(patterns):
+    with pytest.raises(dc.InvalidInput, match="local"):
+        counting(local=patterns)
+
+
+@pytest.mark.parametrize("options", [{"model_state": "local"}, {"local": "1.*"}])
+def test_fedbn_keeps_whole_batch_norm_layers_on_the_clients(options):
+    torch = pytest.importorskip("torch")
+
+    def loss(module, batch):
+        return (module(batch[0]) - batch[1]).square().mean()
+
+    clients = [(np.array([[0.0], [target]]), np.full((2, 1), target)) for target in (1.0, -1.0)]
+    module = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.BatchNorm1d(1))
+    problem = dc.Problem.from_torch(module, clients, loss, **options)
+    result = dc.simulate(problem, GRAPH, dc.LocalSGD(0.1, local_steps=1), stop=1.0, record=ONCE)
+    np.testing.assert_allclose([result.model(k)["1.bias"][0] for k in (0, 1)], [0.2, -0.2], atol=1e-4)
+    assert result.info["message_bytes"] == 4 * 2
