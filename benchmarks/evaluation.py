@@ -25,7 +25,7 @@ BATCH_SIZE = 32
 VALIDATION_SAMPLES = 360
 
 
-def from_loss() -> decentral.Problem:
+def from_loss(**options: bool) -> decentral.Problem:
     """Return a 64-32-10 MLP on the digits, written as a user would write it."""
     x, y = load_digits(return_X_y=True)
     x = (x / 16).astype(np.float32)
@@ -48,8 +48,8 @@ def from_loss() -> decentral.Problem:
         n=WORKERS,
         batch_size=BATCH_SIZE,
         evaluate=evaluate,
-        evaluate_training=True,
         validation=(x[:VALIDATION_SAMPLES], y[:VALIDATION_SAMPLES]),
+        **options,
     )
 
 
@@ -58,7 +58,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("problem", choices=["built-in", "from_loss"])
     parser.add_argument("--workers", type=int, default=0, help="the number of workers to evaluate")
+    parser.add_argument(
+        "--exact-loss", action="store_true", help="record the same metrics as the built-in problem"
+    )
+    parser.add_argument(
+        "--evaluate-training", action="store_true", help="evaluate the workers on training data too"
+    )
     arguments = parser.parse_args()
+    options = {name: True for name in ("exact_loss", "evaluate_training") if getattr(arguments, name)}
     jax.config.update("jax_enable_compilation_cache", False)
     ring = decentral.topology.named("ring", n=WORKERS)
     algorithm = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})
@@ -67,12 +74,14 @@ def main() -> None:
 
     times_s = [time.process_time()]
     is_built_in = arguments.problem == "built-in"
-    problem = decentral.problem.mlp(WORKERS, batch_size=BATCH_SIZE) if is_built_in else from_loss()
+    problem = decentral.problem.mlp(WORKERS, batch_size=BATCH_SIZE) if is_built_in else from_loss(**options)
     for _ in range(4):
         simulate(problem, ring, algorithm, stop=300.0, record=record)
         times_s.append(time.process_time())
     first_s, *later_s = np.diff(times_s)
-    print(f"{arguments.problem}: first run {first_s:.2f} s, later runs {np.median(later_s):.3f} s of CPU time")
+    print(
+        f"{arguments.problem}: first run {first_s:.2f} s, later runs {np.median(later_s):.3f} s of CPU time"
+    )
 
 
 if __name__ == "__main__":

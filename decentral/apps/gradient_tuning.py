@@ -79,7 +79,7 @@ def tune_by_gradient(
     stop: Stop | float,
     seeds: int | Sequence[int] = 1,
     record: Record | None = None,
-    metric: str = "loss",
+    metric: str | None = None,
     direction: str | None = None,
     steps: int = 100,
     step_size: float = 0.05,
@@ -111,6 +111,7 @@ def tune_by_gradient(
             after time 0. The default is a single evaluation at the end.
         metric: The name of a recorded, differentiable metric. Metrics of the average model, such as ``"loss"``, do not penalize
             workers that drift apart. To tune the gossip step, use a metric that does, such as ``"distance_to_optimum"``.
+            The default is ``"loss"``, or ``"validation_loss"`` if only that is recorded.
         direction: ``"below"`` to minimize the metric or ``"above"`` to maximize it. It is required only for a custom metric.
         steps: The number of tuning steps.
         step_size: Adam's initial step size in log or logit space. At 0.05, values change by about 5% per step.
@@ -140,7 +141,10 @@ def tune_by_gradient(
         problem, topology, algorithm, protocol,
         cluster=cluster, stop=stop, seeds=seeds, record=record or Record(count=1), executor="batched",
     )  # fmt: skip
-    require_recorded("metric", metric, simulation.metric_names())
+    recorded = list(simulation.metric_names())
+    if metric is None:
+        metric = "validation_loss" if "validation_loss" in recorded and "loss" not in recorded else "loss"
+    require_recorded("metric", metric, recorded)
     sign = 1.0 if require_direction(metric, direction) == "below" else -1.0
     unroll = Unroll(simulation)
     if isinstance(tune, str) or not tune or len(set(tune)) < len(tune):

@@ -432,7 +432,9 @@ def _trained(state: TrainingState, algorithm: Any, gradient: ModelTensors) -> Tr
     model_state = jax.tree.map(
         lambda leaf: leaf / weight if _is_floating(leaf) else leaf, gradient.model_state
     )
-    norm = jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in jax.tree.leaves(gradient.tensors)))
+    # The norm has no derivative at zero, which would spoil the gradient of a whole run.
+    leaves = jax.lax.stop_gradient(jax.tree.leaves(gradient.tensors))
+    norm = jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in leaves))
     log = BatchLog(gradient.loss / weight, norm, jnp.asarray(True))
     return state._replace(algorithm=algorithm, model_state=model_state, log=log)
 

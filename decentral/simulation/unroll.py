@@ -17,11 +17,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from decentral.engine.evaluation import held, measures
+from decentral.engine.evaluation import held, measures, state_recorder, with_worker_metrics
 from decentral.engine.execute import Banks, ExecutionContext, group_step, row_step, scan_rows
 from decentral.engine.metrics import require_recorded
 from decentral.errors import Conflict
 from decentral.simulation.executors.batched import BatchedExecutor
+from decentral.simulation.initial_state import Targets
 from decentral.simulation.simulation import Simulation
 
 
@@ -215,7 +216,12 @@ class Unroll:
             InvalidInput: The metric is not recorded.
         """
         simulation, context = self.simulation, self._context(algorithm, moment)
-        record = measures(self.program, simulation.holder, simulation.per_problem, simulation.record.evaluate)
+        if simulation.problems[0].evaluator is None:
+            record = measures(
+                self.program, simulation.holder, simulation.per_problem, simulation.record.evaluate
+            )
+        else:
+            record = self._model_metrics
 
         @jax.checkpoint
         def measured(banks: Banks, chunk: Chunk) -> jax.Array:
@@ -229,8 +235,61 @@ class Unroll:
 
         return lax.scan(one, moment, self.chunks)[1]
 
+    def _model_metrics(
+        self, banks: Banks, elapsed: jax.Array, context: ExecutionContext, targets: Targets
+    ) -> dict[str, jax.Array]:
+        """Compute the metrics of a run that trains a model, with one value per seed."""
+        layout = self._executor.layout
+        record = state_recorder(
+            self.program, layout.holder, layout.per_problem, self.simulation.record.evaluate
+        )
+        distances, models = record(banks, elapsed, context, targets)
+        metrics = dict(zip(distances.names, jnp.concatenate(distances.values), strict=True))
+        if models is None:
+            return metrics
+        states = self._model_states(banks)
+
+        def of_seed(problem: Any, seed: int) -> dict[str, jax.Array]:
+            own, state, members = jax.tree.map(lambda leaf: leaf[seed], (models, states, targets.members))
+            evaluate = problem.evaluator.traced_metrics
+            of_mean = evaluate(own.mean, _mean_state(state, members), problem.evaluated_splits())
+            if not targets.recorded.size:
+                return of_mean
+            if layout.holder == "worker":
+                state = jax.tree.map(lambda leaf: leaf[targets.recorded[seed]], state)
+            else:
+                count = targets.recorded.shape[1]
+                state = jax.tree.map(lambda leaf: jnp.stack([leaf] * count), _mean_state(state, members))
+            of_workers = evaluate(
+                own.recorded, state, problem.evaluated_splits(of_workers=True), is_stacked=True
+            )
+            return with_worker_metrics(of_mean, of_workers, own.is_up)
+
+        of_seeds = [of_seed(problem, seed) for seed, problem in enumerate(layout.problems)]
+        return metrics | jax.tree.map(lambda *values: jnp.stack(values), *of_seeds)
+
+    def _model_states(self, banks: Banks) -> Any:
+        """Return the non-trainable states, with the leading axes ``(seeds, holders)``."""
+        layout = self._executor.layout
+        if layout.model_state_holder == "worker":
+            states = banks["worker"].model_state
+        else:
+            states = held(banks, layout.holder, layout.models * layout.replicas).model_state
+        return jax.tree.map(lambda leaf: leaf.reshape(layout.replicas, -1, *leaf.shape[1:]), states)
+
     def _context(self, algorithm: Any, moment: Moment) -> ExecutionContext:
         return self.simulation.context._replace(algorithm=algorithm, keys=moment.keys, start=moment.start)
+
+
+def _mean_state(states: Any, members: jax.Array | None) -> Any:
+    """Average the floating-point arrays of the members' non-trainable states, and take the others from the first."""
+
+    def mean(leaf: jax.Array) -> jax.Array:
+        if jnp.issubdtype(leaf.dtype, jnp.floating):
+            return jnp.average(leaf, 0, members).astype(leaf.dtype)
+        return leaf[0 if members is None else members.argmax()]
+
+    return jax.tree.map(mean, states)
 
 
 def _frames(plan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 import decentral
+from decentral.apps.gradient_tuning import tune_by_gradient
 from decentral.model.jax_adapter import JaxModel
 from decentral.problem import ModelProblem, drifting, from_sample_loss, heterogeneity
 
@@ -51,3 +52,28 @@ def test_workers_share_one_copy_of_the_data():
     assert (problem.n_workers, problem.samples_per_epoch) == (3, 5)
     assert problem.device_shards["samples"]["x"].shape == (1, 5, 2)
     assert problem.evaluate_model(START, None, jax.devices()[0]) == {"loss": 4.0}
+
+
+@pytest.mark.slow
+def test_a_model_with_state_is_tuned_by_gradient():
+    def loss(params, state, batch, key):
+        return _loss(params, batch), 0.5 * state + 0.5 * params
+
+    def evaluate(params, state, batch):
+        return _loss(state, batch)
+
+    data = {"x": np.random.default_rng(0).normal(size=(8, 2)), "y": np.zeros(8)}
+    problem = decentral.Problem.from_loss(
+        loss, START, data, n=2, state=START, evaluate=evaluate, validation=data
+    )
+    run = (
+        problem,
+        decentral.topology.named("complete", n=2),
+        decentral.Gossip({"kind": "sgd", "learning_rate": 0.05}),
+    )
+    options = {"stop": 4.0, "record": decentral.Record(count=1, workers=2)}
+    tuning = tune_by_gradient(*run, tune=["optimizer.learning_rate"], steps=2, **options)
+    simulated = decentral.simulate(*run, **options).metrics["validation_loss"][0, -1]
+    assert tuning.objective[0] == pytest.approx(simulated, rel=1e-5)
+    assert tuning.improvement > 1
+    assert tuning.gradient_error < 0.01

@@ -16,7 +16,7 @@ from decentral.engine.instructions import Draw
 from decentral.errors import InvalidInput, check_integer
 from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.meta_parameters import MetaParameters
-from decentral.problem import FiniteSum, Problem
+from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.protocol.base import AnyStop
 from decentral.pytrees import pytree, static
@@ -66,7 +66,7 @@ class ProblemTask:
         )
         object.__setattr__(self, "optimizer", bound)
         if self.shards is None:
-            object.__setattr__(self, "shards", self.problem.shards)
+            object.__setattr__(self, "shards", self.problem.device_shards)
         object.__setattr__(self, "name", self.name or self.problem.name)
 
     @property
@@ -236,7 +236,7 @@ def trace_task(
         InvalidInput: The algorithm has no learned optimizer, the problem is not a finite sum or splits the model over several
             workers, or ``steps`` exceeds the number of events in the trace.
     """
-    if not isinstance(problem, FiniteSum) or problem.workers_per_model > 1:
+    if not isinstance(problem, Problem) or problem.samples_per_epoch is None or problem.workers_per_model > 1:
         allowed = "a finite-sum problem in which every worker holds the whole model"
         raise InvalidInput(
             "problem", getattr(problem, "name", problem), allowed, "Use a problem such as problem.mlp."
