@@ -32,7 +32,7 @@ from decentral.algorithm.monitored import Monitored
 from decentral.algorithm.msda import MSDA, MSDAState
 from decentral.algorithm.noloco import NoLoCo, NoLoCoState
 from decentral.algorithm.petra import PETRA
-from decentral.algorithm.pipeline import StageAlgorithm, StageState
+from decentral.algorithm.pipeline import StageAlgorithm, StagePass, StageState
 from decentral.algorithm.ringleader import Ringleader
 from decentral.algorithm.server import QuorumAlgorithm, ServerAlgorithm
 from decentral.algorithm.sgd import SGD
@@ -141,6 +141,7 @@ __all__ = [
     "ServerAlgorithm",
     "SparseLoCo",
     "StageAlgorithm",
+    "StagePass",
     "StageState",
     "State",
     "StreamingDiLoCo",

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-import jax
-
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.errors import Conflict, check_flag
@@ -83,23 +81,16 @@ class DFA(StageAlgorithm):
             )
         return super().resolve(problem, environment)
 
-    def forward(self, stage, state: StageState, inputs, samples=None) -> tuple[Any, Stash]:
+    def forward(self, stage, state: StageState, inputs) -> tuple[Any, Stash]:
         weights = state.x if self.keep_weights else None
-        return stage.apply(state.x, inputs if samples is None else samples), Stash(inputs, weights)
+        return stage.forward(state.x, inputs), Stash(inputs, weights)
 
-    def forward_error(self, stage, loss, state: StageState, inputs, labels) -> tuple[Any, Stash]:
+    def forward_error(self, stage, state: StageState, inputs) -> tuple[Any, Stash]:
         scores, stash = self.forward(stage, state, inputs)
-        return jax.grad(loss)(scores, labels), stash
+        return stage.error(scores), stash
 
-    def feedback_update(
-        self, stage, state: StageState, error, stash: Stash, count, samples, projection
-    ) -> StageState:
-        inputs = samples if stash.inputs is None else stash.inputs
+    def feedback_update(self, stage, state: StageState, error, stash: Stash) -> StageState:
         weights = state.x if stash.weights is None else stash.weights
-        run = stage.apply if self.feedback.kind == "shallow" else stage.apply_for_training
-        outputs, pull = jax.vjp(lambda x: run(x, inputs), weights)
-        cotangent = error
-        if projection is not None:
-            noise = self.feedback.noise_key(projection.key, count)
-            cotangent = self.feedback.cotangent(error, outputs, projection.layer, projection.unit_key, noise)
-        return self.descend(state, pull(cotangent)[0], count)
+        cotangent = stage.project(self.feedback, error)
+        gradient, _ = stage.backward(weights, stash.inputs, cotangent, self.feedback.auxiliary_weight)
+        return self.descend(stage, state, gradient)

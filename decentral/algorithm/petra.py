@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-import jax
-
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.errors import check_choice
@@ -72,7 +70,7 @@ class PETRA(StageAlgorithm):
 
     Here vjp is the vector-Jacobian product, :math:`\delta_j` is the gradient with respect to the stage's inputs, and G is the
     gradient with respect to its parameters. A stage that is not reversible stores its inputs instead. The first stage reads its
-    input data again.
+    input data again. The backward pass reuses the dropout masks of the forward pass, and updates the running statistics.
 
     The method equals exact backpropagation if only one batch is in the pipeline at a time, or if the pipeline is emptied before
     every update, as it is under the pipeline schedules ``gpipe`` and ``1f1b``.
@@ -93,8 +91,7 @@ class PETRA(StageAlgorithm):
 
     References:
         Rivaud, Fournier, Pumir, Belilovsky, Eickenberg, Oyallon: PETRA, https://arxiv.org/abs/2406.02052. The method is checked
-        against the paper and the authors' code. When a model is evaluated, the authors' batch normalization uses running
-        statistics, whereas ours uses the statistics of the batch.
+        against the paper and the authors' code.
     """
 
     variant: str = static(default="petra")
@@ -116,45 +113,29 @@ class PETRA(StageAlgorithm):
         """
         return Requirements(patterns=("stages",), local_steps=self.accumulate)
 
-    def forward(self, stage, state: StageState, inputs, samples=None) -> tuple[Any, Stash]:
+    def forward(self, stage, state: StageState, inputs) -> tuple[Any, Stash]:
         memory = VARIANTS[self.variant]
-        kept = inputs if memory.inputs == "kept" or stage.inverse is None else None
+        kept = inputs if memory.inputs == "kept" or not stage.is_reversible else None
         weights = None if memory.weights == "none" else state.x
-        return stage.apply(state.x, inputs if samples is None else samples), Stash(kept, weights)
+        return stage.forward(state.x, inputs), Stash(kept, weights)
 
-    def forward_backward(
-        self, stage, loss, state: StageState, inputs, labels, count
-    ) -> tuple[StageState, ActivationGradient]:
-        gradient, input_gradient = jax.grad(
-            lambda x, inputs: loss(stage.apply_for_training(x, inputs), labels), (0, 1)
-        )(state.x, inputs)
-        return self.descend(state, gradient, count), self._activation_gradient(inputs, input_gradient)
+    def forward_backward(self, stage, state: StageState, inputs) -> tuple[StageState, ActivationGradient]:
+        error = stage.error(stage.forward(state.x, inputs))
+        gradient, input_gradient = stage.backward(state.x, inputs, error)
+        return self.descend(stage, state, gradient), self._activation_gradient(inputs, input_gradient)
 
     def backward(
-        self,
-        stage,
-        state: StageState,
-        activation_gradient: ActivationGradient,
-        stash: Stash,
-        count,
-        samples=None,
-    ) -> tuple[StageState, ActivationGradient | None]:
+        self, stage, state: StageState, activation_gradient: ActivationGradient, stash: Stash
+    ) -> tuple[StageState, ActivationGradient]:
         memory = VARIANTS[self.variant]
         weights = state.x if memory.weights == "none" else stash.weights
-        if samples is not None:
-            gradient = jax.vjp(lambda x: stage.apply_for_training(x, samples), weights)[1](
-                activation_gradient.gradient
-            )[0]
-            return self.descend(state, gradient, count), None
         inputs = stash.inputs
-        if inputs is None:
+        if inputs is None and stage.is_reversible:
             inputs = stage.inverse(
                 stash.weights if memory.weights == "both" else state.x, activation_gradient.inputs
             )
-        gradient, input_gradient = jax.vjp(stage.apply_for_training, weights, inputs)[1](
-            activation_gradient.gradient
-        )
-        return self.descend(state, gradient, count), self._activation_gradient(inputs, input_gradient)
+        gradient, input_gradient = stage.backward(weights, inputs, activation_gradient.gradient)
+        return self.descend(stage, state, gradient), self._activation_gradient(inputs, input_gradient)
 
     def _activation_gradient(self, inputs, gradient) -> ActivationGradient:
         return ActivationGradient(None if VARIANTS[self.variant].inputs == "kept" else inputs, gradient)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import copy
 import warnings
+from collections.abc import Callable
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
-from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.engine.pipeline import StagePass, add_weighted
+from decentral.errors import check_integer
+from decentral.model.losses import share_of
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="StageAlgorithm")
@@ -21,12 +25,14 @@ class StageState(NamedTuple):
     Attributes:
         x: The stage's parameters.
         optimizer: The state of the stage's optimizer.
-        total: The sum of the gradients since the last update, divided by ``accumulate``. It is None if ``accumulate`` is 1.
+        total: The sum of the gradients since the last update, each times the weight of its loss. None if ``accumulate`` is 1.
+        weight: The sum of these weights, or None.
     """
 
     x: Any
     optimizer: Any
-    total: Any
+    total: Any = None
+    weight: Any = None
 
 
 class Stash(NamedTuple):
@@ -45,7 +51,9 @@ class Stash(NamedTuple):
 class StageAlgorithm(WithOptimizer):
     """The base class of pipeline algorithms, in which each stage has a separate optimizer and updates after every k batches.
 
-    A subclass defines how the gradients are computed.
+    A subclass defines how the gradients are computed. Its methods receive ``stage``, a :class:`StagePass` that runs the stage's
+    part of the model on the current batch, and ``state``, the stage's :class:`StageState`. The simulator spreads the model
+    over the workers with :meth:`~decentral.problem.ModelProblem.pipelined`.
 
     Args:
         optimizer: The optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation. Its
@@ -67,151 +75,121 @@ class StageAlgorithm(WithOptimizer):
 
     def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
         resolved = super().resolve(problem, environment)
-        if problem is not None and problem.stages is None:
-            raise InvalidInput(
-                "problem.kind",
-                problem.name,
-                "a model made of pipeline stages",
-                "Use a layered model such as mlp, or build one with from_stages.",
+        if problem is not None and resolved.optimizer.clips:
+            warnings.warn(
+                "optimizer.clip limits the norm of each stage's gradient and not of the whole model's, because the stages "
+                "of a pipeline have separate optimizers.",
+                stacklevel=2,
             )
-        if problem is not None and problem.workers_per_model == 1:
-            raise Conflict(
-                "problem.pipeline",
-                f"{type(self).__name__} needs one pipeline stage per worker, but problem.pipeline is False. Set it to true.",
-                False,
-            )
-        if problem is not None:
-            resolved.optimizer.bound_to(problem)  # This raises an error for µP.
-            if resolved.optimizer.clips:
-                warnings.warn(
-                    "optimizer.clip limits the norm of each stage's gradient and not of the whole model's, because the stages "
-                    "of a pipeline have separate optimizers.",
-                    stacklevel=2,
-                )
         return resolved
 
-    def init(self, params, key) -> dict[str, StageState]:
-        """Create the initial training state of every stage of a pipeline-parallel model.
+    def for_part(self: Own, select: Callable[[Any], Any]) -> Own:
+        """Return the algorithm of the stage whose tensors ``select`` extracts from a pytree like the model's parameters."""
+        algorithm = copy.copy(self)
+        object.__setattr__(algorithm, "optimizer", self.optimizer.for_part(select))
+        return algorithm
 
-        Stages with the same architecture, such as repeated residual blocks, form a named group. Their arrays are stacked along a
-        leading axis with one entry per stage.
-
-        Args:
-            params: A dict from the name of each group to the stacked parameters of its stages.
-            key: A random key, which is not used.
-
-        Returns:
-            A dict from the name of each group to the stacked states of its stages.
-        """
-        return {kind: jax.vmap(self._init)(stacked) for kind, stacked in params.items()}
-
-    def _init(self, x) -> StageState:
-        total = None if self.accumulate == 1 else jax.tree.map(jnp.zeros_like, x)
-        return StageState(x, self.optimizer.transformation().init(x), total)
+    def init(self, params, key) -> StageState:
+        """Return the initial state of the stage that has the parameters ``params``. The random ``key`` is not used."""
+        leaves = jax.tree.leaves(params)
+        if not leaves:  # The stage is frozen.
+            return StageState(params, None)
+        state = StageState(params, self.optimizer.transformation().init(params))
+        if self.accumulate == 1:
+            return state
+        return state._replace(
+            total=jax.tree.map(jnp.zeros_like, params), weight=jnp.zeros((), leaves[0].dtype)
+        )
 
     def eval_params(self, state):
-        """Return the parameters in ``state``, which is the state of one pipeline stage or the dict of all stages' states."""
-        if isinstance(state, StageState):
-            return state.x
-        return {kind: stages.x for kind, stages in state.items()}
+        """Return the parameters of the stage whose state is ``state``."""
+        return state.x
 
-    def forward(self, stage, state, inputs, samples) -> tuple[Any, Any]:
+    def forward(self, stage: StagePass, state, inputs) -> tuple[Any, Any]:
         """Run the forward pass of one batch through a pipeline stage other than the last.
 
         Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            state: The algorithm's state at this stage, including the stage's parameters.
-            inputs: The activations from the previous stage. The first stage has none.
-            samples: The input data of the batch at the first stage, and ``None`` at the others. The stage need not store the
-                data, because :meth:`backward` receives them again.
+            stage: The stage's part of the model.
+            state: The stage's state.
+            inputs: The activations from the previous stage, or None at the first stage.
 
         Returns:
             A pair ``(outputs, stash)`` of the activations for the next stage and the values kept for the backward pass.
         """
-        raise self._lacks("forward(stage, state, inputs, samples)")
+        raise self._lacks("forward(stage, state, inputs)")
 
-    def forward_backward(self, stage, loss, state, inputs, labels, count) -> tuple[Any, Any]:
+    def forward_backward(self, stage: StagePass, state, inputs) -> tuple[Any, Any]:
         """Run the forward and backward passes of one batch at the last stage of a pipeline.
 
         Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            loss: A function of the stage's outputs and the labels that returns the scalar loss.
-            state: The algorithm's state at this stage, including the stage's parameters.
+            stage: The stage's part of the model.
+            state: The stage's state.
             inputs: The activations from the previous stage.
-            labels: The labels of the batch.
-            count: The number of gradients that this stage has computed before.
 
         Returns:
             A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage.
         """
-        raise self._lacks("forward_backward(stage, loss, state, inputs, labels, count)")
+        raise self._lacks("forward_backward(stage, state, inputs)")
 
-    def backward(self, stage, state, activation_gradient, stash, count, samples) -> tuple[Any, Any]:
+    def backward(self, stage: StagePass, state, activation_gradient, stash) -> tuple[Any, Any]:
         """Run the backward pass of one batch through a pipeline stage other than the last.
 
         Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            state: The algorithm's state at this stage, including the stage's parameters.
+            stage: The stage's part of the model.
+            state: The stage's state.
             activation_gradient: The message from the next stage's backward pass.
             stash: The values that :meth:`forward` kept for this batch.
-            count: The number of gradients that this stage has computed before.
-            samples: The input data of the batch at the first stage, and ``None`` at the others.
 
         Returns:
-            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage.
+            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage, if there is one.
         """
-        raise self._lacks("backward(stage, state, activation_gradient, stash, count, samples)")
+        raise self._lacks("backward(stage, state, activation_gradient, stash)")
 
-    def forward_error(self, stage, loss, state, inputs, labels) -> tuple[Any, Any]:
+    def forward_error(self, stage: StagePass, state, inputs) -> tuple[Any, Any]:
         """Run the forward pass of one batch at the last stage of a pipeline, and compute the output error.
 
         This method is for direct feedback alignment, in which every stage learns from the output error and there is no backward
         pass. The output error is the gradient of the loss with respect to the neural network's output.
 
         Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            loss: A function of the stage's outputs and the labels that returns the scalar loss.
-            state: The algorithm's state at this stage, including the stage's parameters.
+            stage: The stage's part of the model.
+            state: The stage's state.
             inputs: The activations from the previous stage.
-            labels: The labels of the batch.
 
         Returns:
             A pair ``(error, stash)`` of the output error, which is sent to all stages, and the values kept for
             :meth:`feedback_update`.
         """
-        raise self._lacks("forward_error(stage, loss, state, inputs, labels)")
+        raise self._lacks("forward_error(stage, state, inputs)")
 
-    def feedback_update(self, stage, state, error, stash, count, samples, projection) -> Any:
+    def feedback_update(self, stage: StagePass, state, error, stash) -> Any:
         """Return the new state of a pipeline stage after it has learned from one batch by direct feedback alignment.
 
-        In direct feedback alignment, there is no backward pass through the pipeline. Each stage instead computes its update from
-        a random projection of the output error, which is the gradient of the loss with respect to the neural network's output.
-
         Args:
-            stage: The stage's part of the model, whose function ``apply`` maps parameters and inputs to outputs.
-            state: The algorithm's state at this stage, including the stage's parameters.
+            stage: The stage's part of the model.
+            state: The stage's state.
             error: The output error of the batch, which :meth:`forward_error` has computed at the last stage.
             stash: The values that the forward pass kept for this batch.
-            count: The number of errors that this stage has processed before.
-            samples: The input data of the batch at the first stage, and ``None`` at the others.
-            projection: An ``engine.instructions.FeedbackArguments`` with the layer index and the random keys that define this
-                stage's projection of the error. It is ``None`` at the last stage, which uses the error directly.
         """
-        raise self._lacks("feedback_update(stage, state, error, stash, count, samples, projection)")
+        raise self._lacks("feedback_update(stage, state, error, stash)")
 
-    def descend(self, state: StageState, gradient, count) -> StageState:
-        """Apply a new gradient to a pipeline stage, with gradient accumulation, and return the stage's new state.
+    def descend(self, stage: StagePass, state: StageState, gradient) -> StageState:
+        """Apply the ``gradient`` of the batch that ``stage`` processes to ``state``, and return the new state.
 
-        The stage collects ``self.accumulate`` gradients, and then takes one optimizer step with their mean. ``count`` is the
-        number of gradients that the stage has computed before this one.
+        The stage collects ``self.accumulate`` gradients, and then takes one optimizer step with their weighted mean.
         """
+        if not jax.tree.leaves(state.x):
+            return state
         if self.accumulate == 1:
-            x, optimizer = self.optimizer.descend(state.x, gradient, state.optimizer)
-            return StageState(x, optimizer, None)
-        total = jax.tree.map(lambda sum_, new: sum_ + new / self.accumulate, state.total, gradient)
-        x, optimizer = self.optimizer.descend(state.x, total, state.optimizer)
-        stepped = StageState(x, optimizer, jax.tree.map(jnp.zeros_like, total))
-        return choose((count + 1) % self.accumulate == 0, stepped, state._replace(total=total))
+            return StageState(*self.optimizer.descend(state.x, gradient, state.optimizer))
+        total = add_weighted(state.total, gradient, stage.weight)
+        weight = state.weight + stage.weight
+        mean = jax.tree.map(lambda leaf: share_of(leaf, weight), total)
+        x, optimizer = self.optimizer.descend(state.x, mean, state.optimizer)
+        stepped = StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (total, weight)))
+        return choose(
+            (stage.count + 1) % self.accumulate == 0, stepped, state._replace(total=total, weight=weight)
+        )
 
     def message(self, state, local, key) -> tuple[Any, Any]:
         """Return the parameters as the message to send, together with the unchanged state.
@@ -219,13 +197,11 @@ class StageAlgorithm(WithOptimizer):
         These messages are used in data-parallel training, in which several pipelines each train a copy of the model. A stage then
         averages its parameters with the corresponding stage of other pipelines.
         """
-        return self.eval_params(state), state
+        return state.x, state
 
     def receive(self, state, message, mine, weight):
-        if not isinstance(state, StageState):
-            return {kind: self.receive(one, message[kind], mine[kind], weight) for kind, one in state.items()}
         x = jax.tree.map(lambda a, theirs, ours: a + 0.5 * weight * (theirs - ours), state.x, message, mine)
         return state._replace(x=x)
 
     def conserved(self, state):
-        return self.eval_params(state)
+        return state.x

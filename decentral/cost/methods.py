@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from decentral.algorithm import StageAlgorithm
 from decentral.cluster import ClusterSpec, Faults, Links, read_cluster
 from decentral.config.overrides import algorithm_names, algorithm_tables, changed, packaged, read_tables
 from decentral.cost.pricing import Price, price
@@ -110,7 +111,8 @@ class Methods:
         topology = self.tables.get("topology", {})
         cluster = self.cluster.cluster(workers, graph_used=uses_cluster_graph(topology))
         # The problem of a pipeline determines its stages, even if another model is priced.
-        needs_problem = self.cluster.job.model is None or bool(getattr(spec.problem, "pipeline", False))
+        is_pipeline = isinstance(spec.algorithms()[name], StageAlgorithm)
+        needs_problem = self.cluster.job.model is None or (is_pipeline and "problem" in self.tables)
         with precision(needs_problem and spec.dtype == "float64"):
             return price(
                 spec.algorithms()[name],

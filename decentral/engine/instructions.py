@@ -80,12 +80,7 @@ class Actor(NamedTuple):
         key: The worker's random key, derived from the seed of its replica and its index within the replica.
         start: The initial state of the worker, to which it is reset after a failure, or None if no worker is ever reset.
         number: The index of the worker within its replica.
-        batch: In a pipeline, the function ``batch(count)`` that returns the inputs and labels of a mini-batch.
-        stage: In a pipeline, the part of the model that this stage computes.
-        loss: In a pipeline, the model's loss function ``loss(scores, labels)``.
-        layer: In a pipeline, the index of the stage in the model, or None for the last stage.
-        unit: For direct feedback alignment, the random key of the matrices that project the output error, or None if the
-            algorithm uses no such projection.
+        stage: In a pipeline, the ``StagePass`` that computes this stage's part of the model on the event's batch.
         weight_to: A function that returns the weight of an exchange with a given worker, or None if all weights are 1.
     """
 
@@ -97,11 +92,7 @@ class Actor(NamedTuple):
     key: jax.Array
     start: Any = None
     number: Any = 0
-    batch: Any = None
     stage: Any = None
-    loss: Any = None
-    layer: Any = None
-    unit: Any = None
     weight_to: Callable | None = None
 
     def stream(self, purpose: Draw) -> jax.Array:
@@ -468,8 +459,8 @@ def forward(worker: Actor, stage: Actor, *slots) -> tuple[Any, ...]:
         A tuple that ends with the stage's output activations and the values saved for its backward pass. All earlier items are
         None.
     """
-    activation, samples = (slots[0], None) if len(slots) == 3 else (None, worker.batch(stage.count)[0])
-    outputs, stash = stage.algorithm.forward(stage.stage, stage.state, activation, samples)
+    activation = slots[0] if len(slots) == 3 else None
+    outputs, stash = stage.algorithm.forward(stage.stage, stage.state.algorithm, activation)
     return (*(None,) * len(slots), outputs, stash)
 
 
@@ -480,11 +471,8 @@ def turn(worker: Actor, stage: Actor, activation, slot: None) -> tuple[Any, ...]
         A tuple ``(None, state, None, activation_gradient)``. ``state`` is the stage's new state. ``activation_gradient`` is the
         gradient of the loss with respect to the stage's input ``activation``, and is sent to the previous stage.
     """
-    labels = worker.batch(stage.count)[1]
-    state, activation_gradient = stage.algorithm.forward_backward(
-        stage.stage, stage.loss, stage.state, activation, labels, stage.count
-    )
-    return None, state, None, activation_gradient
+    state, message = stage.algorithm.forward_backward(stage.stage, stage.state.algorithm, activation)
+    return None, stage.stage.finish(state), None, stage.stage.send(message)
 
 
 def backward(worker: Actor, stage: Actor, activation_gradient, stash, *slots) -> tuple[Any, ...]:
@@ -501,27 +489,9 @@ def backward(worker: Actor, stage: Actor, activation_gradient, stash, *slots) ->
         A tuple with one item per argument. The second item is the stage's new state. Except in the first stage, the last item is
         the gradient of the loss with respect to the stage's input. All other items are None.
     """
-    inputs = None if slots else worker.batch(stage.count)[0]
-    state, down = stage.algorithm.backward(
-        stage.stage, stage.state, activation_gradient, stash, stage.count, inputs
-    )
-    return (None, state, None, None, *((down,) * len(slots)))
-
-
-class FeedbackArguments(NamedTuple):
-    """The inputs with which one pipeline stage projects the model's output error in direct feedback alignment.
-
-    The stage multiplies the error by a random matrix, and uses the result in place of a backpropagated gradient.
-
-    Attributes:
-        layer: The index of the stage in the model, an int32 scalar.
-        unit_key: The JAX key that determines the random matrices. Equal keys give equal matrices.
-        key: The JAX key from which the noise of the projection is drawn. It is the key of the worker's stream for gradients.
-    """
-
-    layer: jax.Array
-    unit_key: jax.Array
-    key: jax.Array
+    received = stage.stage.receive(activation_gradient)
+    state, message = stage.algorithm.backward(stage.stage, stage.state.algorithm, received, stash)
+    return (None, stage.stage.finish(state), None, None, *((stage.stage.send(message),) * len(slots)))
 
 
 def error(worker: Actor, stage: Actor, activation, stash: None, slot: None) -> tuple[Any, ...]:
@@ -533,11 +503,8 @@ def error(worker: Actor, stage: Actor, activation, stash: None, slot: None) -> t
     Returns:
         A tuple of three Nones, the values that the stage saves from this forward pass for its update, and the output error.
     """
-    labels = worker.batch(stage.count)[1]
-    output_error, kept = stage.algorithm.forward_error(
-        stage.stage, stage.loss, stage.state, activation, labels
-    )
-    return None, None, None, kept, output_error
+    output_error, kept = stage.algorithm.forward_error(stage.stage, stage.state.algorithm, activation)
+    return None, None, None, kept, stage.stage.send(output_error)
 
 
 def update(worker: Actor, stage: Actor, error, stash) -> tuple[Any, ...]:
@@ -546,15 +513,10 @@ def update(worker: Actor, stage: Actor, error, stash) -> tuple[Any, ...]:
     ``error`` is the model's output error, which the last stage has broadcast. ``stash`` holds the values that this stage saved in
     its forward pass.
     """
-    projection = None
-    if stage.layer is not None:
-        projection = FeedbackArguments(stage.layer, stage.unit, stage.stream(Draw.GRADIENT))
-    # Only the first stage uses the samples. For the other stages, XLA removes this computation.
-    samples = worker.batch(stage.count)[0]
     state = stage.algorithm.feedback_update(
-        stage.stage, stage.state, error, stash, stage.count, samples, projection
+        stage.stage, stage.state.algorithm, stage.stage.receive(error), stash
     )
-    return None, state, None, None
+    return None, stage.stage.finish(state), None, None
 
 
 def exchange_stages(worker: Actor, first: Actor, second: Actor) -> tuple[None, Any, Any]:

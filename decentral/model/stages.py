@@ -185,6 +185,10 @@ class Partition:
         leaves = jax.tree.structure(self.shapes).flatten_up_to(tree)
         return jax.tree.map(leaves.__getitem__, list(self.indices))
 
+    def part(self, j: int, tree: PyTree) -> PyTree:
+        """Return stage ``j``'s part of a pytree with the model's structure."""
+        return self.split(tree)[j]
+
     def join(self, parts: Sequence[PyTree], rest: PyTree = None, *, add: bool = False) -> PyTree:
         """Assemble the stages' parts into the model's structure.
 
@@ -226,6 +230,8 @@ class Stages:
         error: The function ``(output, batch) -> OutputError``.
         streams: For each stage, the number that is folded into a batch's random key, or a list of them for a group of stages.
             The default is the stage's position.
+        labels: For each stage, a value that stages of one kind must share, such as their µP roles.
+        takes_any_batch_size: Whether the stages and the loss also accept batches of other sizes than the example.
 
     Raises:
         InvalidInput: A trainable parameter belongs to no stage.
@@ -238,6 +244,8 @@ class Stages:
     inputs: Callable[[PyTree], PyTree]
     error: Callable[[jax.Array, PyTree], OutputError]
     streams: Sequence[PyTree] = ()
+    labels: Sequence[Hashable] = ()
+    takes_any_batch_size: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch", jax.eval_shape(lambda batch: batch, self.batch))
@@ -331,7 +339,12 @@ class Stages:
         for j, (stage, arguments) in enumerate(zip(self.stages, self.arguments, strict=True)):
             identity: Hashable = j
             if 0 < j < len(self) - 1:
-                identity = (stage.name, _signature(arguments), stage.program(*arguments))
+                identity = (
+                    stage.name,
+                    *self.labels[j : j + 1],
+                    _signature(arguments),
+                    stage.program(*arguments),
+                )
             if identity not in names:
                 name = stage.name or f"stage{j}"
                 while name in names.values():

@@ -21,7 +21,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -32,10 +32,16 @@ from jax.flatten_util import ravel_pytree
 from decentral.cluster import optical_unit
 from decentral.config.kinds import made
 from decentral.cost.step.optical import RandomProjection
+from decentral.engine.model_state import ModelTensors
+from decentral.engine.pipeline import add_weighted, scan_batches
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
+from decentral.model.base import micro_batch_key
+from decentral.model.losses import share_of
+from decentral.model.stages import Stages, feedback_widths, floats, is_float, shown, stage_key
 from decentral.optical.projection import Dense, fold, words_of
 from decentral.optical.unit import OpticalUnit
-from decentral.problem import Problem, StagedProblem, Stages
+from decentral.problem import Problem
+from decentral.problem.pipelining import read_batches, required_stages
 from decentral.protocol.service import Service
 
 __all__ = ["FEEDBACKS", "Feedback"]
@@ -148,6 +154,11 @@ class Feedback:
     def is_random(self) -> bool:
         """Whether the hidden layers are trained with random projections of the error, as with ``"dfa"`` and ``"intensity"``."""
         return self.kind in ("dfa", "intensity")
+
+    @property
+    def auxiliary_weight(self) -> float:
+        """The factor of the layers' auxiliary losses. It is 0 for ``"shallow"``, whose hidden layers must not learn."""
+        return float(self.kind != "shallow")
 
     def as_dict(self) -> dict[str, Any]:
         """Return the settings that are not None as a dict, as they are written under ``feedback`` in an experiment file."""
@@ -271,7 +282,7 @@ class Feedback:
             return Service(None, 1 / 3, 0.0)
         return Service(task, 1 / 3, 1 / 3)
 
-    def projection(self, problem: Problem) -> RandomProjection | None:
+    def projection(self, problem: Any) -> RandomProjection | None:
         """Return the size of the random projection that an optical processing unit (OPU) computes for one gradient.
 
         The simulator combines this size with the speed of the OPU in the run's cluster to compute how long the OPU is busy.
@@ -288,10 +299,11 @@ class Feedback:
         """
         if not self.is_random or self.matrix != "optical":
             return None
-        problem = _checked_problem(self, problem)
-        scores = problem.stages.scores.shape
-        batch = round(problem.samples_per_gradient * math.prod(scores[1:-1]))
-        inputs, outputs = scores[-1] if len(scores) > 1 else 1, sum(problem.stages.widths)
+        stages = _checked_stages(self, problem)
+        scores = stages.scores.shape
+        batch = math.prod(scores[:-1] or scores) * problem.accumulate
+        inputs = scores[-1] if len(scores) > 1 else 1
+        outputs = sum(stages.widths)
         return self.optical_task(inputs, outputs, batch)
 
     def optical_task(self, inputs: int, outputs: int, batch: int) -> RandomProjection | None:
@@ -302,27 +314,45 @@ class Feedback:
 
     # -- gradients -----------------------------------------------------------------------------------------------------
 
-    def oracle(self, problem: Problem) -> Callable:
+    def oracle(self, problem: Any, readers: Sequence[Any] = ()) -> Callable:
         """Return a function that computes a problem's gradients with this feedback method instead of backpropagation.
 
         The function replaces ``problem.gradient``, and has the signature ``(params, shards, worker, key, count, unit=None)``. The
         first five arguments are those of ``problem.gradient``. The extra argument ``unit`` is the JAX random key from which the
-        worker's fixed feedback matrices are drawn. It defaults to ``jax.random.key(0)``.
+        worker's fixed feedback matrices are drawn. It defaults to ``jax.random.key(0)``. If ``params`` is a ``ModelTensors`` tuple
+        with the non-trainable state, so is the result.
 
         Args:
             problem: The problem whose neural network is trained.
+            readers: The problems of all seeds, if they differ and their data are read by Python.
 
         Raises:
             InvalidInput: The problem has no hidden layers or no batch size. For classification with C classes, the error is also
                 raised if this feedback's ``threshold`` is 1/C or less.
         """
-        problem = _checked_problem(self, problem)
+        stages = _checked_stages(self, problem)
 
-        def gradient(params, shards, worker, key, count, unit=None):
-            x, labels = problem.batch(shards, worker, key, count)
-            noise = self.noise_key(key, count)
+        def gradient(point, shards, worker, key, count, unit=None):
+            if not isinstance(point, ModelTensors):
+                point = ModelTensors.at(point, problem.model.initial_state(), problem.dtype)
+                return gradient(point, shards, worker, key, count, unit).tensors
             unit = jax.random.key(0) if unit is None else unit
-            return self.gradients(problem.stages, params, x, labels, unit, noise)
+
+            def step(carry, row):
+                total, state = carry
+                batch, index = row
+                model_key = micro_batch_key(problem.model_key(key, count), index)
+                noise_key = micro_batch_key(self.noise_key(key, count), index)
+                new = self.gradients(stages, point.tensors, state, batch, model_key, unit, noise_key)
+                weight = new.weight if problem.accumulate > 1 else jnp.sign(new.weight)
+                return (add_weighted(total, (new.tensors, new.loss), weight), new.model_state), weight
+
+            start = (jax.tree.map(jnp.zeros_like, (point.tensors, point.loss)), point.model_state)
+            batches = read_batches(readers or [problem], shards, worker, key, count)
+            rows = (batches, jnp.arange(problem.accumulate, dtype=jnp.uint32))
+            (total, state), weights = scan_batches(step, start, rows, is_traceable=problem.model.is_traceable)
+            mean, loss = jax.tree.map(lambda leaf: share_of(leaf, weights.sum()).astype(leaf.dtype), total)
+            return ModelTensors(mean, state, loss, jnp.ones((), problem.dtype))
 
         return gradient
 
@@ -330,48 +360,49 @@ class Feedback:
         self,
         stages: Stages,
         params: PyTree,
-        x: PyTree,
-        labels: PyTree,
+        state: PyTree,
+        batch: PyTree,
+        key: jax.Array,
         unit_key: jax.Array,
         noise_key: jax.Array,
-    ) -> PyTree:
-        """Return the gradient of a mini-batch's loss, as approximated by this alternative to backpropagation.
+    ) -> ModelTensors:
+        """Compute the gradient of a mini-batch's loss, as approximated by this alternative to backpropagation.
 
-        The result is a pytree with the structure of ``params``.
+        A parameter that several stages share gets the sum of their gradients.
 
         Args:
             stages: The neural network, as a sequence of stages (layers).
-            params: The parameters of all stages.
-            x: The inputs of the mini-batch.
-            labels: The labels of the mini-batch.
+            params: The model's parameters.
+            state: The model's non-trainable state.
+            batch: The mini-batch.
+            key: The JAX key of the mini-batch, for dropout.
             unit_key: The JAX random key from which the fixed feedback matrices are drawn.
             noise_key: The JAX key of the feedback noise for this mini-batch.
+
+        Returns:
+            The gradient, which is a pytree like ``params``, the new state, the loss, and the weight of the loss.
         """
-        if self.kind == "backprop":
-            return jax.grad(stages.objective)(params, x, labels)
-
-        def surrogate_loss(params: PyTree) -> jax.Array:
-            """Return a surrogate loss whose gradient with respect to ``params`` is the feedback-alignment gradient.
-
-            Each layer contributes the inner product of its output with its feedback signal (the projected output error). No
-            gradient flows between layers.
-            """
-            outputs, auxiliary_losses = [x], jnp.zeros(())
-            for stage, stage_params in stages.each(params):
-                inputs = jax.lax.stop_gradient(outputs[-1])
-                if stage.apply_with_loss and self.kind != "shallow":
-                    output, losses = stage.apply_with_loss(stage_params, inputs)
-                    auxiliary_losses += losses.mean()
-                else:
-                    output = stage.apply(stage_params, inputs)
-                outputs.append(output)
-            *inner, scores = outputs[1:]
-            error = jax.grad(stages.loss)(jax.lax.stop_gradient(scores), labels)
-            signals = [self.cotangent(error, one, j, unit_key, noise_key) for j, one in enumerate(inner)]
-            pairs = zip(jax.tree.leaves([*inner, scores]), jax.tree.leaves([*signals, error]), strict=True)
-            return sum((jnp.vdot(output, signal) for output, signal in pairs), auxiliary_losses)
-
-        return jax.grad(surrogate_loss)(params)
+        activations, auxiliary_loss, new_state = stages.forward(params, state, batch, key)
+        loss, weight, error = stages.error(activations[-1], batch)
+        parts = stages.params.split(params)
+        states = stages.state.split(state)
+        gradients = []
+        cotangent = error
+        for j in reversed(range(len(stages))):
+            if self.kind != "backprop" and j < len(stages) - 1:
+                cotangent = self.cotangent(error, activations[j + 1], j, unit_key, noise_key)
+            gradient, cotangent, _ = stages[j].backward(
+                parts[j],
+                states[j],
+                activations[j],
+                stage_key(key, stages.streams[j]),
+                cotangent,
+                self.auxiliary_weight,
+            )
+            gradients.append(gradient)
+        return ModelTensors(
+            stages.params.join(gradients[::-1], add=True), new_state, loss + auxiliary_loss, weight
+        )
 
     def noise_key(self, key: jax.Array, count: jax.Array) -> jax.Array:
         """Return the JAX key of the noise that is added to the feedback signals of one mini-batch.
@@ -393,41 +424,52 @@ class Feedback:
 
         Args:
             error: The gradient of the batch's mean loss with respect to the neural network's C outputs, shape ``(..., C)``.
-            outputs: The layer's outputs, as a pytree of arrays with the same leading axes as ``error``.
+            outputs: The layer's outputs, or their shapes. Only arrays with the same leading axes as ``error`` get feedback.
             layer: The index of the layer, counted from 0.
             unit_key: The JAX random key from which the fixed feedback matrices are drawn.
             noise_key: The JAX key of the feedback noise for this mini-batch.
 
         Returns:
-            A pytree with the structure, shapes and dtypes of ``outputs``.
+            A pytree with the structure, shapes and dtypes of ``outputs``, and None in place of integer and boolean arrays.
         """
         error = error[:, None] if error.ndim == 1 else error
-        lead = error.ndim - 1
-        leaves, structure = jax.tree.flatten(outputs)
-        widths = [math.prod(leaf.shape[lead:]) for leaf in leaves]
+        leaves, structure = jax.tree.flatten(floats(outputs))
+        widths = feedback_widths(leaves, error)
         noise = jax.random.fold_in(noise_key, layer)
         signal = self.signal(error, sum(widths), layer, unit_key, noise)
         cuts = list(itertools.accumulate(widths))[:-1]
         parts = zip(jnp.split(signal, cuts, axis=-1), leaves, strict=True)
-        return structure.unflatten(part.reshape(leaf.shape).astype(leaf.dtype) for part, leaf in parts)
+        return structure.unflatten(
+            part.reshape(leaf.shape).astype(leaf.dtype) if part.size else jnp.zeros(leaf.shape, leaf.dtype)
+            for part, leaf in parts
+        )
 
     def alignment(
-        self, stages: Stages, params: PyTree, x: PyTree, labels: PyTree, unit_key: jax.Array
+        self, stages: Stages, params: PyTree, state: PyTree, batch: PyTree, unit_key: jax.Array
     ) -> jax.Array:
         """Measure how well the gradient from feedback alignment agrees with the exact gradient, for each hidden layer.
 
         Args:
             stages: The neural network, as a sequence of stages (layers).
-            params: The parameters of all stages.
-            x: The inputs of the mini-batch.
-            labels: The labels of the mini-batch.
+            params: The model's parameters.
+            state: The model's non-trainable state.
+            batch: The mini-batch.
             unit_key: The JAX random key from which the fixed feedback matrices are drawn.
 
         Returns:
             The cosine similarities between the two gradients, shape ``(layers - 1,)``. An entry is 0 if either gradient is zero.
         """
-        approximate = self.gradients(stages, params, x, labels, unit_key, jax.random.fold_in(unit_key, NOISE))
-        exact = jax.grad(stages.objective)(params, x, labels)
+        arguments = (
+            stages,
+            params,
+            state,
+            batch,
+            jax.random.key(0),
+            unit_key,
+            jax.random.fold_in(unit_key, NOISE),
+        )
+        approximate = stages.params.split(self.gradients(*arguments).tensors)
+        exact = stages.params.split(Feedback("backprop").gradients(*arguments).tensors)
 
         def cosine(approximate: PyTree, exact: PyTree) -> jax.Array:
             one, other = ravel_pytree(approximate)[0], ravel_pytree(exact)[0]
@@ -470,27 +512,23 @@ def check_feedback(feedback: Feedback, oracle: Any, algorithm: str, problem: Pro
             f"does not use such gradients (its oracle is {oracle!r}). Remove the feedback, or choose a gradient-based algorithm."
         )
         raise Conflict("feedback", message, feedback.kind)
-    _checked_problem(feedback, problem)
+    _checked_stages(feedback, problem)
 
 
-def _checked_problem(feedback: Feedback, problem: Problem) -> StagedProblem:
-    """Return ``problem`` after checking that its model can be trained with ``feedback``, such as direct feedback alignment.
+def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:
+    """Return a problem's stages after checking that they can be trained with ``feedback``, such as direct feedback alignment.
 
     Raises:
         InvalidInput: The model has no hidden layer, or the problem has no batch size. The error is also raised if the feedback's
             threshold is too low for the number of classes, or if a layer's outputs have an unsupported size, shape or dtype.
     """
-    if not isinstance(problem, StagedProblem) or len(problem.stages) < 2:
-        message = (
-            f"The feedback {feedback.kind!r} needs a model with at least two layers, which the problem {problem.name!r} does not "
-            "have. Use mlp with hidden layers or another neural network, or build your own with from_stages."
-        )
-        raise Conflict("problem", message, problem.name)
-    # The feedback projects the errors of a mini-batch, so the problem needs a batch size.
-    check_integer("problem.batch_size", problem.batch_size)
-    stages = problem.stages
+    stages = required_stages(problem, f"The feedback {feedback.kind!r}")
+    has_classes = any(
+        not is_float(leaf) and leaf.shape == stages.scores.shape[:-1]
+        for leaf in jax.tree.leaves(stages.batch)
+    )
     classes = stages.scores.shape[-1]
-    if feedback.threshold is not None and problem.has_classes and feedback.threshold <= 1 / classes:
+    if feedback.threshold is not None and has_classes and feedback.threshold <= 1 / classes:
         raise InvalidInput(
             "feedback.threshold", feedback.threshold, f"above 1/C = {1 / classes:g} for {classes} classes",
             "At initialization, every wrong class has an error of about 1/C. A threshold of 1/C or less keeps all "
@@ -509,12 +547,11 @@ def _checked_problem(feedback: Feedback, problem: Problem) -> StagedProblem:
             )
             raise Conflict("problem", message, widths)
     for j, outputs in enumerate(stages.boundaries):
-        for leaf in jax.tree.leaves(outputs):
-            if not jnp.issubdtype(leaf.dtype, jnp.inexact) or leaf.shape[: len(lead)] != lead:
-                message = (
-                    f"This layer has an output of type {leaf.dtype}{list(leaf.shape)}. Feedback alignment needs floating-point"
-                    f" outputs whose shape starts with {list(lead)}, like that of the network's final output. Change the "
-                    "layer's output, or remove the feedback setting."
-                )
-                raise Conflict(f"stages[{j}] ({stages.order[j]!r})", message)
-    return problem
+        if feedback.is_random and not widths[j]:
+            message = (
+                f"This layer returns {shown(outputs)}. Feedback alignment needs a floating-point output whose shape starts "
+                f"with {list(lead)}, like that of the network's final output. Change the layer's output, or remove the feedback "
+                "setting."
+            )
+            raise Conflict(f"stages[{j}]", message)
+    return stages

@@ -264,6 +264,7 @@ class StepCosts:
         model_bytes: The size of the parameters in bytes, which is also the size of a gradient.
         stages: The stages of a pipelined model. Each worker holds one of them.
         activation_bytes: For each pair of consecutive stages, the bytes sent forward and the bytes sent backward per batch.
+        stage_scales: For each stage, the factor by which its workload scales the compute time. If it is empty, all are 1.
         error_bytes: The size in bytes of the error that the last stage sends to each other stage in direct feedback alignment.
         service: The request that each gradient sends to an optical processing unit (OPU), or None.
         optimizer_share: The time that a learned optimizer adds to each gradient, as a fraction of the time of a gradient by
@@ -290,6 +291,7 @@ class StepCosts:
     backward_share: float = 0.0
     worker_step: WorkerStep | None = dataclasses.field(default=None, compare=False, repr=False)
     replicas: Communicator | None = None
+    stage_scales: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -396,6 +396,11 @@ class Pipeline(NodeProtocol):
                 got=cluster.faults,
             )
         batches_per_s = self.throughput(stages, costs.optimizer_share) * cluster.gradient_rate(n)
+        if costs.stage_scales:
+            # The slowest stage sets the pace of a full pipeline, whereas a single batch takes the sum of all stages' times.
+            scales = costs.stage_scales
+            batches = self.micro_batches or (1 if self.most_in_flight(stages) == 1 else _NEVER)
+            batches_per_s *= (stages + batches - 1) / (sum(scales) + (batches - 1) * max(scales))
         if self.feedback_s:
             batches_per_s = min(batches_per_s, 1 / self.feedback_s)
         if costs.service is not None:

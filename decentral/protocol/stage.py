@@ -73,7 +73,8 @@ class StageNode(Node):
         self.forward_inputs, self.backward_inputs = math.inf if self.is_first else 0, 0
         self.forwards = self.done = 0
         self._in_forward = self._in_backward = self._is_queued = False
-        costs = self.costs()
+        scales = ctx.environment.costs.stage_scales
+        costs = [cost * (scales[self.index] if scales else 1) for cost in self.costs()]
         self._has_forward = len(costs) == 2
         self._durations_ns = [
             plan.compute_times.scaled_ns(ctx.rank, draws, cost)

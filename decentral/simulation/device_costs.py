@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from decentral.algorithm import SGD, Algorithm, Optimizer
 from decentral.algorithm.base import innermost
@@ -18,12 +18,12 @@ from decentral.cost.step.network import Communicator, communicator
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.step.stragglers import SlowestReplica
 from decentral.cost.step.worker import worker_step
-from decentral.cost.workload.models import ProjectionSize, Transformer, Workload
+from decentral.cost.workload.models import ProjectionSize, StageWorkload, Transformer, Workload
 from decentral.errors import Conflict, InvalidInput
 from decentral.optical.feedback import as_feedback
 from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
-from decentral.problem.workload import computed_samples, workload_of
+from decentral.problem.workload import computed_samples, projection_of, stage_workloads, workload_of
 from decentral.protocol import Environment, Pipeline, Protocol, StepCosts
 from decentral.protocol.service import Service
 from decentral.simulation.shapes import bytes_per_parameter, shapes_of, size_of, state_vectors
@@ -108,7 +108,7 @@ def on_devices(
         devices = math.lcm(*(worker.devices for worker in cluster.hardware))
         batch = job.gradient_batch(devices, workers * algorithm.events_per_update)
 
-    service, projection = _feedback(algorithm, model, batch)
+    service, projection = _feedback(algorithm, model, batch, None if job.model else problem)
     own_cost, outer_cost = optimizer_costs(algorithm)
     has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
     method = MethodCosts(
@@ -119,9 +119,13 @@ def on_devices(
         gradient_share=1.0 if service is None else service.share,
         projection=projection,
     )
+    stages: Sequence[StageWorkload] = ()
     if costs.stages:
+        stages = model.stages(len(costs.stages)) if job.model else stage_workloads(problem)
         pipeline = protocol if isinstance(protocol, Pipeline) else Pipeline()
-        method, job = _as_stage(method, job, model, pipeline, algorithm, len(costs.stages))
+        method, job = _as_stage(method, job, model, pipeline, algorithm, stages)
+        if job.model is None and not all(stage.is_reversible for stage in problem.stages.stages[1:-1]):
+            method = dataclasses.replace(method, is_reversible=False)
         # Concurrent passes share the devices, so a batch occupies its stage for the sum of their times.
         compute_times = pipeline.occupancy
         if job.model is not None:
@@ -138,6 +142,8 @@ def on_devices(
 
     step = worker_step(cluster, job, model, batch, method)
     best = step.estimate
+    if stages:
+        costs = dataclasses.replace(costs, stage_scales=_stage_scales(stages, best))
     learned_s = float(best.parts["optimizer"]) if own_cost else 0.0
     gradient_s = step.step_s - learned_s
     if has_global_model:
@@ -199,7 +205,7 @@ def _check_hardware(cluster: Cluster, workers: int) -> None:
 
 
 def _feedback(
-    algorithm: Algorithm, model: Workload, batch: float
+    algorithm: Algorithm, model: Workload, batch: float, problem: Problem | None
 ) -> tuple[Service | None, ProjectionSize | None]:
     """Return the work of a gradient by feedback alignment, and the projection that no OPU takes over."""
     feedback = as_feedback(algorithm.feedback)
@@ -207,7 +213,7 @@ def _feedback(
         return None, None
     if not feedback.is_random:
         return feedback.service(None), None
-    size = model.projection
+    size = model.projection if problem is None else projection_of(problem)
     if size is None:
         message = "Feedback alignment needs the widths of the model's layers. Name a transformer or a ResNet."
         raise Conflict("cluster.model", message)
@@ -257,11 +263,15 @@ def _message_buffers(protocol: Protocol, environment: Environment) -> int:
 
 
 def _as_stage(
-    method: MethodCosts, job: Job, model: Workload, protocol: Pipeline, algorithm: Algorithm, count: int
+    method: MethodCosts,
+    job: Job,
+    model: Workload,
+    protocol: Pipeline,
+    algorithm: Algorithm,
+    stages: Sequence[StageWorkload],
 ) -> tuple[MethodCosts, Job]:
-    """Restrict a method to the largest of ``count`` stages, and fix the layout that the schedule implies."""
-    stages = model.stages(count)
-    in_flight = protocol.most_in_flight(count)
+    """Restrict a method to the largest of the stages, and fix the layout that the schedule implies."""
+    in_flight = protocol.most_in_flight(len(stages))
     recomputes = protocol.schedule == "petra" if protocol.reconstruct is None else protocol.reconstruct > 0
     keeps_weights = getattr(algorithm, "keep_weights", False)
     if isinstance(algorithm, PETRA):
@@ -276,6 +286,19 @@ def _as_stage(
     )
     fixed = dict(job.parallelism) | {"pp": 1} | ({"recompute": "full"} if recomputes else {})
     return method, dataclasses.replace(job, parallelism=tuple(fixed.items()))
+
+
+def _stage_scales(stages: Sequence[StageWorkload], largest: Estimate) -> tuple[float, ...]:
+    """Return each stage's time relative to the slowest. Its optimizer scales with its parameters, and the rest with its FLOPs."""
+    optimizer_s = float(largest.parts["optimizer"])
+    passes_s = float(sum(largest.parts.values())) - optimizer_s
+    most_parameters = max(stage.parameters for stage in stages)
+    times_s = [
+        passes_s * stage.share / largest.method.stage_flops_share
+        + optimizer_s * stage.parameters / most_parameters
+        for stage in stages
+    ]
+    return tuple(time_s / max(times_s) for time_s in times_s)
 
 
 def _rebuilds_inputs(algorithm: Algorithm) -> bool:

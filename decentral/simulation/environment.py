@@ -25,7 +25,7 @@ from decentral.engine.ops import StageShape
 from decentral.errors import Conflict
 from decentral.optical.feedback import PRECISION, as_feedback
 from decentral.problem import Problem, quadratic
-from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops
+from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops, stage_workloads
 from decentral.protocol import Environment, Poisson, Protocol, Recorded, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import slowdown
@@ -38,6 +38,7 @@ from decentral.simulation.device_costs import (
     with_model_sizes,
     with_optimizers,
 )
+from decentral.simulation.pipelines import arranged_for
 from decentral.simulation.shapes import (
     activation_bytes,
     check_trains_model,
@@ -65,13 +66,6 @@ def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | N
             dataclasses.replace(chip, peaks=peaks, ceilings={}), efficiency=compute.efficiency
         )
         return dataclasses.replace(cluster, compute=Constant(), hardware=(hardware,) * problem.n_workers)
-    if problem.workers_per_model > 1:
-        raise Conflict(
-            "cluster.compute",
-            "MeasuredTime gives the time of a gradient of the whole model, but each worker of a pipeline computes "
-            "only one stage. Give the compute time explicitly, for example with kind = 'constant'.",
-            compute,
-        )
     assert isinstance(compute, MeasuredTime)
     return dataclasses.replace(
         cluster, compute=dataclasses.replace(compute, measured_s=measured_gradient_s(problem))
@@ -105,6 +99,7 @@ def environment_of(
         InvalidInput: The protocol or the cluster does not support this algorithm.
     """
     if problem is not None:
+        problem = arranged_for(algorithm, problem, topology, stages)
         cluster = with_gradient_time(cluster, problem)
     job = (cluster and cluster.workload) or Job()
     has_hardware = cluster is not None and bool(cluster.hardware)
@@ -118,7 +113,7 @@ def environment_of(
         problem = _stand_in(topology.n)
     else:
         check_trains_model(problem, algorithm)
-        costs = _stage_costs(algorithm, problem) if is_pipeline else StepCosts()
+        costs = _stage_costs(algorithm, problem, cluster) if is_pipeline else StepCosts()
         sized = algorithm
     if not isinstance(protocol, Recorded):
         # Without a cluster, only the accuracy of optical methods is simulated.
@@ -221,11 +216,16 @@ def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Jo
     return with_model_sizes(costs, resolved, parameters_of(problem), job.message_bits)
 
 
-def _stage_costs(algorithm: Algorithm, problem: Problem) -> StepCosts:
-    resolved = algorithm.resolve(problem, None)  # This rejects a problem without stages.
+def _stage_costs(algorithm: Algorithm, problem: Problem, cluster: Cluster | None) -> StepCosts:
+    resolved = algorithm.resolve(problem, None)
+    scales = ()
+    if cluster is not None and isinstance(cluster.compute, MeasuredTime):
+        # The time is that of the whole model's gradient, which counts as three forward passes.
+        scales = tuple(stage.share / 3 for stage in stage_workloads(problem))
     elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
     return StepCosts(
         stages=problem.stages.shapes,
+        stage_scales=scales,
         activation_bytes=activation_bytes(problem, elements),
         error_bytes=size_of(elements.get("error")),
     )

@@ -34,6 +34,7 @@ from decentral.simulation.environment import environment_of, with_gradient_time
 from decentral.simulation.executors.choice import choose_executor
 from decentral.simulation.initial_state import each, resolved, starts_differ
 from decentral.simulation.memory import Size, check_memory
+from decentral.simulation.pipelines import arranged_for, arranged_for_trace, warn_of_separate_pipelines
 from decentral.simulation.record import Record
 from decentral.simulation.sharding import Devices, as_devices
 from decentral.simulation.tables import (
@@ -188,6 +189,7 @@ def make_setup(
         InvalidInput: The arguments do not fit together, or the run does not fit into memory.
     """
     check_choice("constants", constants, CONSTANTS)
+    problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
     requested, executor = executor, _executor(executor, problems, record, fields.get("devices"))
     given_stop, stop = stop, resolved_stop(stop, problems, algorithm)
     cluster = with_gradient_time(cluster, problems[0])
@@ -214,6 +216,7 @@ def make_setup(
         executor=executor, may_stream=may_stream and executor == "batched", requested_executor=requested, **fields,
     )  # fmt: skip
     check_rescalable(algorithm, protocol, environments[0])
+    warn_of_separate_pipelines(protocol, environments[0])
     size = setup.checked_size(data_sets=data_sets)
     if constants == "assumed":
         _warn_of_unknown_rates(name, algorithm, protocol, problems[0], environments[0])
@@ -288,6 +291,7 @@ def replay_setup(
     environments, problems = each("environment", environment, replicas), each("problem", problem, replicas)
     check_workers(problems, trace)
     given = tuple(map(as_algorithm, each("algorithm", algorithm, replicas)))
+    problems = tuple(arranged_for_trace(given[0], problem, trace) for problem in problems)
     if starts_differ(problems, fields.get("initial")):
         given = tuple(map(for_unequal_starts, given))
     algorithms = resolve_all(given, problems, environments)

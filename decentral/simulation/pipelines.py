@@ -1,0 +1,72 @@
+"""The decision whether a run's workers hold whole models or the stages of pipelines."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+from decentral.algorithm import Algorithm, StageAlgorithm
+from decentral.algorithm.base import name_in_messages
+from decentral.engine.stream import Stream
+from decentral.engine.trace import Trace
+from decentral.errors import Conflict, RunWarning
+from decentral.problem.pipelining import pipeline_lengths, required_stages
+from decentral.protocol import Environment, Pipeline, Protocol
+from decentral.topology import DirectedTopology, Topology
+
+
+def arranged_for(
+    algorithm: Algorithm,
+    problem: Any,
+    topology: Topology | DirectedTopology | None,
+    stages: int | None = None,
+) -> Any:
+    """Return the problem in the form that the algorithm trains.
+
+    Unless ``stages`` is given, pipelines are as long as the model and the edges of the graph allow.
+    """
+    name = name_in_messages(algorithm)
+    if not isinstance(algorithm, StageAlgorithm):
+        if problem.workers_per_model > 1:
+            message = f"{name} trains whole models, but the problem is pipelined. Pass the original problem."
+            raise Conflict("problem", message, problem.name)
+        return problem
+    required_stages(problem, f"The pipeline of {name}")
+    if stages is None and problem.workers_per_model > 1:
+        stages = problem.workers_per_model
+    if stages is None and isinstance(topology, Topology):
+        linked = {second for first, second in topology.edges.tolist() if second == first + 1}
+        starts = set(range(topology.n)) - linked
+        lengths = [
+            length for length in pipeline_lengths(problem) if not any(start % length for start in starts)
+        ]
+        stages = max(lengths, default=None)
+    return problem.pipelined(stages)
+
+
+def arranged_for_trace(algorithm: Algorithm, problem: Any, trace: Trace | Stream) -> Any:
+    """Return the problem in the form that the algorithm trains, with the number of stages that the trace has."""
+    if trace.has_stages != isinstance(algorithm, StageAlgorithm):
+        name = name_in_messages(algorithm)
+        held = "the stages of a pipeline" if trace.has_stages else "whole models"
+        message = f"The workers of the trace hold {held}, which {name} does not train. Use a trace of this algorithm."
+        raise Conflict("algorithm", message, name)
+    # The first stage is the only one of its kind, so its bank has one element per pipeline.
+    stages = trace.n_workers // min(size for _, size in trace.banks) if trace.has_stages else None
+    return arranged_for(algorithm, problem, None, stages)
+
+
+def warn_of_separate_pipelines(protocol: Protocol, environment: Environment) -> None:
+    """Warn if the workers form several pipelines that never exchange their parameters."""
+    stages = len(environment.costs.stages)
+    n = environment.topology.n
+    if not isinstance(protocol, Pipeline) or stages == n:
+        return
+    ends = environment.undirected.edges % stages
+    if protocol.gossip_every is None or len(set(ends[ends[:, 0] == ends[:, 1], 0])) < stages:
+        warnings.warn(
+            f"The {n} workers form {n // stages} pipelines of {stages} stages, which train separate models whose average is "
+            f"evaluated. Set protocol.gossip_every on the topology 'complete' or 'pipelines', or use {stages} workers.",
+            RunWarning,
+            stacklevel=5,
+        )
