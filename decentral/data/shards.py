@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
+from itertools import pairwise
 from typing import Any
 
 import jax
@@ -129,6 +130,55 @@ def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Ca
     if (size := max(len(shard.dataset) for shard in shards)) > MOST_SAMPLES:
         raise Conflict("data", f"The data set has {size} samples, but at most {MOST_SAMPLES} are supported.")
     return shards
+
+
+def merged(shards: Sequence[Shard]) -> Shard:
+    """Join the data of consecutive workers. Data that they share appear once."""
+    shards = list({(shard.dataset, id(shard.indices)): shard for shard in shards}.values())
+    dataset = shards[0].dataset
+    parts: list[Any] = [shard.indices for shard in shards]
+    if any(shard.dataset is not dataset for shard in shards):
+        return Shard(_Concatenated(shards), range(sum(map(len, shards))))
+    if isinstance(parts[0], Permuted):
+        return Shard(
+            dataset, replace(parts[0], positions=range(parts[0].positions.start, parts[-1].positions.stop))
+        )
+    are_ranges = all(isinstance(part, range) and part.step == 1 for part in parts)
+    if are_ranges and all(left.stop == right.start for left, right in pairwise(parts)):
+        return Shard(dataset, range(parts[0].start, parts[-1].stop))
+    return Shard(dataset, np.concatenate([shard.indices_at(np.arange(len(shard))) for shard in shards]))
+
+
+class _Concatenated(Dataset):
+    """The samples of several shards with different data sets, one shard after another."""
+
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        self._shards = shards
+        self._starts = np.cumsum([0, *map(len, shards)])
+
+    def __len__(self) -> int:
+        return int(self._starts[-1])
+
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
+        owners = np.searchsorted(self._starts, indices, side="right") - 1
+        parts = [
+            self._shards[k].read(indices[owners == k] - self._starts[k], seed ^ k)
+            for k in np.unique(owners).tolist()
+        ]
+        if len({tuple(leaf.shape[1:] for leaf in jax.tree.leaves(part)) for part in parts}) > 1:
+            raise Conflict(
+                "data", "A pipeline needs the same shapes in every step, so pad all samples to one length."
+            )
+        order = np.argsort(np.argsort(owners, kind="stable"))
+        return jax.tree.map(lambda *leaves: np.concatenate(leaves)[order], *parts)
+
+    @property
+    def array_bytes(self) -> int | None:
+        sizes = [shard.dataset.array_bytes for shard in self._shards]
+        return None if None in sizes else sum(filter(None, sizes))
+
+    def digest(self) -> str:
+        return "".join(shard.dataset.digest() for shard in self._shards)
 
 
 def _is_by_worker(data: Any, n: int | None, partition: Any) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import jax
@@ -12,6 +12,7 @@ import numpy as np
 
 from decentral.engine.execute import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.engine.metrics import better_direction
+from decentral.engine.pipeline import pipeline_state
 
 AT_ONCE = 256
 """The approximate number of samples that a deep model evaluates in one batch, which bounds the memory of its activations."""
@@ -302,35 +303,6 @@ def distance_metrics(stored: Any, flowed: Any, optimum: Any, weighted_optimum: A
     return metrics
 
 
-def alignments(
-    problem: Any, per_problem: bool, means: Any, context: ExecutionContext, targets: Any
-) -> dict[str, jax.Array]:
-    """Measure how well the updates of random feedback (direct feedback alignment) agree with the exact gradient.
-
-    ``means`` holds the average model of each seed. The result maps ``alignment_0``, ``alignment_1``, ... to the cosine between a
-    layer's feedback update and its exact gradient, with one value per seed. It is empty if the algorithm uses no random feedback.
-    """
-    feedback = context.algorithm.feedback
-    if context.feedback_keys is None or not feedback.is_random:
-        return {}
-    replicas = len(targets.recorded)
-    units = context.feedback_keys.reshape(replicas, -1)
-    shards = (
-        jax.tree.map(lambda leaf: _split(leaf, replicas), context.shards) if per_problem else context.shards
-    )
-
-    def of_replica(mean, shards, units, recorded):
-        chosen = units[recorded] if feedback.units == "private" and len(recorded) else units[:1]
-        x, labels = _first_samples(problem.measured(shards)["samples"])
-        of_unit = lambda unit: feedback.alignment(problem.stages, mean, x, labels, unit)  # noqa: E731
-        return jax.lax.map(of_unit, chosen).mean(0)
-
-    cosines = jax.vmap(of_replica, (0, 0 if per_problem else None, 0, 0))(
-        means, shards, units, targets.recorded
-    )
-    return {f"alignment_{layer}": values for layer, values in enumerate(cosines.T)}
-
-
 def model_view(algorithm: Any, state: Any, elapsed: jax.Array) -> tuple[Any, Any, Any, dict[str, Any]]:
     """Extract from one worker's state everything that the metrics need.
 
@@ -383,7 +355,7 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         return distance_metrics(stored, flowed, optimum, weighted_optimum), models
 
     def measure(banks, elapsed, context: ExecutionContext, targets) -> tuple[dict[str, jax.Array], Any]:
-        states = held(banks, bank, elapsed.shape[0])
+        states = held(program, context, banks, bank, elapsed.shape[0])
         replicas = context.replica_of.shape[0] // program.n_workers
 
         def estimates(state, elapsed, replica):
@@ -396,8 +368,6 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         metrics, models = jax.vmap(of_replica, (0, 0, 0, 0 if per_problem else None, 0, 0))(
             stored, flowed, targets.recorded, targets.optimum, targets.weighted_optimum, targets.members
         )
-        if evaluate and bank != "stage":
-            metrics |= alignments(problem, per_problem, models.mean, context, targets)
         own = {name: values.astype(elapsed.dtype) for name, values in own.items()}
         metrics |= algorithm_metrics(
             None if sent is None else by_replica(sent),
@@ -417,18 +387,7 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
     return measure
 
 
-def _first_samples(samples):
-    """Return the features and labels of a fixed subset of the data, taken equally from the start of every data shard.
-
-    The module constant ``AT_ONCE`` gives the approximate size of the subset.
-    """
-    rows = min(leaf.shape[0] for leaf in jax.tree.leaves(samples))
-    few = jax.tree.map(lambda leaf: leaf[:, : -(-AT_ONCE // rows)], samples)
-    flat = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), few)
-    return flat["features"], flat["target"]
-
-
-def held(banks, holder: str, count: int):
+def held(program: Program, context: ExecutionContext, banks, holder: str, count: int):
     """Return the optimizer states of the models that a run trains, stacked along the first axis.
 
     Where the models are stored depends on the training method. This function finds them, for example to evaluate them.
@@ -448,11 +407,16 @@ def held(banks, holder: str, count: int):
         # If a seed has several servers, the first of them is selected.
         each = len(jax.tree.leaves(banks[holder])[0]) // count
         return banks[holder] if each == 1 else jax.tree.map(lambda leaf: leaf[::each], banks[holder])
-    return {
-        name.partition(":")[2]: jax.tree.map(lambda leaf: _split(leaf, count), bank)
-        for name, bank in banks.items()
-        if name.startswith("stage:")
-    }
+    stages = {name: bank for name, bank in banks.items() if name.startswith("stage:")}
+    return _pipeline_states(program.problem.stages, count, context.model_state, stages)
+
+
+@partial(jax.jit, static_argnums=(0, 1))
+def _pipeline_states(stages, count: int, initial_model_states, banks):
+    initial = jax.tree.map(lambda leaf: jnp.repeat(leaf, count // len(leaf), axis=0), initial_model_states)
+    return jax.vmap(partial(pipeline_state, stages))(
+        initial, jax.tree.map(lambda leaf: _split(leaf, count), banks)
+    )
 
 
 def _split(leaf, parts: int):

@@ -38,6 +38,7 @@ from decentral.engine.model_state import (
     scaled,
 )
 from decentral.engine.ops import AVERAGE, COPY, Op, Operand
+from decentral.engine.pipeline import StagePass, for_problem, read_batches
 
 BLOCKS, EVERYWHERE = P("workers"), P()
 """The two shardings of an array over several devices: split along its first axis, or replicated on every device."""
@@ -107,6 +108,7 @@ class Program:
             array and computes a part of every batch of events.
         model_state: The rule for averaging a model's non-trainable state, such as BatchNorm statistics, or None if the problem is
             not a ``ModelProblem``.
+        readers: The problems of all seeds, if they differ and the stages of a model read their data from Python.
     """
 
     problem: Any
@@ -117,6 +119,7 @@ class Program:
     persistent: tuple[str, ...] = ("worker", "server")
     mesh: Mesh | None = None
     model_state: ModelStateRule | None = None
+    readers: tuple[Any, ...] = ()
 
     @property
     def has_local_parameters(self) -> bool:
@@ -143,8 +146,8 @@ class Program:
             return tree
         return lax.with_sharding_constraint(tree, NamedSharding(self.mesh, spec))
 
-    def algorithm_of(self, context: ExecutionContext, replica) -> Any:
-        """Return the algorithm with the hyperparameters of one replica (seed).
+    def algorithm_of(self, context: ExecutionContext, replica, kind: str = "") -> Any:
+        """Return the algorithm with the hyperparameters of one replica (seed), for whole models or stages of one ``kind``.
 
         If the model has non-trainable state, such as BatchNorm statistics, the algorithm is wrapped so that it carries that state
         too.
@@ -154,6 +157,7 @@ class Program:
             algorithm = jax.tree.map(lambda leaf: leaf[replica], algorithm)
         if self.model_state is None:
             return algorithm
+        algorithm = for_problem(algorithm, self.problem, kind)
         return WithModelState(
             algorithm, self.model_state, jax.tree.map(lambda leaf: leaf[replica], context.model_state)
         )
@@ -174,11 +178,16 @@ class Program:
             kind: The type of the pipeline stage, such as ``"block"``, or an empty string for a worker or a server.
             replica: The index of the seed whose hyperparameters apply. The default is the seed of ``worker``.
         """
-        algorithm = self.algorithm_of(context, context.replica_of[worker] if replica is None else replica)
+        algorithm = self.algorithm_of(
+            context, context.replica_of[worker] if replica is None else replica, kind
+        )
         if context.update_weights is not None:
             algorithm = algorithm.with_update_weight(context.update_weights[worker])
-        gradient = context.gradient or self.problem.oracle(algorithm.oracle)
         units = context.feedback_keys
+        if units is None:
+            gradient = context.gradient or self.problem.oracle(algorithm.oracle)
+        else:
+            gradient = algorithm.feedback.oracle(self.problem, self.readers)
 
         def oracle(params, key, number):
             scale = None if context.gradient_scale is None else context.gradient_scale[worker]
@@ -196,18 +205,15 @@ class Program:
         actor = Actor(state, elapsed, count, algorithm, oracle, context.keys[worker], start, number)
         if context.exchange_weights is not None:
             actor = actor._replace(weight_to=partial(context.exchange_weights.between, worker))
-        if not kind:
+        if not kind or state is None:
             return actor
-
-        def batch(count):
-            return self.problem.batch(
-                context.shards, context.shard_of[worker], actor.stream(Draw.GRADIENT), count
-            )
-
-        stages = self.problem.stages
-        layer = None if kind == stages.order[-1] else number % len(stages)
-        unit = None if context.feedback_keys is None else context.feedback_keys[worker]
-        return actor._replace(batch=batch, stage=stages.kinds[kind], loss=stages.loss, layer=layer, unit=unit)
+        read = partial(read_batches, self.readers or [self.problem], context.shards, context.shard_of[worker])
+        position = number % self.problem.workers_per_model
+        unit_key = None if units is None else units[worker]
+        stream = actor.stream(Draw.GRADIENT)
+        return actor._replace(
+            stage=StagePass(self.problem, kind, position, state, read, stream, count, unit_key)
+        )
 
     def apply(
         self,

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral.engine.external import external_call
 from decentral.engine.model_state import BatchLog, TrainingState
 from decentral.model.base import micro_batch_key
 from decentral.model.losses import share_of, zero_if_weightless
@@ -44,6 +45,23 @@ def scan_batches(
         carry, output = function(carry, _row(inputs, index))
         outputs.append(output)
     return carry, _stack(outputs)
+
+
+def read_batches(problems: Sequence[Any], shards: PyTree, row: Any, stream: jax.Array, step: Any) -> PyTree:
+    """Return the stacked micro-batches of one gradient. Data that are not on the device are read by an external call.
+
+    ``row`` counts the shards of all ``problems``, of which there is one for all seeds or one per seed.
+    """
+    problem = problems[0]
+    if shards is not None and not problem.untraceable_reason:
+        return problem.traced_batches(shards, row, stream, step)[0]
+
+    def read(row, stream, step):
+        seed, shard = divmod(int(row), len(problem.shards["count"]))
+        return problems[seed]._read(shard, stream, step)[0]
+
+    batches = external_call(read, [problem.stages.batch] * problem.accumulate, row, stream, step)
+    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *batches)
 
 
 class StagePass:

@@ -15,7 +15,7 @@ import numpy as np
 
 from decentral.data.datasets import as_dataset
 from decentral.data.sampling import SAMPLINGS, batch_rows
-from decentral.data.shards import Shard, make_shards
+from decentral.data.shards import Shard, make_shards, merged
 from decentral.data.stacked import stack_padded
 from decentral.engine.instructions import Draw, worker_keys
 from decentral.engine.kernel import QUICK_COMPILATION
@@ -29,6 +29,8 @@ from decentral.model.losses import sample_count
 from decentral.model.mup import check_roles
 from decentral.model.mup_inference import convert_to_mup
 from decentral.model.sharing import local_arrays
+from decentral.model.stage_functions import declare_stages
+from decentral.model.stages import Stages
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
 from decentral.problem.evaluation import (
     ALL_TRAINING,
@@ -38,6 +40,7 @@ from decentral.problem.evaluation import (
     Evaluator,
     Source,
 )
+from decentral.problem.pipelining import pipeline_lengths, pipeline_stages
 from decentral.pytrees import PyTree
 
 MODEL_STATES = ("average", "local")
@@ -125,6 +128,9 @@ class ModelProblem(Problem):
 
     model: Model  # pyright: ignore[reportIncompatibleVariableOverride]
     drift: Callable[[Sequence[Shard]], list[Shard]] | None = None
+    stages_error: str = ""
+    """The reason why the layers of a ``Sequential`` model are not usable as stages."""
+    _unpipelined: ModelProblem | None = None
     device_validation: Any = None
     is_deep: Any = True
     mu: Any = None
@@ -223,6 +229,9 @@ class ModelProblem(Problem):
         model.check(self._example_batch)
         self.local_arrays = local_arrays(model, local, self.model_state)
         self._set_roles(roles, mup_base)
+        self._partition = partition
+        if model.declares_stages:
+            self.stages = self._model_stages()
 
     def _set_roles(self, roles: PyTree, mup_base: Callable[[PyTree], Model] | None) -> None:
         if roles is not None and mup_base is not None:
@@ -280,12 +289,78 @@ class ModelProblem(Problem):
             problem.batch_size = int(problem.shard_sizes.max())
         return problem
 
+    @cached_property
+    def stages(self) -> Stages | None:  # type: ignore[override]
+        """The model as a sequence of stages, or None. Layers without parameters are part of a neighboring stage."""
+        try:
+            return self._model_stages()
+        except InvalidInput as error:
+            self.stages_error = str(error)
+            return None
+
+    def _model_stages(self) -> Stages | None:
+        with jax.core.eval_context():
+            stages = self.model.stages(self._example_batch)
+            return None if stages is None else stages.without_parameter_free()
+
+    def pipelined(self, stages: int | None = None, *, distinct: bool = False) -> ModelProblem:
+        """Return the problem as pipeline algorithms train it. A run calls this method itself.
+
+        The ``n`` workers form ``n / stages`` pipelines. Worker ``d * stages + j`` holds stage ``j`` of pipeline ``d``, and each
+        pipeline trains on the data of all its workers.
+
+        Args:
+            stages: The number of workers per pipeline. The default is the largest divisor of ``n`` that does not exceed the
+                model's number of stages. If the model has more, consecutive stages form groups of about equal FLOPs.
+            distinct: Whether every stage is compiled separately, so that equal stages can have different optimizer settings.
+
+        Raises:
+            InvalidInput: The model has no stages, two stages share a tensor, or the workers cannot form such pipelines.
+        """
+        if self.workers_per_model > 1 and stages in (None, self.workers_per_model):
+            if not distinct or (self.stages and len(set(self.stages.kinds)) == len(self.stages)):
+                return self
+            stages = self.workers_per_model
+        whole = self._unpipelined or self
+        lengths = pipeline_lengths(whole)
+        stages = lengths[-1] if stages is None else stages
+        if stages not in lengths:
+            raise InvalidInput(
+                "stages", stages, f"one of {lengths} for pipelines of this model on {self.n_workers} workers"
+            )
+        if (stages, distinct) not in whole._pipelines:
+            problem = whole.with_data(whole._data_of_pipelines(stages))
+            problem.stages = pipeline_stages(
+                problem if self.is_full_batch else whole, stages, distinct=distinct
+            )
+            problem.workers_per_model = stages
+            problem._unpipelined = whole
+            vars(problem).pop("_workload", None)
+            whole._pipelines[stages, distinct] = problem
+        return whole._pipelines[stages, distinct]
+
+    @cached_property
+    def _pipelines(self) -> dict[tuple[int, bool], ModelProblem]:
+        """The results of :meth:`pipelined`, which later runs reuse together with their compiled code."""
+        return {}
+
+    def _data_of_pipelines(self, stages: int) -> list[Shard]:
+        count = self.n_workers // stages
+        if count > 1 and self.weights == "samples":
+            message = "Several pipelines cannot be weighted by their samples. Set weights to 'workers'."
+            raise Conflict("problem.weights", message, got=self.weights)
+        if callable(self._partition):
+            return make_shards(self.data[0].dataset, count, self._partition, 0, None)
+        if len(self._distinct_shards) == 1:
+            return self.data[:count]
+        return [merged(self.data[first : first + stages]) for first in range(0, self.n_workers, stages)]
+
     # -- sizes ---------------------------------------------------------------------------------------------------------
 
     @property
     def n_workers(self) -> int:
         """The number of workers."""
-        return len(self.data)
+        return len(self.data) * self.workers_per_model
 
     @cached_property
     def shard_sizes(self) -> np.ndarray:
@@ -351,7 +426,7 @@ class ModelProblem(Problem):
         generator = np.random.default_rng(0)
         largest: dict[int, PyTree] = {}
         sizes: dict[int, list[int]] = {}
-        per_worker = math.ceil(SURVEYED_BATCHES / self.n_workers)
+        per_worker = math.ceil(SURVEYED_BATCHES / len(self.data))
         for shard in self.data:
             # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
             reads = per_worker if shard.dataset.array_bytes is None else 1
@@ -366,7 +441,7 @@ class ModelProblem(Problem):
         return [
             (
                 largest[size_class],
-                len(members) / (per_worker * self.n_workers),
+                len(members) / (per_worker * len(self.data)),
                 float(np.mean(members)) / max(members),
             )
             for size_class, members in sorted(sizes.items())
@@ -458,8 +533,13 @@ class ModelProblem(Problem):
             InvalidInput: There is no such worker, or the step is negative.
         """
         check_integer("worker", worker, 0, self.n_workers - 1)
+        worker //= self.workers_per_model  # The stages of a pipeline share their batches.
         key = worker_keys([jax.random.key(check_integer("seed", seed, 0))], self.n_workers)[worker]
         return self._read(worker, jax.random.fold_in(key, int(Draw.GRADIENT)), check_integer("step", step, 0))
+
+    def model_key(self, stream: jax.Array, step: jax.Array) -> jax.Array:
+        """Return the key for dropout in gradient number ``step`` of the worker whose random key is ``stream``."""
+        return _step_key(stream, _MODEL_STREAM, step)
 
     def _read(self, worker: int, stream: jax.Array, step: Any) -> tuple[list[PyTree], jax.Array]:
         # The indices are drawn on the CPU, so that reading data does not wait for an accelerator.
@@ -783,11 +863,12 @@ def _draws(
     """
     counts = jnp.asarray(step, jnp.uint32) * accumulate + jnp.arange(accumulate, dtype=jnp.uint32)
     rows = jax.vmap(lambda count: batch_rows(sampling, batch_size, stream, count, size))(counts)
-    augmentation, model = (
-        jax.random.fold_in(jax.random.fold_in(stream, np.uint32(purpose)), step)
-        for purpose in (_AUGMENTATION_STREAM, _MODEL_STREAM)
-    )
-    return rows, jax.random.bits(augmentation, (accumulate,), jnp.uint32), model
+    seeds = jax.random.bits(_step_key(stream, _AUGMENTATION_STREAM, step), (accumulate,), jnp.uint32)
+    return rows, seeds, _step_key(stream, _MODEL_STREAM, step)
+
+
+def _step_key(stream: jax.Array, purpose: int, step: jax.Array) -> jax.Array:
+    return jax.random.fold_in(jax.random.fold_in(stream, np.uint32(purpose)), step)
 
 
 _host_draws = jax.jit(_draws, static_argnums=(0, 1, 2), compiler_options=QUICK_COMPILATION)
@@ -804,6 +885,8 @@ def from_loss(
     dtype: Any = None,
     compute_dtype: Any = None,
     mup_base: PyTree | Callable[[jax.Array], PyTree] = None,
+    stages: Any = None,
+    output_loss: Callable | None = None,
     **options: Any,
 ) -> ModelProblem:
     """Create a problem from a JAX loss on mini-batches. This function is also available as ``Problem.from_loss``.
@@ -829,6 +912,11 @@ def from_loss(
             non-trainable state still use ``dtype``. If ``params`` are bfloat16, the default is ``"bfloat16"``.
         mup_base: A narrower copy of the model's ``params``. It puts the model in the maximal update
             parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
+        stages: The layers, for pipelines and direct feedback alignment (see :doc:`/stages`). They are a list or a dictionary of
+            functions ``stage(params, x)`` from input to output. Each takes its own entry of ``params``, or each takes all of
+            ``params``. They must reproduce ``loss``, which is checked on one batch.
+        output_loss: The function ``(output of the last stage, batch) -> mean loss``. By default it is derived from ``loss``,
+            which is impossible if stages have auxiliary losses.
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
 
     Returns:
@@ -857,4 +945,6 @@ def from_loss(
         options["mup_base"] = lambda _: JaxModel(
             loss, mup_base, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype
         )
+    if stages is not None or output_loss is not None:
+        declare_stages(model, stages, params, output_loss)
     return ModelProblem(model, data, **options)

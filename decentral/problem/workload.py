@@ -29,9 +29,9 @@ from decentral.cost.workload.models import (
 from decentral.data.stacked import AT_ONCE
 from decentral.errors import InvalidInput, RunWarning
 from decentral.model.flops import Operations, count_operations, gradient_operations
+from decentral.model.losses import sample_count
 from decentral.problem.base import Problem
 from decentral.problem.finite_sum import FiniteSum
-from decentral.problem.stages import StagedProblem, Stages
 from decentral.problem.training import ModelProblem
 
 TIMING_REPEATS = (3, 50)
@@ -119,7 +119,6 @@ def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measur
         forward_flops = gradient_flops / 3
         products = ()
     frozen = problem.model.frozen_parameters if isinstance(problem, ModelProblem) else 0
-    stages = problem.stages if isinstance(problem, StagedProblem) else None
     return Measured(
         parameters=parameters_of(problem) + frozen,
         forward_flops=forward_flops,
@@ -131,8 +130,8 @@ def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measur
         attention_flops=mean.attention_flops,
         tokens_per_sample=_mean_tokens(problem),
         products=products,
-        projection=None if stages is None else _projection(stages),
-        layers=() if stages is None else _layers(stages),
+        projection=projection_of(problem),
+        layers=stage_workloads(problem),
     )
 
 
@@ -166,33 +165,47 @@ def _mean_tokens(problem: Problem) -> float | None:
         if all(isinstance(batch, dict) and "input_ids" in batch for batch, _, _ in batches):
             tokens = sum(batch["input_ids"].size * frequency * scale for batch, frequency, scale in batches)
             return tokens / problem.batch_size
-    if isinstance(problem, StagedProblem):
-        inputs = jax.tree.leaves(problem.stages.inputs)[0]
+    if problem.tokens_per_sample is None and problem.stages is not None:
+        inputs = jax.tree.leaves(problem.stages.activations[0])[0]
         if jnp.issubdtype(inputs.dtype, jnp.integer) and inputs.ndim == 2:
             return inputs.shape[1]
     return problem.tokens_per_sample
 
 
-def _projection(stages: Stages) -> ProjectionSize:
+def projection_of(problem: Problem) -> ProjectionSize | None:
+    """Return the size of one sample's random projection in feedback alignment, or None if the model has no stages."""
+    stages = problem.stages
+    if stages is None:
+        return None
     shape = stages.scores.shape
-    return ProjectionSize(shape[-1] if len(shape) > 1 else 1, sum(stages.widths), math.prod(shape[1:-1]))
+    vectors = math.prod(shape[:-1] or shape) // sample_count(stages.batch)
+    return ProjectionSize(shape[-1] if len(shape) > 1 else 1, sum(stages.widths), vectors)
 
 
-def _layers(stages: Stages) -> tuple[StageWorkload, ...]:
-    """Return the forward FLOPs, the parameters and the output bytes per sample of each stage."""
-    of_kind = {}
-    for kind, inputs in dict(zip(stages.order, (stages.inputs, *stages.boundaries), strict=True)).items():
-        stage = stages.kinds[kind]
-        params = jax.eval_shape(stage.init, jax.random.key(0))
-        params = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, stages.dtype), params)
-        program, outputs = jax.make_jaxpr(stage.apply, return_shape=True)(params, inputs)
-        values = sum(leaf.size for leaf in jax.tree.leaves(outputs))
-        # A stage without products, such as an embedding, still writes its output.
-        flops = count_operations(program.jaxpr).flops or values
-        parameters = sum(leaf.size for leaf in jax.tree.leaves(params))
-        samples = stages.scores.shape[0]
-        of_kind[kind] = StageWorkload(flops / samples, parameters, VALUE_BYTES * values / samples)
-    return tuple(of_kind[kind] for kind in stages.order)
+def stage_workloads(problem: Problem) -> tuple[StageWorkload, ...]:
+    """Return the share of the FLOPs, the parameters and the output bytes per sample of each of a model's stages."""
+    stages = problem.stages
+    if stages is None or problem.model is None:
+        return ()
+    outputs = [_size(output) for output in stages.activations[1:]]
+    # A stage without products, such as an embedding, still writes its output in each pass.
+    flops = [
+        operations.flops - operations.redundant_flops or 3 * values
+        for operations, values in zip(stages.operations, outputs, strict=True)
+    ]
+    workloads = []
+    for j, (params, _, _) in enumerate(stages.arguments):
+        share = flops[j] / sum(flops)
+        # Frozen parameters are known only for the whole model, and are assumed to be spread like the FLOPs.
+        parameters = _size(params) + share * problem.model.frozen_parameters
+        workloads.append(
+            StageWorkload(share, parameters, VALUE_BYTES * outputs[j] / sample_count(stages.batch))
+        )
+    return tuple(workloads)
+
+
+def _size(shapes: Any) -> int:
+    return sum(leaf.size for leaf in jax.tree.leaves(shapes))
 
 
 def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:

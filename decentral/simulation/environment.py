@@ -24,6 +24,7 @@ from decentral.cost.step.optimizers import OptimizerCost
 from decentral.engine.ops import StageShape
 from decentral.errors import Conflict
 from decentral.optical.feedback import PRECISION, as_feedback
+from decentral.optimizer.base import bound_to
 from decentral.problem import Problem, quadratic
 from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops, stage_workloads
 from decentral.protocol import Environment, Poisson, Protocol, Recorded, Requirements, StepCosts
@@ -217,7 +218,7 @@ def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Jo
 
 
 def _stage_costs(algorithm: Algorithm, problem: Problem, cluster: Cluster | None) -> StepCosts:
-    resolved = algorithm.resolve(problem, None)
+    resolved = bound_to(algorithm.resolve(problem, None), problem)
     scales = ()
     if cluster is not None and isinstance(cluster.compute, MeasuredTime):
         # The time is that of the whole model's gradient, which counts as three forward passes.

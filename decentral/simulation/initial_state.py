@@ -443,7 +443,7 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
         InvalidInput: The events were generated for another kind of algorithm or problem, or several devices were requested for an
             algorithm that does not keep one model per worker.
     """
-    kind, per_model = name_in_messages(algorithm), program.problem.workers_per_model
+    kind = name_in_messages(algorithm)
     own = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
     sending = [op for op in own if op.messages or op.is_group]
 
@@ -457,13 +457,6 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
 
     if own and holder != "worker" and not served:
         reject(own, f"that need one model per worker, but its other events need {ONE_MODEL[holder]}")
-    if (holder == "stage") != (per_model > 1):
-        message = (
-            f"{kind} runs as a pipeline here, but the problem is not split into stages. Set problem.pipeline to true."
-            if holder == "stage"
-            else f"The problem is split into pipeline stages, but {kind} runs on whole models. Set problem.pipeline to false."
-        )
-        raise Conflict("problem.pipeline", message, per_model > 1)
     if holder == "stage":
         _check_pipeline(trace, program.problem, algorithm)
     if program.mesh is not None and (served or holder != "worker"):

@@ -14,10 +14,12 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import ServerAlgorithm
+from decentral.engine import instructions
 from decentral.engine.instructions import Actor, Local, Pair
 from decentral.engine.model_state import ModelStateRule, WithModelState, with_start
+from decentral.engine.pipeline import StagePass, WithLoss, for_problem, read_batches, stage_banks
 from decentral.errors import Conflict
-from decentral.problem import ModelProblem, Problem, StagedProblem
+from decentral.problem import Problem
 
 
 class Shapes(NamedTuple):
@@ -52,7 +54,7 @@ def model_state_rule(problem: Problem, servers: int = 1) -> ModelStateRule | Non
     Only a ``ModelProblem`` has such a state, so the result is None for other problems. ``servers`` is the number of servers in
     the run.
     """
-    if not isinstance(problem, ModelProblem):
+    if problem.model is None:
         return None
     # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level from lagging behind.
     regions = servers - 1
@@ -66,16 +68,10 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
     A ``ModelProblem`` provides only mini-batch gradients. That is not enough for algorithms that need the model's layers or the
     convex conjugate of the objective.
     """
-    if not isinstance(problem, ModelProblem):
+    if problem.model is None:
         return
     name = name_in_messages(algorithm)
-    if isinstance(algorithm, StageAlgorithm) or algorithm.feedback is not None:
-        message = (
-            f"{name} works on the model's layers, but this problem is defined by a loss function, which does not expose them. "
-            "Build the problem with problem.from_stages, or use an algorithm that needs only gradients of the whole model."
-        )
-        raise Conflict("algorithm", message, name)
-    if algorithm.oracle != "gradient":
+    if algorithm.oracle == "dual":
         message = (
             f"{name} needs the conjugate of each worker's objective, but this problem provides only mini-batch gradients. Build "
             "the problem with Problem.from_sample_loss and the argument dual, or use another algorithm."
@@ -110,7 +106,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     if rule is not None:
         if rule.local_parameters is not None:
             _check_trains_local_parameters(algorithm, params, key)
-        own = WithModelState(algorithm, rule, problem.model.initial_state())  # type: ignore[attr-defined]
+        own = WithModelState(for_problem(algorithm, problem), rule, problem.model.initial_state())  # type: ignore[attr-defined]
     state = jax.eval_shape(own.init, params, key)
     if rule is not None:
         point, model = (
@@ -212,7 +208,7 @@ def flows(problem: Problem, algorithm: Algorithm) -> bool:
     All step sizes of the algorithm must be set.
     """
     state, dt = shapes_of(problem, algorithm).state, jax.ShapeDtypeStruct((), problem.dtype)
-    state = state.algorithm if isinstance(problem, ModelProblem) else state
+    state = state.algorithm if problem.model is not None else state
     return bool(jax.make_jaxpr(algorithm.flow)(state, dt).eqns)
 
 
@@ -230,41 +226,43 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
         "reply": Pair(shapes.reply, shapes.message),
         "pair": Pair(shapes.message, shapes.message),
     }
-    if not isinstance(problem, StagedProblem) or not isinstance(algorithm, StageAlgorithm):
-        return elements
-    key, count = jax.eval_shape(lambda: jax.random.key(0)), jax.ShapeDtypeStruct((), jnp.uint32)
-    shard = jax.ShapeDtypeStruct((), jnp.int32)
-    inputs, labels = jax.eval_shape(problem.batch, problem.shards, shard, key, count)
-    below = []
-    activation = inputs
-    for shape in problem.stages.shapes:
-        stage = problem.stages.kinds[shape.kind]
-        state = jax.tree.map(
-            lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), shapes.state[shape.kind]
-        )
-        elements[f"stage:{shape.kind}"] = state
-        elements[f"message:{shape.kind}"] = jax.eval_shape(algorithm.eval_params, state)
-        below.append((shape, stage, state, activation))
-        if shape.gives:
-            arguments = (state, activation, None) if shape.takes else (state, None, activation)
-            activation, stash = jax.eval_shape(partial(algorithm.forward, stage), *arguments)
-            elements |= {f"token:{shape.gives}": activation, f"stash:{shape.kind}": stash}
+    if problem.workers_per_model > 1:
+        elements |= jax.eval_shape(partial(_pipeline_elements, problem, algorithm), shapes.state)
+    return elements
+
+
+def _pipeline_elements(problem: Any, algorithm: Any, state: Any) -> dict[str, Any]:
+    """Trace one batch through a pipeline, and return an example of each kind of state and buffer."""
+    banks = stage_banks(problem.stages, state)
+    elements = jax.tree.map(lambda leaf: leaf[0], banks)
+    key = jax.random.key(0)
+    count = jnp.uint32(0)
+    read = partial(read_batches, [problem], None, 0)
+
+    def actor(kind: str) -> Actor:
+        own = elements[f"stage:{kind}"]
+        wrapped = WithModelState(for_problem(algorithm, problem, kind), model_state_rule(problem), None)  # type: ignore[arg-type]
+        elements[f"message:{kind}"] = wrapped.eval_params(own), wrapped.sent_state(own.model_state)
+        stage = StagePass(problem, kind, 0, own, read, key, count, key)
+        return Actor(own, count, count, wrapped, problem.gradient, key, stage=stage)
+
+    *hidden, last = problem.stages.shapes
+    actors = {kind: actor(kind) for kind in dict.fromkeys(problem.stages.kinds)}
+    for kind, takes, gives in dict.fromkeys(hidden):
+        inputs = [elements[f"token:{takes}"]] if takes else []
+        results = instructions.forward(actors[kind], actors[kind], *inputs, None, None)
+        elements[f"token:{gives}"], elements[f"stash:{kind}"] = results[-2:]
+    arguments = (actors[last.kind], actors[last.kind], elements[f"token:{last.takes}"], None)
     if algorithm.broadcasts_error:
-        shape, stage, state, activation = below[-1]
-        error = partial(algorithm.forward_error, stage, problem.stages.loss)
-        elements["error"], elements[f"stash:{shape.kind}"] = jax.eval_shape(error, state, activation, labels)
+        elements[f"stash:{last.kind}"], elements["error"] = instructions.error(*arguments, None)[-2:]
         return elements
-    activation_gradient = None
-    for shape, stage, state, activation in reversed(below):
-        if shape.gives:
-            inputs = None if shape.takes else activation
-            arguments = (state, activation_gradient, elements[f"stash:{shape.kind}"], count, inputs)
-            activation_gradient = jax.eval_shape(partial(algorithm.backward, stage), *arguments)[1]
-        else:
-            turn = partial(algorithm.forward_backward, stage, problem.stages.loss)
-            activation_gradient = jax.eval_shape(turn, state, activation, labels, count)[1]
-        if shape.takes:
-            elements[f"cotoken:{shape.takes}"] = activation_gradient
+    elements[f"cotoken:{last.takes}"] = instructions.turn(*arguments)[-1]
+    for kind, takes, gives in reversed(hidden[1:]):
+        if f"cotoken:{takes}" not in elements:
+            received = (elements[f"cotoken:{gives}"], elements[f"stash:{kind}"])
+            elements[f"cotoken:{takes}"] = instructions.backward(actors[kind], actors[kind], *received, None)[
+                -1
+            ]
     return elements
 
 
@@ -278,4 +276,5 @@ def activation_bytes(problem: Problem, elements: dict[str, Any]) -> tuple[tuple[
 
 def size_of(tree: Any) -> int:
     """Return the total size in bytes of a tree of arrays or shapes."""
+    tree = tree.message if isinstance(tree, WithLoss) else tree
     return int(sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree)))

@@ -24,6 +24,7 @@ from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import ColumnHash, Trace
 from decentral.errors import Conflict
 from decentral.problem import stack_shards
+from decentral.problem.pipelining import check_same_stages
 from decentral.simulation.executors.base import Executor, RunLayout
 from decentral.simulation.executors.batched import BatchedExecutor
 from decentral.simulation.executors.sequential import SequentialExecutor
@@ -118,6 +119,9 @@ class Simulation:
         if rule is not None:
             rule = rule._replace(is_live=self.setup.is_live)
         self.program = Program(problems[0], trace.ops, occurs, per_replica, n, persistent, self.mesh, rule)
+        if self.per_problem and not is_batched and (trace.has_stages or algorithm.feedback is not None):
+            check_same_stages(problems)
+            self.program = dataclasses.replace(self.program, readers=tuple(problems))
         # A single global model is stored at a server, and a pipeline's model in its stages. Otherwise each worker has a model.
         # If workers have their own states and also synchronize with servers, the servers' model is the one that is evaluated.
         self.served = any(op.pattern == SYNC.pattern for op in trace.ops)

@@ -201,7 +201,7 @@ class Unroll:
             return own.eval_params(own.flow(state, elapsed))
 
         replica = jnp.repeat(jnp.arange(replicas), simulation.models)
-        states = held(moment.banks, simulation.holder, len(replica))
+        states = held(simulation.program, simulation.context, moment.banks, simulation.holder, len(replica))
         return jax.vmap(one)(states, chunk.elapsed, replica)
 
     def values(self, algorithm: Any, moment: Moment, metric: str = "loss") -> jax.Array:

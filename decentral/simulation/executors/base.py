@@ -10,6 +10,7 @@ import abc
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache, partial
 from typing import Any, ClassVar
 
 import jax
@@ -17,15 +18,18 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.engine.arrays import wrap_keys
-from decentral.engine.evaluation import with_worker_metrics
-from decentral.engine.execute import ExecutionContext, Program
+from decentral.engine.evaluation import AT_ONCE, with_worker_metrics
+from decentral.engine.execute import KEPT_PROGRAMS, ExecutionContext, Program
+from decentral.engine.sequential.runner import jit_between_calls
 from decentral.engine.stream import Window
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem import Problem
+from decentral.problem.pipelining import example_batch
 from decentral.results.model import FinalModels, average
 from decentral.simulation.initial_state import Start, Targets
 from decentral.simulation.setup import Setup
+from decentral.simulation.sharding import fetched
 
 Piece = tuple[int, int, int, int, int]
 """A part of a run that is executed in one step, as ``(first row, last row, first section, last section, record)``.
@@ -299,7 +303,7 @@ class Executor(abc.ABC):
                 state = wrap_keys(self._evaluated_state(own_states, workers, mask), like)
                 values = self._evaluate(problem, workers, params, state, device)
                 if workers is None:
-                    of_mean = values
+                    of_mean = values | self._alignments(replica, params, state)
                     continue
                 is_up = ... if model_members is None else model_members[replica, workers]
                 parts.append({name: value[is_up].ravel() for name, value in values.items()})
@@ -316,11 +320,27 @@ class Executor(abc.ABC):
             found.append(metrics)
         return stacked_metrics(found)
 
+    def _alignments(self, replica: int, params: Any, state: Any) -> dict[str, float]:
+        """Return the cosine between each hidden layer's update by random feedback and its exact gradient, on a fixed batch."""
+        layout = self.layout
+        feedback = layout.context.algorithm.feedback
+        if layout.context.feedback_keys is None or not feedback.is_random or layout.holder == "stage":
+            return {}
+        workers = np.asarray(layout.targets.recorded)[replica]
+        if feedback.units != "private" or not len(workers):
+            workers = [0]
+        keys = layout.context.feedback_keys.reshape(layout.replicas, -1)[replica]
+        batch = example_batch(layout.problems[replica], AT_ONCE)
+        alignment = _alignment(feedback, layout.program.problem.stages)
+        keys = wrap_keys(fetched(keys), keys)  # The keys may be spread over several devices.
+        cosines = np.mean([alignment(params, state, batch, keys[worker]) for worker in workers], axis=0)
+        return {f"alignment_{layer}": cosine for layer, cosine in enumerate(cosines)}
+
     def _evaluated_state(
         self, states: Any, workers: int | np.ndarray | None, members: np.ndarray | None
     ) -> Any:
         """Select the non-trainable state with which the workers' models, or their average, are evaluated."""
-        if workers is not None and self.layout.holder == "worker":
+        if workers is not None and self.layout.holder != "server":
             return jax.tree.map(lambda leaf: leaf[workers], states)
         leading = () if workers is None else np.shape(workers)
         return jax.tree.map(
@@ -338,6 +358,11 @@ class Executor(abc.ABC):
         if workers is None and self.layout.setup.record.gradient_norm:
             metrics["squared_gradient_norm"] = problem.evaluator.squared_gradient_norm(params, state, device)
         return metrics
+
+
+@lru_cache(maxsize=KEPT_PROGRAMS)
+def _alignment(feedback: Any, stages: Any) -> Callable:
+    return jit_between_calls(partial(feedback.alignment, stages))
 
 
 def stacked_metrics(of_replicas: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:

@@ -19,6 +19,7 @@ from decentral.engine.execute import BLOCKS, EVERYWHERE, Banks, executor
 from decentral.engine.kernel import shapes_like
 from decentral.engine.model_state import WithModelState
 from decentral.engine.ops import RESET
+from decentral.engine.pipeline import for_problem, stage_banks
 from decentral.engine.stream import Stream, Window
 from decentral.engine.trace import Trace
 from decentral.results.model import FinalModels
@@ -204,8 +205,8 @@ class BatchedExecutor(Executor):
         """
         layout = self.layout
         if layout.holder == "stage":
-            flat = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), states)
-            banks = {name: flat[name.partition(":")[2]] for name, _ in layout.trace.banks}
+            split = jax.jit(jax.vmap(partial(stage_banks, self.program.problem.stages)))
+            banks = jax.tree.map(lambda leaf: jnp.copy(jax.lax.collapse(leaf, 0, 2)), split(states))
         else:
             banks = dict(states) if layout.served else {layout.holder: states}
         for bank, size in self.slots.items():
@@ -274,7 +275,13 @@ class BatchedExecutor(Executor):
         return jax.eval_shape(self.recorder, self.banks, elapsed, self.context, self.layout.targets).names
 
     def _held(self) -> Any:
-        return held(self.banks, self.layout.holder, self.layout.models * self.layout.replicas)
+        return held(
+            self.program,
+            self.context,
+            self.banks,
+            self.layout.holder,
+            self.layout.models * self.layout.replicas,
+        )
 
     def states(self, select: Callable[[Any], Any] = lambda state: state, bank: str | None = None) -> Any:  # noqa: D102
         return fetched(select(self._held() if bank is None else self.banks[bank]))
@@ -285,6 +292,7 @@ class BatchedExecutor(Executor):
     def final(  # noqa: D102
         self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray
     ) -> tuple[Callable[[], Any], Callable[[], FinalModels]]:
+        algorithms = [for_problem(algorithm, self.program.problem) for algorithm in algorithms]
         states = self._held()
         if models.stop - models.start < len(elapsed):
             states, elapsed = jax.tree.map(lambda leaf: leaf[models], (states, elapsed))

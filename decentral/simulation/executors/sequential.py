@@ -17,13 +17,13 @@ from decentral.engine.batching import assign_slots
 from decentral.engine.evaluation import (
     Models,
     algorithm_metrics,
-    alignments,
     distance_metrics,
     loss_recorder,
     model_view,
 )
 from decentral.engine.kernel import Call, Kernel, shapes_like
 from decentral.engine.ops import RESET
+from decentral.engine.pipeline import pipeline_state, stage_banks
 from decentral.engine.sequential.clock import EventClock
 from decentral.engine.sequential.executor import START, EventInterpreter, scalars
 from decentral.engine.sequential.statistics import Moments, magnitude
@@ -31,7 +31,7 @@ from decentral.engine.sequential.store import Buffer, Element, Place, Store
 from decentral.engine.stream import Window
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict
-from decentral.problem import ModelProblem, Problem
+from decentral.problem import Problem
 from decentral.results.model import FinalModels
 from decentral.simulation.executors.base import (
     Executor,
@@ -132,7 +132,7 @@ class SequentialExecutor(Executor):
     def _started(self, store: Store) -> EventInterpreter:
         """Put the initial states of all workers and servers into ``store``, and return an object that executes events on them."""
         layout, trace = self.layout, self.layout.trace
-        is_model = isinstance(layout.program.problem, ModelProblem)
+        is_model = layout.program.problem.model is not None
         gradient = partial(_model_gradient, layout.problems) if is_model else None
         clock = EventClock(self._trace, layout.unit_s)
         interpreter = EventInterpreter(
@@ -208,11 +208,10 @@ class SequentialExecutor(Executor):
             store.put((self.layout.holder, model), state)
             return
         tree = jax.tree.structure(self._state_shapes).unflatten([buffer.value for buffer in state])
+        banks = stage_banks(self.layout.program.problem.stages, tree)
         for bank, places in self._stage_places(model).items():
             for k, place in enumerate(places):
-                store.put(
-                    place, store.adopt(jax.tree.map(lambda leaf, k=k: leaf[k], tree[bank.partition(":")[2]]))
-                )
+                store.put(place, store.adopt(jax.tree.map(lambda leaf, k=k: leaf[k], banks[bank])))
         store.release(state)
 
     def _put_given_states(self, store: Store) -> None:
@@ -345,13 +344,14 @@ class SequentialExecutor(Executor):
             stride = layout.trace.persistent["server"] if layout.holder == "server" else 1
             return store.hold(store.elements[layout.holder, model * stride])
         stages = {
-            bank.partition(":")[2]: jax.tree.map(
+            bank: jax.tree.map(
                 lambda *leaves: jnp.stack([jax.device_put(leaf, self.devices[0]) for leaf in leaves]),
                 *(_tree(layout.elements[bank], store.elements[place]) for place in places),
             )
             for bank, places in self._stage_places(model).items()
         }
-        return store.adopt(stages)
+        initial = layout.problems[model // layout.models].model.initial_state()
+        return store.adopt(pipeline_state(layout.program.problem.stages, initial, stages))
 
     def _view_routine(self, interpreter: EventInterpreter) -> Any:
         program, (index, elapsed, _) = self.layout.program, interpreter.scalar_shapes()
@@ -479,9 +479,6 @@ class SequentialExecutor(Executor):
         metrics = loss_recorder(problem, layout.per_problem, norm)(
             models, context.shards, targets.validation, targets.optimal_value
         ).as_dict()
-        if layout.holder != "stage":
-            cosines = alignments(problem, layout.per_problem, means, context, targets)
-            metrics |= {name: np.asarray(values, np.float64) for name, values in cosines.items()}
         return metrics
 
     def _trees(self, bank: str | None) -> list[Any]:
@@ -596,7 +593,7 @@ def _model_gradient(
     gives the index of the problem and the index of the worker. The other arguments are passed to the problem's
     ``compute_gradient``.
     """
-    replica, worker = divmod(shard, problems[0].n_workers)
+    replica, worker = divmod(shard, len(problems[0].shards["count"]))
     return problems[replica].compute_gradient(point, worker, stream, step, device)  # type: ignore[attr-defined]
 
 

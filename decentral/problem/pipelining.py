@@ -1,0 +1,111 @@
+"""What pipelines and direct feedback alignment need from a problem."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.errors import Conflict
+from decentral.model.stages import Stages
+from decentral.pytrees import PyTree
+
+
+def required_stages(problem: Any, method: str) -> Stages:
+    """Return a problem's stages, or raise an error that begins with ``method``, the name of what needs them."""
+    if problem.model is None:
+        reason = "is not a neural network. Use one such as mlp, or pass your own to from_loss or from_torch with stages=[...]."
+    elif problem.stages is None and problem.stages_error:
+        reason = (
+            f"could not be split into stages. Pass stages=[...] when you create it. {problem.stages_error}"
+        )
+    elif problem.stages is None:
+        reason = (
+            "does not expose its layers. Pass stages=[...] when you create it, or use a Sequential model."
+        )
+    elif len(problem.stages) < 2:
+        reason = (
+            "has only one stage with parameters. Add hidden layers, or list smaller parts in stages=[...]."
+        )
+    elif problem.is_full_batch and np.ptp(problem.shard_sizes):
+        message = (
+            f"{method} needs batches of one size, but the workers' full batches differ. Give a batch size."
+        )
+        raise Conflict("problem.batch_size", message, "full")
+    else:
+        return problem.stages
+    message = f"{method} needs a model of at least two stages, but the problem {problem.name!r} {reason}"
+    raise Conflict("problem", message, problem.name)
+
+
+def pipeline_lengths(problem: Any) -> list[int]:
+    """Return the numbers of stages with which a problem's workers form whole pipelines, in ascending order."""
+    count = len(required_stages(problem, "A pipeline"))
+    n = problem.n_workers
+    lengths = [length for length in range(2, count + 1) if n % length == 0]
+    if not lengths:
+        message = (
+            f"A pipeline of this model has at least 2 and at most {count} stages, each on its own worker, so n = {n} workers "
+            f"cannot form pipelines of equal length. Change n, for example to {count}."
+        )
+        raise Conflict("problem.n", message, n)
+    return lengths
+
+
+def pipeline_stages(problem: Any, count: int, *, distinct: bool) -> Stages:
+    """Group a problem's stages for a pipeline of ``count`` workers, none of which may need another's arrays."""
+    stages = problem.stages
+    for partition in (stages.params, stages.state):
+        for name, owners in partition.owners().items():
+            if len(owners) > 1:
+                raise Conflict(
+                    "stages",
+                    f"The stages {owners[0]} and {owners[-1]} share the tensor {name}, but each stage of a pipeline updates its "
+                    "own. Untie the weights (for example with tie_word_embeddings=False), or use a method without a pipeline.",
+                )
+    stages = stages.balanced(count)
+    if distinct:
+        return dataclasses.replace(stages, labels=range(count))
+    if problem.roles is None:
+        return stages
+    return dataclasses.replace(
+        stages, labels=[tuple(jax.tree.leaves(roles)) for roles in stages.params.split(problem.roles)]
+    )
+
+
+def check_same_stages(problems: Sequence[Any]) -> None:
+    """Raise an error unless the first problem's stages, which a run uses for all seeds, compute the losses of the others."""
+    first, *others = dict.fromkeys(problems)
+    key = jax.random.key(0)
+
+    def settings(problem: Any) -> Any:
+        return problem.stages.batch, problem.stages.shapes, problem.accumulate, len(problem.shards["count"])
+
+    def loss(problem: Any) -> jax.Array:
+        return problem.stages.objective(
+            first.initial(key), first.model.initial_state(), example_batch(first), key
+        )
+
+    for other in others:
+        if settings(other) != settings(first) or (
+            other.model is not first.model and not np.isclose(loss(other), loss(first))
+        ):
+            raise Conflict(
+                "problem",
+                "With a pipeline or feedback alignment, the problems of the seeds may differ only in their data and their "
+                "trainable parameters. Simulate them in separate runs.",
+            )
+
+
+def example_batch(problem: Any, samples: int | None = None) -> PyTree:
+    """Return a fixed batch for a problem's stages. If they take any size, it has about ``samples`` samples from all workers."""
+    batch = problem._example_batch
+    if samples and problem.stages.takes_any_batch_size:
+        shards = dict.fromkeys(problem.data)
+        parts = [shard.read(np.arange(min(len(shard), -(-samples // len(shards))))) for shard in shards]
+        batch = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
+    return jax.tree.map(lambda leaf, shape: jnp.asarray(leaf, shape.dtype), batch, problem.stages.batch)
