@@ -341,7 +341,6 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
     The arguments and the returned function are those of :func:`state_recorder`, except that the metrics are returned as a plain
     dictionary. :func:`state_recorder` and :func:`recorder` both compile it.
     """
-    problem = program.problem
 
     def of_replica(stored, flowed, recorded, optimum, weighted_optimum, members):
         stored = _Stacked(stored, members)
@@ -393,6 +392,8 @@ def held(program: Program, context: ExecutionContext, banks, holder: str, count:
     Where the models are stored depends on the training method. This function finds them, for example to evaluate them.
 
     Args:
+        program: The static configuration of the run.
+        context: The read-only inputs of the run.
         banks: All states of the run, as a dictionary with keys such as ``"worker"`` and ``"server"``. Each value is a pytree
             whose first axis lists the nodes of the first seed, then those of the second seed, and so on.
         holder: The kind of node that stores the models. It is ``"worker"`` if every worker has its own model, ``"server"`` if
@@ -400,8 +401,8 @@ def held(program: Program, context: ExecutionContext, banks, holder: str, count:
         count: The number of models in one seed, multiplied by the number of seeds.
 
     Returns:
-        A pytree whose leaves have the shape ``(count, ...)``. For pipelines it is a dictionary with one entry per type of stage,
-        such as ``"block"``. The leaves then have a second axis, which lists a model's stages of that type.
+        A pytree whose leaves have the shape ``(count, ...)``. For pipelines, the algorithm's state has one entry per kind of
+        stage, such as ``"block"``, whose leaves have a second axis that lists a model's stages of that kind.
     """
     if holder != "stage":
         # If a seed has several servers, the first of them is selected.

@@ -319,8 +319,8 @@ class Feedback:
 
         The function replaces ``problem.gradient``, and has the signature ``(params, shards, worker, key, count, unit=None)``. The
         first five arguments are those of ``problem.gradient``. The extra argument ``unit`` is the JAX random key from which the
-        worker's fixed feedback matrices are drawn. It defaults to ``jax.random.key(0)``. If ``params`` is a ``ModelTensors`` tuple
-        with the non-trainable state, so is the result.
+        worker's fixed feedback matrices are drawn. It defaults to ``jax.random.key(0)``. If ``params`` is a ``ModelTensors``
+        tuple with the non-trainable state, so is the result.
 
         Args:
             problem: The problem whose neural network is trained.

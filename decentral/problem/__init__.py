@@ -10,6 +10,8 @@ from decentral.model.conventions import classification_metrics
 from decentral.model.flops import Operations
 from decentral.model.losses import WeightedMean
 from decentral.model.mup import Role
+from decentral.model.stage_functions import Stage, reversible
+from decentral.model.stages import StageOutput, Stages
 from decentral.model.zoo.convnet import ConvNet
 from decentral.model.zoo.transformer import CausalTransformer
 from decentral.problem.adapters import from_equinox, from_flax, from_torch
@@ -24,7 +26,7 @@ from decentral.problem.networks import mlp, moe, revnet, transformer
 from decentral.problem.other_networks import coordinates, gcn, recommender
 from decentral.problem.proxies import proxy
 from decentral.problem.quadratics import Quadratic, quadratic
-from decentral.problem.stages import Stage, StagedProblem, Stages, from_stages, residual
+from decentral.problem.stages import from_stages
 from decentral.problem.synthetic import least_squares, logistic
 from decentral.problem.training import ModelProblem, from_loss
 from decentral.problem.vision import image_classifier
@@ -62,7 +64,7 @@ __all__ = [
     "Quadratic",
     "Role",
     "Stage",
-    "StagedProblem",
+    "StageOutput",
     "Stages",
     "Tokens",
     "WeightedMean",
@@ -92,7 +94,7 @@ __all__ = [
     "proxy",
     "quadratic",
     "recommender",
-    "residual",
+    "reversible",
     "revnet",
     "softmax_from_arrays",
     "stack_shards",

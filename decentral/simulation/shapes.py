@@ -65,13 +65,13 @@ def model_state_rule(problem: Problem, servers: int = 1) -> ModelStateRule | Non
 def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
     """Raise :class:`InvalidInput` if the problem is a ``ModelProblem`` that the algorithm cannot train.
 
-    A ``ModelProblem`` provides only mini-batch gradients. That is not enough for algorithms that need the model's layers or the
-    convex conjugate of the objective.
+    A ``ModelProblem`` provides only mini-batch gradients. That is not enough for algorithms that need the convex
+    conjugate of the objective.
     """
     if problem.model is None:
         return
     name = name_in_messages(algorithm)
-    if algorithm.oracle == "dual":
+    if algorithm.oracle not in ("gradient", algorithm.feedback):
         message = (
             f"{name} needs the conjugate of each worker's objective, but this problem provides only mini-batch gradients. Build "
             "the problem with Problem.from_sample_loss and the argument dual, or use another algorithm."
@@ -104,7 +104,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     point = model = params = jax.eval_shape(problem.initial, key)
     own: Any = algorithm
     if rule is not None:
-        if rule.local_parameters is not None:
+        if rule.local_parameters is not None or (rule.local_state and problem.workers_per_model > 1):
             _check_trains_local_parameters(algorithm, params, key)
         own = WithModelState(for_problem(algorithm, problem), rule, problem.model.initial_state())  # type: ignore[attr-defined]
     state = jax.eval_shape(own.init, params, key)
@@ -227,6 +227,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
         "pair": Pair(shapes.message, shapes.message),
     }
     if problem.workers_per_model > 1:
+        elements["stage"] = shapes.state
         elements |= jax.eval_shape(partial(_pipeline_elements, problem, algorithm), shapes.state)
     return elements
 

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 
 from decentral import problem
+from decentral.engine.pipeline import in_order
 
 
 def reversible_mlp(n: int, *, stages: int = 10, hidden: int = 32, **options: Any):
@@ -15,5 +16,8 @@ def reversible_mlp(n: int, *, stages: int = 10, hidden: int = 32, **options: Any
     return problem.mlp(n, hidden=(hidden,), blocks=stages - 2, reversible=True, **usual | options)
 
 
-def model(state, index=0):
-    return {kind: jax.tree.map(lambda leaf: leaf[index], stages.x) for kind, stages in state.items()}
+def model(task, state, index=0, field="x"):
+    """Return a field of the stages' states in the pipeline with the given index, in the structure of the model's parameters."""
+    stages = task.pipelined().stages
+    parts = in_order(stages, jax.tree.map(lambda leaf: leaf[index], state.algorithm))
+    return stages.params.join([getattr(part, field) for part in parts])

@@ -48,6 +48,7 @@ class NetworkModel(JaxModel):
             functools.partial(
                 output_error, lambda output, batch: self.network.prediction_loss(output, batch[1])
             ),
+            takes_any_batch_size=True,
         )
 
     def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, Any]:  # noqa: D102

@@ -325,7 +325,7 @@ class SequentialExecutor(Executor):
     @property
     def _state_shapes(self) -> Any:
         """The shapes of the state of one model."""
-        return self.layout.elements["worker" if self.layout.holder == "stage" else self.layout.holder]
+        return self.layout.elements[self.layout.holder]
 
     def _stage_places(self, model: int) -> dict[str, list[Place]]:
         counts = {bank: size // self.layout.models for bank, size in self.layout.trace.banks}
