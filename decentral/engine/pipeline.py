@@ -242,6 +242,9 @@ class WholePipeline:
         pairs = zip(self.stages.kinds, in_order(self.stages, state), strict=True)
         return self.stages.params.join([self.of_kind(kind).eval_params(own) for kind, own in pairs])
 
+    def query_point(self, state):  # noqa: D102
+        return self.eval_params(state)
+
     def message(self, state, local, key):  # noqa: D102
         return self.eval_params(state), state
 

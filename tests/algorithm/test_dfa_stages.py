@@ -1,5 +1,7 @@
 """Tests of pipelined DFA, which must equal DFA on one worker with flushes, and a plain Python replay without them."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -30,8 +32,9 @@ def float64():
         yield
 
 
-def layered(n=4, stages=4, *, pipeline=True, seed=0):
-    """Return an MLP with one dense tanh layer per stage, on random samples."""
+@functools.cache
+def layered():
+    """Return an MLP with one dense tanh layer in each of four stages, on random samples."""
 
     def dense(inputs, outputs, activation=jnp.tanh):
         def init(key):
@@ -40,16 +43,14 @@ def layered(n=4, stages=4, *, pipeline=True, seed=0):
 
         return Stage(init, lambda p, x: activation(x @ p["weight"] + p["bias"]))
 
-    rng = np.random.default_rng(seed)
-    models = n // stages if pipeline else n
-    x, labels = rng.normal(size=(models, 40, 4)), rng.integers(0, CLASSES, (models, 40))
-    kinds = {
+    rng = np.random.default_rng(0)
+    data = (rng.normal(size=(40, 4)), rng.integers(0, CLASSES, 40))
+    layers = {
         "stem": dense(4, WIDTH),
         "block": dense(WIDTH, WIDTH),
         "head": dense(WIDTH, CLASSES, lambda y: y),
     }
-    order = ("stem", *["block"] * (stages - 2), "head")
-    return from_stages(kinds, order, (x, labels), n=n, pipeline=pipeline, batch_size=BATCH, dtype="float64")
+    return from_stages(layers, ("stem", "block", "block", "head"), data, n=4, batch_size=BATCH)
 
 
 def graph(n=4, stages=4):
@@ -88,7 +89,7 @@ CASES = [("gaussian", 1, False), *((name, 3, name != "uniform slice") for name i
 @pytest.mark.parametrize(("name", "micro_batches", "keep_weights"), CASES)
 def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     """Each flush equals one worker's step along the mean feedback gradient, with the same OPU and the same batches."""
-    task, feedback = layered(), FEEDBACKS[name]
+    task, feedback = layered().pipelined(), FEEDBACKS[name]
     algorithm = DFA(
         optimizer=MOMENTUM, accumulate=micro_batches, keep_weights=keep_weights, feedback=feedback
     )
@@ -105,17 +106,17 @@ def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     simulation = Simulation(replay_setup(trace, task, algorithm))
     key, unit = jax.random.fold_in(simulation.context.keys[0], 1), simulation.context.feedback_keys[0]
     oracle, optimizer = jax.jit(feedback.oracle(task), static_argnums=2), as_optimizer(MOMENTUM)
-    params = model(states[0])
+    params = model(task, states[0])
     memory = optimizer.transformation().init(params)
     for flush, state in enumerate(states[1:]):
         batches = range(micro_batches * flush, micro_batches * (flush + 1))
         gradients = [oracle(params, task.shards, 0, key, np.uint32(b), unit) for b in batches]
         mean = jax.tree.map(lambda *leaves: sum(leaves) / micro_batches, *gradients)
         params, memory = optimizer.descend(params, mean, memory)
-        assert_close(model(state), params)
-    moved = largest_change(model(states[0])["block"], params["block"])
+        assert_close(model(task, state), params)
+    moved = largest_change(model(task, states[0])[1], params[1])
     assert moved == 0 if name == "shallow" else moved > 1e-3
-    assert largest_change(model(states[0])["head"], params["head"]) > 1e-2
+    assert largest_change(model(task, states[0])[3], params[3]) > 1e-2
 
 
 def by_hand(trace, task, algorithm, start, simulation):
@@ -123,19 +124,21 @@ def by_hand(trace, task, algorithm, start, simulation):
     stages, n = task.stages, trace.n_workers
     names, feedback = [op.instruction for op in trace.ops], algorithm.feedback
     key, unit = jax.random.fold_in(simulation.context.keys[0], 1), simulation.context.feedback_keys[0]
-    params = [jax.tree.map(lambda leaf, i=i: leaf[i], start[kind]) for kind, i in map(stages.place, range(n))]
-    applies = [stages.kinds[kind].apply for kind in stages.order]
+    params = list(start)
+    applies = [
+        lambda p, x, stage=stage: stage.forward(jax.tree.leaves(p), (), x, key).output for stage in stages
+    ]
     tokens, kept, errors = {}, {}, {}
     begun, learnt = [0] * n, [0] * n
     for code, operands in zip(trace.op, trace.operands, strict=True):
         j, name = int(operands[0]), names[code]
         if name in ("forward", "error"):
-            x, labels = task.batch(task.shards, 0, key, np.uint32(begun[j]))
+            [(x, labels)], _ = task.batch(0, begun[j], seed=trace.replicas[0].seed)
             inputs = tokens.pop((j, begun[j])) if j else x
             kept[j, begun[j]] = inputs, params[j]
             tokens[j + 1, begun[j]] = outputs = applies[j](params[j], inputs)
             if name == "error":
-                errors[begun[j]] = jax.grad(stages.loss)(outputs, labels)
+                errors[begun[j]] = stages.error(outputs, (x, labels)).error
             begun[j] += 1
         elif name == "update":
             inputs, weights = kept.pop((j, learnt[j]))
@@ -152,20 +155,18 @@ def by_hand(trace, task, algorithm, start, simulation):
 @pytest.mark.slow
 @pytest.mark.parametrize("keep_weights", [True, False])
 def test_without_a_flush_it_is_what_the_events_say(keep_weights):
-    task = layered()
+    task = layered().pipelined()
     algorithm = DFA(optimizer=SGD, keep_weights=keep_weights, feedback=Feedback())
     cluster = Cluster(LogNormal(1.0, 0.4), Links(latency_s=0.3))
     trace = timeline(task, Pipeline(schedule="dfa"), StopAtGradients(8), algorithm, cluster=cluster, seed=2)
     found = replay(trace, task, algorithm, record=Record(count=2, states=True, evaluate=False))
     resolved = algorithm.resolve(task, None)
     expected = by_hand(
-        trace, task, resolved, model(found.states[0]), Simulation(replay_setup(trace, task, algorithm))
+        trace, task, resolved, model(task, found.states[0]), Simulation(replay_setup(trace, task, algorithm))
     )
-    after = model(found.final)
-    for j, own in enumerate(expected):
-        kind, row = task.stages.place(j)
-        assert_close(jax.tree.map(lambda leaf, i=row: leaf[i], after[kind]), own)
-    assert largest_change(model(found.states[0]), after) > 1e-2
+    after = model(task, found.final)
+    assert_close(after, expected)
+    assert largest_change(model(task, found.states[0]), after) > 1e-2
 
 
 @pytest.mark.slow
@@ -180,7 +181,10 @@ def test_axes_and_memory():
     run = replay(trace, task, algorithm, record=Record(count=1))
     final = {name: values[0, -1] for name, values in run.metrics.items()}
     assert (final["gradients"], final["samples"], final["updates"]) == (3, 3 * BATCH, 1)
-    ups, errors = trace.counts["forward:stem"] + trace.counts["forward:block"], trace.counts["error:head"]
+    ups, errors = (
+        trace.counts["forward:stage0"] + trace.counts["forward:stage1"],
+        trace.counts["error:stage3"],
+    )
     assert final["messages"] == ups + 3 * errors
     assert final["bytes"] == 8 * BATCH * (WIDTH * ups + CLASSES * 3 * errors)
     (held,) = run.info["memory_bytes"]["stages"]
@@ -194,7 +198,8 @@ def test_axes_and_memory():
         * 8
         for j, (p, i) in enumerate(zip(state, inputs, strict=True))
     ]  # fmt: skip
-    assert held == expected
+    scalars = 3 * 8 + 1  # These are the accumulated weight and the log of the last batch.
+    assert held == [size + scalars for size in expected]
     assert own.batches.tolist() == [[3, 3, 3, 3]]
     # The first two stages finish an update before the third error is produced.
     assert own.errors[0].tolist() == [
@@ -244,13 +249,11 @@ def test_what_does_not_fit_together():
         with rejected:
             simulate(task, on, algorithm, protocol, stop=20.0)
 
-    rejected(raises_invalid("problem.kind", got="quadratic"), task=problem.quadratic(n=4, d=2))
+    rejected(raises_invalid("problem", got="quadratic"), task=problem.quadratic(n=4, d=2))
     rejected(raises_invalid("protocol", "'dfa'", got="pipeline"), protocol=Pipeline())
     rejected(raises_invalid("protocol", "dfa", "Pipeline"), algorithm=PETRA(optimizer=SGD))
     gossip, down = decentral.Gossip(optimizer=SGD), PETRA(optimizer=SGD, feedback=Feedback())
-    rejected(
-        raises_invalid("protocol", "dfa", "Poisson()"), algorithm=gossip, task=layered(4, pipeline=False)
-    )
+    rejected(raises_invalid("protocol", "dfa", "Poisson()"), algorithm=gossip)
     rejected(raises_invalid("topology", 0, 3, "broadcast = true"), on=topology.named("path", n=4))
     rejected(raises_invalid("protocol.micro_batches", 1, got=4), protocol=Pipeline("dfa", micro_batches=4))
     rejected(
@@ -259,7 +262,6 @@ def test_what_does_not_fit_together():
     )
     rejected(raises_invalid("feedback", "PETRA", got="dfa"), algorithm=down, protocol=Pipeline())
     rejected(raises_invalid("optimizer.learning_rate", got=None), algorithm=DFA())
-    rejected(raises_invalid("problem.pipeline", got=False), task=layered(4, pipeline=False))
     up = timeline(task, broadcast, StopAtGradients(4), algorithm)
     down = timeline(task, Pipeline(), StopAtGradients(4), PETRA(optimizer=SGD))
     with raises_invalid("algorithm", got="PETRA"):

@@ -3,6 +3,7 @@
 import itertools
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -16,8 +17,9 @@ from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from tests.helpers.cases import mostly_slow
 from tests.helpers.chains import model, reversible_mlp
-from tests.helpers.engine_stages import ENGINE, ORDER, pack, problem_of
+from tests.helpers.engine_stages import ENGINE, NAMES, engine_problem, pack
 from tests.helpers.errors import raises_invalid, raises_with
+from tests.helpers.paths import DATA
 
 RECORDED = np.load(ENGINE)
 TICKS = 40
@@ -47,11 +49,11 @@ def timeline(task, protocol, stop, *, algorithm=None, graph=None, seed=0, cluste
 
 
 def parameters(result):
-    return np.stack([pack(model(state), RECORDED) for state in result.states])
+    return np.stack([pack(model(engine_problem(), state), RECORDED) for state in result.states])
 
 
 def every_tick(protocol, algorithm):
-    task = problem_of(RECORDED)
+    task = engine_problem()
     trace = timeline(task, protocol, StopAtTime(float(TICKS)), algorithm=algorithm)
     record = Record(times_s=tuple(map(float, range(TICKS + 1))), states=True, evaluate=False)
     return replay(trace, task, algorithm, record=record)
@@ -71,11 +73,11 @@ def test_the_authors_engine_replayed(variant, accumulate):
 @pytest.mark.parametrize(("variant", "accumulate"), [*itertools.product(("petra", "delayed"), (1, 2))])
 def test_one_batch_at_a_time_is_the_authors_backpropagation(variant, accumulate):
     """No gradient is stale in this case, whichever values the variant stores."""
-    task = problem_of(RECORDED)
+    task = engine_problem()
     algorithm = PETRA(optimizer=NESTEROV, accumulate=accumulate, variant=variant)
     trace = timeline(task, ONE_BY_ONE, StopAtGradients(TICKS), algorithm=algorithm)
     # A batch is done when it has come back to the first stage.
-    first = [op.name for op in trace.ops].index("backward:stem")
+    first = [op.name for op in trace.ops].index("backward:stage0")
     done = 1 + np.flatnonzero(trace.op == first)
     record = Record(events=(0, *done.tolist()), states=True, evaluate=False)
     found = parameters(replay(trace, task, algorithm, record=record))
@@ -89,18 +91,13 @@ def test_with_frozen_weights_every_gradient_is_that_of_backpropagation():
     held = 1024
     algorithm = PETRA(optimizer=NESTEROV, accumulate=held)
     states = every_tick(LOCK_STEP, algorithm).states
-    totals = np.stack(
-        [
-            pack({k: jax.tree.map(lambda leaf: leaf[0], s.total) for k, s in state.items()}, RECORDED)
-            for state in states
-        ]
-    )
-    emitted, expected = held * np.diff(totals, axis=0), RECORDED["frozen_petra_grads"]
+    totals = np.stack([pack(model(engine_problem(), state, field="total"), RECORDED) for state in states])
+    emitted, expected = np.diff(totals, axis=0) / engine_problem().batch_size, RECORDED["frozen_petra_grads"]
     np.testing.assert_allclose(emitted, np.nan_to_num(expected), rtol=0, atol=1e-11)
     assert np.isnan(expected).any()
     assert np.abs(np.nan_to_num(expected)).max() > 0.1
     # Stage j lags 2 (J - 1) - j ticks behind its batch; the recorded gradients of backpropagation do not.
-    exact, stages = RECORDED["frozen_backprop_grads"], len(ORDER)
+    exact, stages = RECORDED["frozen_backprop_grads"], len(NAMES)
     last = 2 * (stages - 1) - (stages - 1)
     head = RECORDED["w_head_W"].size + RECORDED["w_head_b"].size
     np.testing.assert_allclose(emitted[last:, -head:], exact[: TICKS - last, -head:], rtol=0, atol=1e-11)
@@ -112,14 +109,14 @@ def test_with_frozen_weights_every_gradient_is_that_of_backpropagation():
 @pytest.mark.slow
 def test_gradients_of_a_small_step_are_those_of_backpropagation_up_to_the_step():
     """The error caused by stale gradients is proportional to the learning rate."""
-    task = problem_of(RECORDED)
+    task = engine_problem()
 
     def moved(rate, protocol):
         algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": rate})
         trace = timeline(task, protocol, StopAtGradients(12), algorithm=algorithm)
         # Twelve batches have passed every stage. Only the batches that never completed are still in flight.
         final = replay(trace, task, algorithm, record=Record(count=1, evaluate=False)).final
-        return pack(model(final), RECORDED)
+        return pack(model(task, final), RECORDED)
 
     start = pack(task.initial(jax.random.key(0)), RECORDED)
     errors = []
@@ -132,15 +129,54 @@ def test_gradients_of_a_small_step_are_those_of_backpropagation_up_to_the_step()
     assert 8 < errors[0] / errors[1] < 12
 
 
-def small(n, *, pipeline=True, dtype="float64"):
-    return reversible_mlp(n, stages=4, hidden=4, batch_size=8, pipeline=pipeline, dtype=dtype, seed=1)
+@pytest.mark.slow
+def test_the_recorded_block_forward_inverse_and_gradient():
+    recorded = np.load(DATA / "petra_block.npz")
+    last = lambda name: jnp.moveaxis(jnp.asarray(recorded[name]), 1, -1)  # noqa: E731  channels
+
+    def params(prefix):
+        kernel = lambda k: jnp.asarray(recorded[f"{prefix}_weight_conv_{k}"]).transpose(2, 3, 1, 0)  # noqa: E731
+        return {
+            f"{layer}_{k}": {weight: kernel(k) if layer == "conv" else recorded[f"{prefix}_weight_bn_{k}"]}
+            | {"bias": recorded[f"{prefix}_bias_{'conv' if layer == 'conv' else 'bn'}_{k}"]}
+            for layer, weight in (("conv", "weight"), ("norm", "scale"))
+            for k in (1, 2)
+        }
+
+    stages = problem.revnet(3, widths=(4,), blocks=(1,), batch_size=2, dtype="float64").stages
+    state = jax.tree.map(jnp.ones_like, stages.arguments[1][1])
+    block = stages[1]
+    key = jax.random.key(0)
+
+    @jax.jit
+    def passes(params, x, cotangent):
+        y = block.forward(params, state, x, key).output
+        return (
+            y,
+            block.inverse(params, state, y, key),
+            block.backward(params, state, x, key, cotangent, 1.0)[:2],
+        )
+
+    streams = lambda *names: tuple(map(last, names))  # noqa: E731
+    y, again, (gradient, below) = passes(params("p"), streams("x", "xt"), streams("gy", "gyt"))
+    close = lambda got, wanted: jax.tree.map(  # noqa: E731
+        lambda u, v: np.testing.assert_allclose(u, v, rtol=0, atol=1e-12), got, wanted
+    )
+    close(y, streams("y", "yt"))
+    close(again, streams("rec_x", "rec_xt"))
+    close(below, streams("gx", "gxt"))
+    close(gradient, params("g"))
+
+
+def small(n, *, dtype="float64"):
+    return reversible_mlp(n, stages=4, hidden=4, batch_size=8, dtype=dtype, seed=1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 def test_a_flush_is_one_step_of_the_mean_gradient(schedule):
     """All passes between two flushes use the same parameters, so each batch gives the exact gradient of the whole model."""
-    task = small(4)
+    task = small(4).pipelined()
     algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": 0.1}, accumulate=3)
     protocol = Pipeline(schedule=schedule, micro_batches=3)
     trace = timeline(task, protocol, StopAtGradients(9), algorithm=algorithm, seed=5)
@@ -152,11 +188,11 @@ def test_a_flush_is_one_step_of_the_mean_gradient(schedule):
     key = jax.random.fold_in(simulation.context.keys[0], 1)
     for flush, (before, after) in enumerate(itertools.pairwise(states)):
         batches = range(3 * flush, 3 * flush + 3)
-        gradients = [task.gradient(model(before), task.shards, 0, key, np.uint32(b)) for b in batches]
+        gradients = [task.gradient(model(task, before), task.shards, 0, key, np.uint32(b)) for b in batches]
         mean = jax.tree.map(lambda *leaves: sum(leaves) / 3, *gradients)
-        expected = jax.tree.map(lambda x, g: x - 0.1 * g, model(before), mean)
+        expected = jax.tree.map(lambda x, g: x - 0.1 * g, model(task, before), mean)
         jax.tree.map(
-            lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-13), model(after), expected
+            lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-13), model(task, after), expected
         )
 
 
@@ -171,13 +207,16 @@ def test_two_pipelines_that_gossip():
     run = simulate(
         task, graph, still, Pipeline(gossip_every=2), stop=StopAtGradients(40), record=record, initial=start
     )
-    first, *_, last = (jax.tree.leaves({k: s.x for k, s in state.items()}) for state in run.states)
+    first, *_, last = (jax.tree.leaves({k: s.x for k, s in state.algorithm.items()}) for state in run.states)
     for before, after in zip(first, last, strict=True):
         np.testing.assert_allclose(after.sum(0), before.sum(0), rtol=0, atol=1e-12)
     assert run.metrics["consensus_distance"][0, 0] > 1
     assert run.metrics["consensus_distance"][0, -1] < 1e-12
     assert run.metrics["exchanges"][0, -1] > 0
-    alone = simulate(task, graph, still, Pipeline(), stop=StopAtGradients(40), record=record, initial=start)
+    with pytest.warns(decentral.RunWarning, match="separate models"):
+        alone = simulate(
+            task, graph, still, Pipeline(), stop=StopAtGradients(40), record=record, initial=start
+        )
     assert alone.metrics["consensus_distance"][0, -1] == alone.metrics["consensus_distance"][0, 0]
 
 
@@ -186,8 +225,9 @@ def test_each_pipeline_has_data_of_its_own():
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
     algorithm = PETRA(optimizer=SGD)
     record = Record(count=2, states=True)
-    both = simulate(task, graph, algorithm, Pipeline(), stop=StopAtGradients(30), seeds=2, record=record)
-    weights = both.states[-1]["block"].x["weight"]  # (seeds x pipelines, blocks, ...)
+    with pytest.warns(decentral.RunWarning, match="separate models"):
+        both = simulate(task, graph, algorithm, Pipeline(), stop=StopAtGradients(30), seeds=2, record=record)
+    weights = both.states[-1].algorithm["block"].x["weight"]  # (seeds x pipelines, blocks, ...)
     assert weights.shape[:2] == (4, 2)
     assert len(np.unique(weights[:, 0, 0, 0])) == 4
 
@@ -220,8 +260,9 @@ def test_memory_of_each_stage():
     token = 2 * 8 * 4 * 4
     # Two forward messages are held, because the next one starts when one is consumed. A backward message has activations and
     # gradients.
+    log = 4 + 4 + 1
     moving = [2 * token, 2 * token + 2 * token, 2 * token + 2 * token, 2 * token]
-    np.testing.assert_allclose(held, [2 * 4 * p + m for p, m in zip(parameters, moving, strict=True)])
+    np.testing.assert_allclose(held, [2 * 4 * p + log + m for p, m in zip(parameters, moving, strict=True)])
 
 
 @pytest.mark.parametrize("variant", list(VARIANTS))
@@ -250,7 +291,7 @@ def test_other_models(name):
     language = {"blocks": 2, "width": 8, "reversible": True}
     arguments = {"revnet": {"widths": (2, 3), "blocks": (1, 2)}}.get(name, language)
     stages = {"revnet": 5}.get(name, 4)
-    task = getattr(problem, name)(stages, pipeline=True, batch_size=4, dtype="float64", **arguments)
+    task = getattr(problem, name)(stages, batch_size=4, dtype="float64", **arguments)
     # Adam is avoided because it normalizes gradients, and the gradient of a bias before a BatchNorm is only rounding error.
     algorithm = PETRA(optimizer=SGD)
     trace = timeline(task, Pipeline(), StopAtGradients(25), algorithm=algorithm)
@@ -281,21 +322,19 @@ def test_bad_arguments(arguments, rejected):
 
 def test_what_does_not_fit_together():
     graph, algorithm = topology.named("path", n=4), PETRA(optimizer=SGD)
-    with raises_invalid("problem.kind", got="quadratic"):
+    with raises_invalid("problem", got="quadratic"):
         simulate(problem.quadratic(n=4, d=2), graph, algorithm, Pipeline(), stop=20.0)
-    with raises_invalid("problem.pipeline", "PETRA", got=False):
-        simulate(small(4, pipeline=False), graph, algorithm, Pipeline(), stop=20.0)
-    with raises_invalid("problem.pipeline", got=True):
-        simulate(small(4), graph, decentral.Gossip(optimizer=SGD), stop=20.0)
+    with raises_invalid("problem", "Gossip"):
+        simulate(small(4).pipelined(), graph, decentral.Gossip(optimizer=SGD), stop=20.0)
     with raises_invalid("protocol", got="pipeline"):
-        simulate(small(4, pipeline=False), graph, decentral.Gossip(optimizer=SGD), Pipeline(), stop=20.0)
+        simulate(small(4), graph, decentral.Gossip(optimizer=SGD), Pipeline(), stop=20.0)
     with raises_invalid("protocol.micro_batches", 1, got=4):
         simulate(small(4), graph, algorithm, Pipeline(schedule="1f1b", micro_batches=4), stop=20.0)
     with raises_invalid("optimizer.learning_rate", got=None):
         simulate(small(4), graph, PETRA(), Pipeline(), stop=20.0)
     trace = timeline(small(4), Pipeline(), StopAtGradients(4))
     wider = reversible_mlp(4, stages=4, hidden=8, batch_size=8)
-    for other in (wider, problem.mlp(4, hidden=(4,), pipeline=True, batch_size=4)):
+    for other in (wider, problem.mlp(4, hidden=(4, 4, 4), batch_size=4)):
         with raises_invalid("trace", "forward:stem"):
             replay(trace, other, algorithm)
     with raises_invalid("algorithm", got="Gossip"):

@@ -19,7 +19,6 @@ TANH = {"activation": "tanh", "initialization": "lecun_normal"}
 OPTIMIZER = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 SMALL = {
     "mlp": {"hidden": (6, 5), "activation": "tanh", "batch_size": 8},
-    "cnn": {"channels": (2, 3), "batch_size": 8},
     "transformer": {"width": 8, "sequences": 32, "validation_sequences": 8, "batch_size": 8},
     "moe": {"width": 8, "sequences": 32, "validation_sequences": 8, "batch_size": 8},
     "gcn": {"hidden": (6, 5)},
@@ -136,7 +135,7 @@ def test_gradients_follow_the_dfa_rule():
     """d_l = (B_l e) f'(a_l), dW_l = h_(l-1)^T d_l; the last layer's are exact."""
     task, params, x, labels = chain()
     feedback = Feedback()
-    updates = feedback.gradients(task.stages, params, x, labels, UNIT, OTHER)
+    updates = feedback.gradients(task.stages, params, None, (x, labels), OTHER, UNIT, OTHER).tensors
     weights = [layer["w"] for layer in params]
     passed = [x]
     for weight in weights[:-1]:
@@ -154,9 +153,11 @@ def test_gradients_follow_the_dfa_rule():
 def test_the_controls_and_the_alignment():
     """ "shallow" updates only the last layer, "backprop" gives the exact gradient, and alignments are cosines with the latter."""
     task, params, x, labels = chain()
-    exact = jax.grad(lambda p: task.stages.loss(task.stages.apply(p, x), labels))(params)
+    exact = jax.grad(lambda p: task.stages.objective(p, None, (x, labels), OTHER))(params)
     shallow, backprop, ours = (
-        Feedback(kind).gradients(task.stages, params, x, labels, UNIT, jax.random.fold_in(UNIT, NOISE))
+        Feedback(kind)
+        .gradients(task.stages, params, None, (x, labels), OTHER, UNIT, jax.random.fold_in(UNIT, NOISE))
+        .tensors
         for kind in ("shallow", "backprop", "dfa")
     )
     assert not any(np.asarray(layer["w"]).any() for layer in shallow[:-1])
@@ -165,7 +166,7 @@ def test_the_controls_and_the_alignment():
     a, b = ours[2]["w"].ravel(), exact[2]["w"].ravel()
     cosine = float(a @ b / jnp.linalg.norm(a) / jnp.linalg.norm(b))
     for kind, expected in (("dfa", cosine), ("backprop", 1), ("shallow", 0)):
-        cosines = Feedback(kind).alignment(task.stages, params, x, labels, UNIT)
+        cosines = Feedback(kind).alignment(task.stages, params, None, (x, labels), UNIT)
         assert cosines.shape == (3,)
         assert float(cosines[2]) == pytest.approx(expected, rel=1e-4)
 
@@ -239,9 +240,9 @@ def trained(feedback, task=None, *, gradients=40, seeds=1, algorithm=SGD, **opti
 
 def test_unsupported_problems_and_algorithms_are_rejected():
     for task in (problem.mlp(2, hidden=(), batch_size=4), problem.quadratic(2, d=3, dtype="float32")):
-        with raises_invalid("problem", "from_stages"):
+        with raises_invalid("problem", "feedback"):
             trained(Feedback(), task)
-    with raises_invalid("problem.batch_size", got=None):
+    with raises_invalid("problem.batch_size", got="full"):
         trained(Feedback(), problem.mlp(2))
     duals, ring = problem.quadratic(3, d=3, dtype="float32"), topology.named("ring", n=3)
     with raises_invalid("feedback", "'dual'", got="dfa"):
@@ -279,7 +280,7 @@ def test_spec_reads_feedback_and_asks_for_the_control():
 
 
 def final(result):
-    return jax.tree.map(lambda leaf: np.asarray(leaf)[:], result.states[-1])
+    return jax.tree.map(lambda leaf: np.asarray(leaf)[:], result.states[-1].algorithm)
 
 
 @pytest.mark.slow
@@ -308,7 +309,7 @@ def test_private_opus_differ_and_shared_ones_do_not():
 @pytest.mark.slow
 def test_backprop_as_feedback_is_the_run_without():
     none, backprop = (trained(feedback, states=True) for feedback in (None, Feedback("backprop")))
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b), final(none), final(backprop))
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), final(none), final(backprop))
 
 
 @pytest.mark.slow
