@@ -8,6 +8,8 @@ import pytest
 
 import decentral
 from decentral import DFA, PETRA, SGD, Pipeline, Problem, Record, simulate
+from decentral.cluster import Cluster
+from decentral.cluster.compute import DeviceTime, MeasuredTime
 from decentral.optical.feedback import Feedback
 from decentral.problem import Stage, StageOutput, WeightedMean, from_stages, reversible
 from decentral.protocol import StopAtGradients
@@ -225,3 +227,15 @@ def test_invalid_stages():
         simulate(mlp_problem(None), "path", PETRA(0.1), stop=9.0)
     with raises_invalid("problem", "feedback"):
         simulate(mlp_problem(None), "path", SGD(0.1, feedback="dfa"), stop=9.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compute", [DeviceTime("A100-SXM4-40GB"), MeasuredTime()])
+def test_each_stage_takes_the_time_of_its_own_workload(compute):
+    task = mlp_problem(params=[weights(3, 4), weights(4, 12), weights(12, 3)])
+    protocol = Pipeline("backprop")
+    result = simulate(
+        task, "path", PETRA(0.01), protocol, cluster=Cluster(compute), stop=StopAtGradients(3), record=LAST
+    )
+    first, second = result.trace.duration_s[:2]
+    assert second / first == pytest.approx(4, rel=0.01)
