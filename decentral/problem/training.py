@@ -279,6 +279,8 @@ class ModelProblem(Problem):
                 "_gradient_s",
             ):
                 del vars(problem)[name]
+        if self.workers_per_model > 1:
+            problem.stages = self.stages  # They are grouped, unlike those of the model.
         return problem
 
     def with_data(self, data: Sequence[Shard]) -> ModelProblem:
@@ -493,6 +495,7 @@ class ModelProblem(Problem):
             [(shard.changes_after, shard.changed.dataset.digest()) for shard in self.data if shard.changed],
             settings,
             *jax.tree.leaves(self.roles),
+            *(self.stages.params.owners().items() if self.model.declares_stages and self.stages else ()),
         )
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 

@@ -243,7 +243,7 @@ def test_unsupported_problems_and_algorithms_are_rejected():
         with raises_invalid("problem", "feedback"):
             trained(Feedback(), task)
     with raises_invalid("problem.batch_size", got="full"):
-        trained(Feedback(), problem.mlp(2))
+        trained(Feedback(), problem.mlp(4))
     duals, ring = problem.quadratic(3, d=3, dtype="float32"), topology.named("ring", n=3)
     with raises_invalid("feedback", "'dual'", got="dfa"):
         simulate(duals, ring, decentral.MSDA(feedback=Feedback()), protocol=Rounds(), stop=3.0)

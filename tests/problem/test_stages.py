@@ -230,7 +230,7 @@ def test_invalid_stages():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compute", [DeviceTime("A100-SXM4-40GB"), MeasuredTime()])
+@pytest.mark.parametrize("compute", [DeviceTime("A100-SXM4-40GB", efficiency=1e-6), MeasuredTime()])
 def test_each_stage_takes_the_time_of_its_own_workload(compute):
     task = mlp_problem(params=[weights(3, 4), weights(4, 12), weights(12, 3)])
     protocol = Pipeline("backprop")
