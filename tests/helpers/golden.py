@@ -531,7 +531,8 @@ def prepared(
 
 def numbers(result: Result) -> dict[str, np.ndarray]:
     """Return, for every seed, ten records of some metrics and the final parameters of the workers."""
-    points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jnp.asarray, result.final))
+    states = result.final.algorithm["block"] if isinstance(result.algorithm, PETRA | DFA) else result.final
+    points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jnp.asarray, states))
     parameters = np.asarray(jax.tree.leaves(points)[0]).reshape(len(result.seeds), -1)[:, :12]
     names = "loss", "consensus_distance", "messages", "alarms", "statistic"
     metrics = {name: result.metrics[name] for name in names if name in result.metrics}
