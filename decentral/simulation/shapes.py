@@ -172,7 +172,7 @@ def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, Any]:
 _SIDE = 4096
 _LARGE: Any = SimpleNamespace(
     initial=lambda key: jnp.zeros((_SIDE, _SIDE), jnp.float32), oracle=lambda kind: lambda params, *_: params,
-    dtype=jnp.float32, shards=None,
+    dtype=jnp.float32, shards=None, model=None,
 )  # fmt: skip
 """A stand-in for a problem with a large model. Only its shapes are ever evaluated."""
 

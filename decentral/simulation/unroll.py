@@ -274,7 +274,9 @@ class Unroll:
         if layout.model_state_holder == "worker":
             states = banks["worker"].model_state
         else:
-            states = held(banks, layout.holder, layout.models * layout.replicas).model_state
+            states = held(
+                layout.program, layout.context, banks, layout.holder, layout.models * layout.replicas
+            ).model_state
         return jax.tree.map(lambda leaf: leaf.reshape(layout.replicas, -1, *leaf.shape[1:]), states)
 
     def _context(self, algorithm: Any, moment: Moment) -> ExecutionContext:
