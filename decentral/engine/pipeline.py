@@ -58,11 +58,11 @@ def read_batches(problems: Sequence[Any], shards: PyTree, row: Any, stream: jax.
 
     rows = len(problem.shards["count"])
     # A live run sends the function to other processes, so it must not refer to compiled code.
-    readers = [other.without_caches() for other in problems]
+    readers = [other.reader() for other in problems]
 
     def read(row, stream, step):
         seed, shard = divmod(int(row), rows)
-        return readers[seed]._read(shard, stream, step)[0]
+        return readers[seed](shard, stream, step)[0]
 
     batches = external_call(read, [problem.stages.batch] * problem.accumulate, row, stream, step)
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *batches)

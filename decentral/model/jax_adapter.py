@@ -93,12 +93,21 @@ class JaxModel(Model):
         self.frozen_parameters = sum(leaf.size for leaf in jax.tree.leaves(self.frozen))
         self._compiled: dict[Any, Any] = {}
         self._frozen_on: dict[Any, PyTree] = {}
+        self._jit_methods()
+
+    def _jit_methods(self) -> None:
         self._jitted_gradient = jax.jit(self.traced_gradient)
         self.traced_metrics = jax.jit(self._metrics)
 
     def __getstate__(self) -> dict[str, Any]:
-        # Executables and devices belong to one process.
-        return vars(self) | {"_compiled": {}, "_frozen_on": {}}
+        # Compiled functions and devices belong to one process.
+        jitted = ("_jitted_gradient", "traced_metrics", "_observe")
+        state = {name: value for name, value in vars(self).items() if name not in jitted}
+        return state | {"_compiled": {}, "_frozen_on": {}}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._jit_methods()
 
     def initial_params(self, key: jax.Array) -> PyTree:  # noqa: D102
         return self._params if self._draw is None else _cast(self._draw(key), self.dtype)

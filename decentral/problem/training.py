@@ -17,6 +17,7 @@ from decentral.data.datasets import as_dataset
 from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.data.stacked import stack_padded
+from decentral.engine.external import external_call
 from decentral.engine.instructions import Draw, worker_keys
 from decentral.engine.kernel import QUICK_COMPILATION
 from decentral.engine.model_state import MODEL_ORACLE, ModelTensors
@@ -555,6 +556,39 @@ class ModelProblem(Problem):
             rows = np.arange(size)[None]
         draws = zip(np.asarray(rows), np.asarray(seeds).tolist(), strict=True)
         return [shard.read(indices, seed) for indices, seed in draws], key
+
+    def reader(self) -> Callable:
+        """Return a function ``(worker, stream, step) -> (micro-batches, key)`` that is pickled without the model."""
+        problem = self.without_caches()
+        del problem.model
+        return lambda worker, stream, step: problem._read(int(worker), stream, step)
+
+    def portable_oracle(self) -> Callable:
+        """Return ``oracle("model")`` with what JAX cannot trace in an external call, which a live run can pickle."""
+        model = self.model
+        problem = self.without_caches()
+
+        def compute(point, worker, stream, step):
+            return problem.compute_gradient(point, int(worker), stream, step, jax.local_devices()[0])
+
+        def oracle(point, shards, worker, stream, step):
+            if not isinstance(model, JaxModel) or not self._has_one_batch_shape():
+                return external_call(compute, point, point, worker, stream, step)
+            # Pytree classes from a notebook may not survive pickling, so a JAX model is compiled whenever possible.
+            shapes = [model.as_input(self._example_batch)] * self.accumulate, stream
+            batches, key = external_call(self.reader(), shapes, worker, stream, step)
+            stacked = jax.tree.map(lambda *leaves: jnp.stack(leaves), *batches)
+            loss, gradient, state = model.traced_gradient(
+                point.tensors, point.model_state, stacked, key, model.frozen
+            )
+            return ModelTensors(gradient, state, loss, jnp.ones((), self.dtype))
+
+        return oracle
+
+    def _has_one_batch_shape(self) -> bool:
+        if self.is_full_batch and np.ptp(self.shard_sizes):
+            return False
+        return [mean_size for _, _, mean_size in self.typical_batches] == [1.0]
 
     def compute_gradient(
         self, point: ModelTensors, worker: int, stream: jax.Array, step: Any, device: Any

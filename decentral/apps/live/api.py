@@ -33,7 +33,6 @@ from decentral.apps.live.wire import Wire, new_key
 from decentral.cluster import Cluster
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
-from decentral.engine.external import external_call
 from decentral.engine.groups import Groups
 from decentral.engine.ops import AVERAGE, Op
 from decentral.engine.trace import Trace, merge
@@ -495,23 +494,8 @@ def at_start(
     start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor=executor))
     context = start.context
     if is_external and algorithm.feedback is None:
-        context = context._replace(gradient=_external_gradient(problem))
+        context = context._replace(gradient=start.program.problem.portable_oracle())
     return export(start.program, context, start.elements), states_of(start), start.elements
-
-
-def _external_gradient(problem: Any) -> Callable:
-    """Return a gradient oracle that reads the data and runs the model in an external call, which can be pickled."""
-    portable = problem.without_caches()
-
-    def compute(point, worker, stream, count):
-        return portable.compute_gradient(
-            point, int(worker), stream, np.asarray(count), jax.local_devices()[0]
-        )
-
-    def oracle(point, shards, worker, stream, count):
-        return external_call(compute, point, point, worker, stream, count)
-
-    return oracle
 
 
 def states_of(simulation: Simulation) -> Elements:
