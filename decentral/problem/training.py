@@ -874,8 +874,7 @@ class ModelProblem(Problem):
         if self.exact_loss:
             return False
         forward_flops = self.first_batch_flops / self.samples_per_gradient / PASSES_PER_GRADIENT
-        has_many_calls = not self.evaluator.is_compiled and samples / self.eval_batch_size >= LONG_BATCHES
-        return has_many_calls or samples * forward_flops >= LONG_FLOPS
+        return samples / self.eval_batch_size >= LONG_BATCHES or samples * forward_flops >= LONG_FLOPS
 
 
 def _draws(

@@ -1,0 +1,18 @@
+"""Outside ``problem`` and ``model``, code asks a problem for what it needs instead of testing its class."""
+
+import re
+
+from tests.helpers.paths import ROOT
+
+CLASS_TEST = re.compile(
+    r"(isinstance|issubclass)\((?:[^()]|\([^()]*\))*?\(?[\w\s,]*\b(ModelProblem|FiniteSum|Drifting|Quadratic)\b"
+    r"|hasattr\([\w.]*problem\b"
+)
+
+
+def test_no_other_package_tests_the_class_of_a_problem():
+    root = ROOT / "decentral"
+    packages = {
+        path.relative_to(root).parts[0] for path in root.rglob("*.py") if CLASS_TEST.search(path.read_text())
+    }
+    assert packages - {"model"} == {"problem"}
