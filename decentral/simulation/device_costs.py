@@ -23,6 +23,7 @@ from decentral.errors import Conflict, InvalidInput
 from decentral.optical.feedback import as_feedback
 from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
+from decentral.problem.pipelining import required_stages
 from decentral.problem.workload import computed_samples, projection_of, stage_workloads, workload_of
 from decentral.protocol import Environment, Pipeline, Protocol, StepCosts
 from decentral.protocol.service import Service
@@ -213,6 +214,8 @@ def _feedback(
         return None, None
     if not feedback.is_random:
         return feedback.service(None), None
+    if problem is not None:
+        required_stages(problem, f"The feedback {feedback.kind!r}")
     size = model.projection if problem is None else projection_of(problem)
     if size is None:
         message = "Feedback alignment needs the widths of the model's layers. Name a transformer or a ResNet."
