@@ -15,10 +15,10 @@ import decentral
 from decentral import Optimizer
 from decentral.apps.coordinate_check import coordinate_check
 from decentral.model.zoo import layers
+from decentral.model.zoo.mlp import MLP
 from decentral.plotting import plot_coordinate_check
 from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure
-from decentral.problem import Role, from_sample_loss, from_stages, mlp, transformer
-from decentral.problem.networks import fully_connected, linear
+from decentral.problem import Role, from_sample_loss, mlp, transformer
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
@@ -49,18 +49,14 @@ def hand_made(parametrization: str = "mup") -> Optimizer:
 def test_the_mlp_is_that_of_the_released_code(width):
     """Recorded from MuMLP of µLO (three hidden layers, 20 inputs, 10 outputs), its last layer not 0 but N(0, 1)."""
     recorded = np.load(DATA / "mulo_mumlp.npz")
-    chain = fully_connected(
-        20, (width,) * 3, 10, linear("pytorch", parametrization="mup"), activation=jax.nn.relu
-    )
-    samples = recorded[f"x_{width}"][None], np.zeros((1, len(recorded[f"x_{width}"])), int)
-    model = from_stages(chain.kinds, chain.order, samples, n=1)
+    network = MLP(20, (width,) * 3, 10, layers.Linear(parametrization="mup"), "relu")
     names = [{"weight": f"w{k}_{width}", "bias": f"b{k}_{width}"} for k in range(4)]
     params = jax.tree.map(lambda name: recorded[name], names)
-    scores = model.stages.apply(params, recorded[f"x_{width}"])
+    scores = network.apply(params, None, recorded[f"x_{width}"]).value
     np.testing.assert_allclose(scores, recorded[f"y_{width}"], rtol=0, atol=1e-6)
     assert np.abs(recorded[f"y_{width}"]).max() > 0.1
-    roles = jax.tree.leaves(model.roles)
-    own = jax.tree.map(lambda role: role.update_factor("learned"), model.roles)
+    roles = jax.tree.leaves(network.roles())
+    own = jax.tree.map(lambda role: role.update_factor("learned"), network.roles())
     assert own == jax.tree.map(lambda name: float(recorded[f"mult_{name}"]), names)
     assert [role.kind for role in roles if role.kind != "vector"] == ["input", "hidden", "hidden", "output"]
 
@@ -80,15 +76,15 @@ def test_the_mlp_begins_as_in_the_released_code():
 @pytest.mark.slow
 def test_the_teachers_classes_begin_with_the_same_score_and_none_is_most_of_them():
     problem = student(16)
-    sample = jax.tree.map(lambda leaf: leaf[:1], problem.validation)
-    np.testing.assert_allclose(problem.sample_loss(problem.initial(KEY), sample), np.log(8), rtol=1e-6)
-    labels = problem.shards["samples"]["target"][0]
+    metrics = problem.evaluate_model(problem.initial(KEY), None, None)
+    np.testing.assert_allclose(metrics["validation_loss"], np.log(8), rtol=1e-5)
+    labels = problem.shards["samples"][1][0]
     assert len(labels) == 16384
-    assert len(problem.validation["target"]) == 4096
+    assert len(problem.validation) == 4096
     shares = np.bincount(labels, minlength=8) / len(labels)
     assert 0.02 < shares.min() < shares.max() < 0.4
-    again = student(16).shards["samples"]["features"]
-    np.testing.assert_array_equal(problem.shards["samples"]["features"], again)
+    again = student(16).shards["samples"][0]
+    np.testing.assert_array_equal(problem.shards["samples"][0], again)
 
 
 @pytest.mark.slow
@@ -100,7 +96,8 @@ def test_the_transformers_attention_is_divided_by_the_size_of_a_head():
     shapes = jax.eval_shape(build().initial, KEY)
     params = jax.tree.map(lambda leaf: jnp.float32(0.3 * rng.normal(size=leaf.shape)), shapes)
     for name, divisor in {"mup": 16.0, "standard": 4.0}.items():
-        seen = jax.jit(build(parametrization=name).activations)(params, {"features": tokens})
+        seen = jax.jit(build(parametrization=name).model.named_activations)(params, (tokens[None], None))
+        seen = {layer: values[0] for layer, values in seen.items()}
         _, block, head = params
         mixed = layers.dense(block["mix"], layers.layer_norm(block["norm_1"], seen["embedding"]))
         query, key = mixed[:, 16:32], mixed[:, 48:64]  # These belong to the second of the two heads.

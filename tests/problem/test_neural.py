@@ -36,13 +36,14 @@ LANGUAGE = {
     "width": 8,
     "blocks": 1,
 }
+TEXT = {"width": 8, "layers": 1, "heads": 2, "sequence_length": 8}
 SMALL = {
     "mlp": {"hidden": (8,)},
-    "cnn": {"channels": (2, 3)},
+    "revnet": {"widths": (2, 3), "blocks": (1, 1)},
     "transformer": LANGUAGE,
     "moe": LANGUAGE | {"experts": 3, "expert_width": 4},
 }
-KINDS = ["mlp", "cnn", "transformer", "moe"]
+KINDS = ["mlp", "revnet", "transformer", "moe"]
 # Compilation dominates the time, so of the two models that share their blocks only one is in the fast suite.
 LANGUAGE_KINDS = ["moe", "transformer"]
 SHUFFLED = {"partition": "shared", "batch_size": 4, "sampling": "shuffle"}
@@ -50,6 +51,15 @@ SHUFFLED = {"partition": "shared", "batch_size": 4, "sampling": "shuffle"}
 
 def small(kind: str, n: int = 4, **options):
     return PROBLEMS[kind](n, **SMALL[kind] | options)
+
+
+def outputs(problem, params, inputs):
+    """Return the logits and the other intermediate values of a network, by name."""
+    return jax.jit(problem.model.named_activations)(params, (inputs, None))
+
+
+def validation_batch(problem):
+    return problem.validation.read(np.arange(len(problem.validation)))
 
 
 def row(problem, worker: int = 0):
@@ -73,7 +83,7 @@ def test_gradients_match_directional_derivatives(kind):
 
     @jax.jit
     def loss(x):
-        return jnp.mean(problem.sample_loss(unravel(x), batch))
+        return problem.model.network.loss(unravel(x), problem.model.initial_state(), batch, KEY)[0]
 
     gradient = jax.jit(problem.gradient)(unravel(flat), problem.shards, jnp.int32(1), KEY, jnp.uint32(3))
     derivative = ravel_pytree(gradient)[0] @ direction
@@ -87,14 +97,13 @@ def test_at_first_every_class_is_about_as_likely(kind):
     """The loss is averaged over all possible labels."""
     problem = small(kind)
     assert problem.dtype == np.float32
-    params, classes = problem.initial(KEY), 10 if kind in ("mlp", "cnn") else 4
-    evaluate = jax.jit(problem.evaluate)
-    values = evaluate(params, problem.validation)
-    target = problem.validation["target"]
-    losses = [
-        float(evaluate(params, problem.validation | {"target": jnp.full_like(target, label)})["loss"])
-        for label in range(classes)
-    ]
+    params, classes = problem.initial(KEY), 10 if kind in ("mlp", "revnet") else 4
+    evaluate = functools.partial(
+        jax.jit(problem.model.network.evaluate), params, problem.model.initial_state()
+    )
+    inputs, targets = validation_batch(problem)
+    values = [evaluate((inputs, np.full_like(targets, label))) for label in range(classes)]
+    losses = [float(metrics["loss"]) for metrics in values]
     assert np.mean(losses) == pytest.approx(math.log(classes), abs=0.3)
     assert {leaf.dtype for leaf in jax.tree.leaves(values)} == {np.dtype("float32")}
 
@@ -106,7 +115,6 @@ def test_sizes_are_the_documented_ones():
         return sum(leaf.size for leaf in jax.tree.leaves(shapes))
 
     assert [size("mlp"), size("mlp", data="mnist", hidden=(128,))] == [2410, 101_770]
-    assert [size("cnn", data=data) for data in ("digits", "mnist")] == [6090, 20_490]
     assert size("transformer") == 26_504
     assert size("moe") == 14_024
 
@@ -116,7 +124,7 @@ def test_sizes_are_the_documented_ones():
 def test_initializations_have_the_variance_of_their_name(name):
     fan_in, fan_out = 300, 200
     expected = {"pytorch": 1 / (3 * fan_in), "he": 2 / fan_in, "lecun": 1 / fan_in, "glorot": 2 / 500}
-    first = layers.layers(name)(KEY, (fan_in, fan_out))
+    first = layers.Linear(name).init(KEY, (fan_in, fan_out))
     weight = np.asarray(first["weight"], np.float64)
     # The tolerance is six standard deviations of the variance of 60,000 draws, each below 0.6 %.
     assert weight.var() == pytest.approx(expected[name.split("_")[0]], rel=0.035)
@@ -159,7 +167,7 @@ def test_no_token_affects_earlier_predictions(kind):
     problem = small(kind, vocabulary=5, length=7, blocks=2)
     params = problem.initial(KEY)
     x = jnp.array([0, 3, 1, 4, 2, 2, 0])
-    apply = jax.jit(lambda x: problem.stages.apply(params, x[None])[0])
+    apply = jax.jit(lambda x: outputs(problem, params, x[None])["logits"][0])
     before = apply(x)
     for t in (2, 6):
         after = apply(x.at[t].set((x[t] + 1) % 5))
@@ -175,7 +183,7 @@ def test_tokens_go_to_the_experts_of_the_largest_probabilities_and_none_is_dropp
     # After a normalization with scale 0, every token equals the bias, so the router's probabilities are known.
     seen = np.random.default_rng(0).normal(size=8).astype(np.float32)
     params[2]["norm_2"] = {"scale": jnp.zeros(8), "bias": jnp.asarray(seen)}
-    inside = jax.jit(problem.stages.inside)(params, jnp.array([[0, 1, 2, 3, 0, 1]]))
+    inside = outputs(problem, params, jnp.array([[0, 1, 2, 3, 0, 1]]))
     scores = seen @ np.asarray(params[2]["feed_forward"]["router"])
     wanted = np.isin(np.arange(experts), np.argsort(scores)[-k:])
     np.testing.assert_allclose(inside["load_expert 2"][0], wanted, rtol=1e-6)
@@ -197,42 +205,72 @@ def test_one_expert_is_the_transformer():
     same = [params[0], *map(of_the_expert, params[1:-1]), params[-1]]
     x = jnp.array([[0, 1, 2, 3, 0, 1]])
     np.testing.assert_allclose(
-        jax.jit(mixture.stages.apply)(params, x), jax.jit(dense.stages.apply)(same, x), rtol=1e-5, atol=1e-6
+        outputs(mixture, params, x)["logits"], outputs(dense, same, x)["logits"], rtol=1e-5, atol=1e-6
     )
-    np.testing.assert_allclose(jax.jit(mixture.stages.inside)(params, x)["balance 1"], 1, rtol=1e-6)
+    np.testing.assert_allclose(outputs(mixture, params, x)["balance 1"], 1, rtol=1e-6)
 
 
 @pytest.mark.slow
-def test_recorded_loads_add_up_and_balance_is_part_of_the_loss():
+def test_recorded_loads_add_up_and_balance_is_part_of_the_objective_only():
     weight = 0.5
     problem = small("moe", blocks=2, balance=weight)
     params = problem.initial(KEY)
-    values = jax.jit(problem.evaluate)(params, problem.validation)
-    loads = [float(values[f"load_expert_{e}"]) for e in range(6)]
+    values = problem.evaluate_model(params, None, None)
+    batch = validation_batch(problem)
+    loads = [float(values[f"validation_load_expert_{e}"]) for e in range(6)]
     assert sum(loads[:3]) == pytest.approx(2, rel=1e-5)
     assert sum(loads[3:]) == pytest.approx(2, rel=1e-5)
-    inside = jax.jit(problem.stages.inside)(params, problem.validation["features"])
+    inside = outputs(problem, params, batch[0])
     balance = (inside["balance 1"] + inside["balance 2"]).mean() / 2
-    extra = values["loss"] - values["prediction_loss"]
+    extra = jax.jit(problem.model.network.loss)(params, None, batch, KEY)[0] - values["validation_loss"]
+    assert values["validation_auxiliary_loss"] == pytest.approx(float(extra), rel=1e-4)
     assert float(extra) == pytest.approx(weight * float(balance), rel=1e-4)
 
 
 @pytest.mark.slow
-def test_what_experts_add_to_the_loss_counts_once_however_workers_hold_the_model():
-    """A whole model and a pipeline have the same gradient. The shallow control of feedback alignment trains only the head."""
-    whole, pipeline = (
-        small("moe", n=3, blocks=1, balance=10.0, batch_size=8, pipeline=cut) for cut in (False, True)
-    )
-    drawn = (whole.shards, jnp.int32(0), jax.random.key(1), jnp.uint32(0))
-    ours, theirs = (one.gradient(one.initial(jax.random.key(0)), *drawn) for one in (whole, pipeline))
-    for stage, gradient in enumerate(ours):
-        jax.tree.map(
-            lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5),
-            gradient, pipeline.stages.of_stage(theirs, stage),
-        )  # fmt: skip
-    x, labels = whole.batch(*drawn)
-    control = Feedback("shallow").gradients(whole.stages, whole.initial(KEY), x, labels, KEY, KEY)
-    assert [any(leaf.any() for leaf in jax.tree.leaves(stage)) for stage in control] == [False, False, True]
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("moe", SMALL["moe"] | {"balance": 10.0}),
+        ("language_model", TEXT | {"dropout": 0.3, "reversible": True}),
+        ("image_classifier", {"channels": (2, 3)}),
+    ],
+)
+def test_stages_compute_the_objective_and_the_state_of_the_whole_network(kind, options):
+    problem = PROBLEMS[kind](2, batch_size=4, **options)
+    (batch,), key = problem.batch(0, 0)
+
+    @jax.jit
+    def both(*arguments):
+        of_stages = problem.stages.objective(*arguments), problem.stages.forward(*arguments).state
+        return of_stages, problem.model.network.loss(*arguments)
+
+    results = both(problem.initial(KEY), problem.model.initial_state(), batch, key)
+    jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), *results)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["petra", "dfa", "mulo"])
+def test_the_language_model_trains_by_stages_and_with_mup(method):
+    adam = {"kind": "adam", "learning_rate": 0.01}
+    algorithm, protocol, options = {
+        "petra": (
+            decentral.PETRA(optimizer=adam),
+            decentral.Pipeline(),
+            {"reversible": True, "compute_dtype": "bfloat16"},
+        ),
+        "dfa": (Gossip(optimizer=adam, feedback=Feedback()), decentral.Poisson(), {"tie_embeddings": True}),
+        "mulo": (
+            Gossip(optimizer={"kind": "learned", "meta_parameters": "mulo_small"}),
+            decentral.Poisson(),
+            {"parametrization": "mup"},
+        ),
+    }[method]
+    problem = PROBLEMS["language_model"](3, dropout=0.1, **TEXT | options)
+    graph = decentral.topology.named("path", n=3)
+    result = decentral.simulate(problem, graph, algorithm, protocol, stop=200.0, record=Record(count=1))
+    first, last = result.metrics["validation_loss"][0]
+    assert last < first - 1
 
 
 @pytest.mark.slow
@@ -448,12 +486,12 @@ def test_large_data_sets_are_evaluated_in_chunks():
     """Means cover all samples, even if their number exceeds the chunk size and is not a multiple of it."""
     problem = small("mlp", dtype="float64", partition="shared")
     params, shard = problem.initial(KEY), row(problem)
-    losses = problem.sample_loss(params, shard["samples"])
-    assert losses.shape == (1438,)
-    assert float(jax.jit(problem.loss)(params, shard)) == pytest.approx(float(losses.mean()), rel=1e-12)
-    right, number = jax.jit(problem.train_metrics)(params, shard)["accuracy"]
-    scores = problem.sample_scores(params, shard["samples"])["accuracy"]
-    assert (right, number) == (scores.sum(), 1438)
+    assert len(shard["samples"][1]) == 1438
+    expected = jax.jit(problem.model.network.evaluate)(params, None, shard["samples"])
+    assert float(jax.jit(problem.loss)(params, shard)) == pytest.approx(float(expected["loss"]), rel=1e-12)
+    metrics = problem.evaluate_model(params, None, None)
+    assert metrics["loss"] == pytest.approx(float(expected["loss"]), rel=1e-12)
+    assert metrics["train_accuracy"] == pytest.approx(float(expected["accuracy"]), rel=1e-12)
 
 
 def trained(problem, steps: int, learning_rate: float):
@@ -474,13 +512,11 @@ def trained(problem, steps: int, learning_rate: float):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["mlp", "cnn"])
-def test_networks_read_digits(kind):
-    wide = {"mlp": {"hidden": (32,)}, "cnn": {"channels": (8, 16)}}[kind]
-    problem = PROBLEMS[kind](2, partition="shared", batch_size=32, sampling="shuffle", **wide)
-    values = jax.jit(problem.evaluate)(trained(problem, 400, 3e-3), problem.validation)
-    assert float(values["loss"]) < 0.25  # from log(10) = 2.3
-    assert float(values["accuracy"]) > 0.93
+def test_the_mlp_reads_digits():
+    problem = PROBLEMS["mlp"](2, partition="shared", batch_size=32, sampling="shuffle")
+    metrics = problem.evaluate_model(trained(problem, 400, 3e-3), None, None)
+    assert metrics["validation_loss"] < 0.25  # from log(10) = 2.3
+    assert metrics["validation_accuracy"] > 0.93
 
 
 @pytest.mark.slow
@@ -489,9 +525,9 @@ def test_networks_learn_a_language_up_to_its_entropy_and_not_beyond(kind):
     language = LANGUAGE | {"sequences": 1024, "validation_sequences": 512, "width": 16, "concentration": 0.5}
     problem = PROBLEMS[kind](2, partition="shared", batch_size=16, sampling="shuffle", **language)
     params = trained(problem, 300, 1e-2)
-    losses = jax.jit(problem.sample_loss)(params, problem.validation)
-    values = jax.jit(problem.evaluate)(params, problem.validation)
-    found = float(values["prediction_loss" if kind == "moe" else "loss"])
+    inputs, targets = validation_batch(problem)
+    losses = jax.vmap(layers.cross_entropy)(outputs(problem, params, inputs)["logits"], targets)
+    found = problem.evaluate_model(params, None, None)["validation_loss"]
     # The tolerance is five standard errors of the mean of 512 sequences, which fails for one seed in two million.
     error = 5 * float(losses.std()) / np.sqrt(len(losses))
     assert problem.best_loss - error < found < problem.best_loss + 0.05 + error
@@ -524,7 +560,7 @@ stop.time_s = 8.0
 """
 SPECS = {
     "mlp": 'data = "digits"\nhidden = [32]',
-    "cnn": 'data = "digits"\nchannels = [2, 3]\ninitialization = "he_normal"',
+    "revnet": 'data = "digits"\nwidths = [2, 3]\nblocks = [1, 1]\ninitialization = "he_normal"',
     "transformer": 'data = "markov"\nwidth = 8\nblocks = 1\nlength = 8',
     "moe": "width = 8\nlength = 8\nexperts = 3\ntop_k = 1",
 }
@@ -539,8 +575,10 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
     metrics = done.results["a2cid2"].metrics
     assert metrics["validation_loss"].shape == (1, 3)
     assert metrics["loss"][0, -1] < metrics["loss"][0, 0]
+    if kind in LANGUAGE_KINDS:
+        np.testing.assert_array_equal(metrics["tokens"], 8 * metrics["samples"])
     if kind == "moe":
-        loads = sum(metrics[f"test_load_expert_{e}"] for e in range(3))
+        loads = sum(metrics[f"validation_load_expert_{e}"] for e in range(3))
         np.testing.assert_allclose(loads, 1, rtol=1e-5)
 
 
@@ -553,10 +591,10 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
         ("mlp", {"data": "digit"}, raises_invalid("problem.data", "'digits'", got="digit")),
         ("mlp", {"data": "markov"}, raises_invalid("problem.data", got="markov")),
         ("transformer", {"data": "digits"}, raises_invalid("problem.data", got="digits")),
-        ("cnn", {"data": "clusters"}, raises_invalid("problem.data", "(16,)")),
+        ("revnet", {"data": "clusters"}, raises_invalid("problem.data", "(16,)")),
         ("mlp", {"data": "libsvm"}, raises_invalid("problem.path", got=None)),
         ("mlp", {"data": "libsvm", "path": "nowhere.svm"}, raises_invalid("problem.path", got="nowhere.svm")),
-        ("cnn", {"data": "cifar10", "path": "nowhere"}, raises_invalid("problem.path", got="nowhere")),
+        ("revnet", {"data": "cifar10", "path": "nowhere"}, raises_invalid("problem.path", got="nowhere")),
         ("mlp", {"path": "here"}, raises_invalid("problem.path", "'digits'", got="here")),
         (
             "mlp",
@@ -570,10 +608,9 @@ def test_a_spec_of_each_kind_runs(kind, tmp_path):
         ("mlp", {"hidden": (0,)}, raises_invalid("problem.hidden", got=0)),
         ("mlp", {"partition": "shared", "n": 0}, raises_invalid("problem.n", got=0)),
         ("mlp", {"batch_size": 500, "sampling": "shuffle"}, raises_invalid("problem.batch_size", got=500)),
-        ("cnn", {"channels": (2, 2, 2, 2)}, raises_invalid("problem.data", 16)),
-        ("cnn", {"channels": 8}, raises_invalid("problem.channels", got=8)),
+        ("revnet", {"widths": 8}, raises_invalid("problem.widths", got=8)),
         ("mlp", {"reversible": True}, raises_invalid("problem.blocks", got=0)),
-        ("transformer", {"width": 9}, raises_invalid("problem.width", 2)),
+        ("transformer", {"width": 9}, raises_invalid("problem.heads", 9)),
         ("moe", {"experts": 2, "top_k": 3}, raises_invalid("problem.top_k", 1, 2)),
         ("gcn", {"weights": "samples"}, raises_invalid("problem.weights", "'workers'", got="samples")),
         ("moe", {"balance": -1.0}, raises_invalid("problem.balance", got=-1.0)),

@@ -314,7 +314,7 @@ def test_gradients_are_a_little_different(kind):
     @jax.jit
     def gradients(params):
         def of(problem):
-            return jax.grad(lambda x: jnp.mean(problem.sample_loss(x, batch)))(params)
+            return jax.grad(lambda x: problem.model.network.loss(x, None, batch, KEY)[0])(params)
 
         return [ravel_pytree(of(problem))[0] for problem in problems]
 
@@ -336,7 +336,9 @@ def test_only_the_linear_layers_are_rounded():
     for part in (layers["mix"], layers["out"], layers["feed_forward"]["in"], layers["feed_forward"]["out"]):
         part["weight"] *= 0  # zeros are exact
     x = jnp.array([[0, 1, 2, 3, 0, 1]])
-    both = jax.jit(lambda *a: [problem.stages.inside(*a) for problem in (rounded, plain)])(params, x)
+    both = jax.jit(
+        lambda *a: [problem.model.network.apply(*a).intermediates for problem in (rounded, plain)]
+    )(params, None, x)
     for a, b in zip(*map(jax.tree.leaves, both), strict=True):
         np.testing.assert_array_equal(a, b)
 
