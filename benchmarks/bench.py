@@ -1088,7 +1088,7 @@ def pipelines(table: Table, quick: bool) -> None:
     beside_scan(
         table, quick, (lock_step, topology.named("path", n=stages), algorithm, task, float(ticks)),
         lambda trace, keys: petra_scan(task, keys[0], ticks, rate, momentum),
-        lambda params: params["block"]["weight"][0],
+        lambda params: params[1]["weight"],
         unit="batches/s", per="turn:head", tolerance=1e-3, at_most=2.0,
     )  # fmt: skip
 

@@ -15,6 +15,7 @@ import numpy as np
 import optax
 
 from decentral.engine.instructions import Draw
+from decentral.engine.pipeline import in_order
 from decentral.optimizer.learned import TIMES, factored_axes
 
 
@@ -31,14 +32,21 @@ def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) 
         learning_rate: The learning rate of SGD.
         momentum: The momentum of SGD.
     """
+    problem = problem.pipelined()
+    network = problem.model.network
     stages = problem.stages
-    first, block, last = (stages.kinds[kind] for kind in dict.fromkeys(stages.order))
-    kinds, n_stages = list(dict.fromkeys(stages.order)), len(stages.order)
+    first, block, *_, last = network.blocks()
+    kinds = [first.name, block.name, last.name]
+    n_stages = len(stages)
     stream = jax.random.fold_in(key, int(Draw.GRADIENT))
     inner = jnp.arange(1, n_stages - 1)
 
     def batch(number):
-        return problem.batch(problem.shards, 0, stream, jnp.maximum(number, 0).astype(jnp.uint32))
+        step = jnp.maximum(number, 0).astype(jnp.uint32)
+        return one(problem.traced_batches(problem.shards, 0, stream, step)[0])
+
+    def forward(stage):
+        return lambda params, x: stage.forward(params, None, x, None).value
 
     def one(tree):
         return jax.tree.map(lambda leaf: leaf[0], tree)
@@ -52,26 +60,26 @@ def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) 
         return jax.tree.map(kept, stepped, params), jax.tree.map(kept, moved, velocity)
 
     def block_backward(params, outputs, output_gradient):
-        inputs = block.inverse(params, outputs)
-        gradient, down = jax.vjp(block.apply, params, inputs)[1](output_gradient)
+        inputs = block.inverse(params, None, outputs, None)
+        gradient, down = jax.vjp(forward(block), params, inputs)[1](output_gradient)
         return gradient, inputs, down
 
     def tick(carry, t):
         params, velocity, up, down = carry
         below, above = (jax.tree.map(lambda leaf, s=s: leaf[s], up) for s in (slice(None, -1), -1))
         outputs, output_gradients = (jax.tree.map(lambda leaf: leaf[1:], part) for part in down)
-        from_first = first.apply(one(params[kinds[0]]), batch(t)[0])
-        from_blocks = jax.vmap(block.apply)(params[kinds[1]], below)
+        from_first = forward(first)(one(params[kinds[0]]), batch(t)[0])
+        from_blocks = jax.vmap(forward(block))(params[kinds[1]], below)
         labels = batch(t - (n_stages - 1))[1]
         gradients = {}
         gradients[kinds[2]], output_gradient = jax.grad(
-            lambda p, x: stages.loss(last.apply(p, x), labels), (0, 1)
+            lambda p, x: network.prediction_loss(forward(last)(p, x), labels), (0, 1)
         )(one(params[kinds[2]]), above)
         gradients[kinds[1]], inputs, lower = jax.vmap(block_backward)(
             params[kinds[1]], outputs, output_gradients
         )
         samples = batch(t - 2 * (n_stages - 1))[0]
-        gradients[kinds[0]] = jax.vjp(lambda p: first.apply(p, samples), one(params[kinds[0]]))[1](
+        gradients[kinds[0]] = jax.vjp(lambda p: forward(first)(p, samples), one(params[kinds[0]]))[1](
             jax.tree.map(lambda leaf: leaf[0], down[1])
         )[0]
         ready = {
@@ -91,10 +99,13 @@ def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) 
 
     @jax.jit
     def run(params):
+        groups = zip(kinds, (params[:1], params[1:-1], params[-1:]), strict=True)
+        params = {kind: jax.tree.map(lambda *leaves: jnp.stack(leaves), *group) for kind, group in groups}
         boundary = stages.boundaries[0]
         empty = jax.tree.map(lambda leaf: jnp.zeros((n_stages - 1, *leaf.shape), leaf.dtype), boundary)
         still = jax.tree.map(jnp.zeros_like, params)
-        return jax.lax.scan(tick, (params, still, empty, (empty, empty)), jnp.arange(ticks))[0][0]
+        final, _ = jax.lax.scan(tick, (params, still, empty, (empty, empty)), jnp.arange(ticks))
+        return in_order(stages, final[0])
 
     return run
 

@@ -87,7 +87,7 @@ def clicks(
 def labeled_graph(name: str) -> tuple[np.ndarray, np.ndarray]:
     """Return the symmetric 0/1 adjacency matrix and the int32 class of each node, for the graph ``"karate"`` or ``"blocks"``."""
     if check_choice("problem.graph", name, GRAPHS) == "karate":
-        graph = nx.karate_clublabeled_graph()
+        graph = nx.karate_club_graph()
         clubs = [graph.nodes[node]["club"] == "Officer" for node in graph]
         return (nx.to_numpy_array(graph) > 0).astype(float), np.array(clubs, np.int32)
     classes = np.repeat(np.arange(4, dtype=np.int32), 40)

@@ -46,9 +46,6 @@ class FiniteSum(Problem):
         sample_loss: The function ``(params, sample) -> scalar``, which includes any regularization.
         start: The function ``key -> params`` that draws the initial parameters.
         sample_scores: A function ``(params, sample) -> {name: value}`` for further metrics such as the accuracy, or None.
-        best_loss: The expected loss of the best possible predictor on new samples, or None if it is unknown.
-        derived: A function that takes the dict of mean metrics on the validation set and computes further metrics from it, such as the
-            loss in decibels.
         constants: A function that returns the strong convexity and smoothness constants ``(mu, L)``. Each is a float, an array
             with one value per worker, or None. It is called once, when the constants are first needed.
         convex: Whether the loss is convex, so that the optimum can be computed with Newton's method.
@@ -66,8 +63,6 @@ class FiniteSum(Problem):
     sampling: str = "replacement"
     sharing: int | None = None
     sample_scores: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None
-    best_loss: float | None = None
-    derived: Callable[[dict[str, jax.Array]], dict[str, jax.Array]] = lambda means: {}
     is_deep: bool = False
     roles: PyTree | None = None
     activations: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None
@@ -206,11 +201,10 @@ class FiniteSum(Problem):
         def values(params: PyTree, sample: PyTree) -> dict[str, jax.Array]:
             return {"loss": self.sample_loss(params, sample)} | self._scores(params, sample)
 
-        means = {
+        return {
             name: jnp.mean(value.astype(self.dtype))
             for name, value in self._each(values, params, samples).items()
         }
-        return means | self.derived(means)
 
     def _scores(self, params: PyTree, sample: PyTree) -> dict[str, jax.Array]:
         return {} if self.sample_scores is None else self.sample_scores(params, sample)

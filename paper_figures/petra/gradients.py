@@ -1,6 +1,5 @@
 """PETRA, appendix B: the cosine between its gradients and backpropagation's, by stage, learning rate and accumulation."""
 
-import dataclasses
 from functools import cache, partial
 
 import jax
@@ -8,15 +7,17 @@ import numpy as np
 
 import decentral
 from decentral.algorithm import PETRA
+from decentral.engine.pipeline import in_order
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, PURPLE, RED, YELLOW
-from decentral.problem import StagedProblem, mlp
+from decentral.problem import ModelProblem, mlp
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, LOCKSTEP
 
 EXPERIMENTS = ()
 J, MOMENTUM = 10, 0.9
+BATCH_SIZE = 32
 SETTINGS = {(1, 0.0025): BLUE, (1, 0.005): PURPLE, (1, 0.01): RED, (4, 0.01): YELLOW}
 """The color of each pair of backward passes per update and learning rate."""
 STARTS = {False: (300, 700, 1100), True: (40,)}
@@ -24,28 +25,40 @@ STARTS = {False: (300, 700, 1100), True: (40,)}
 BATCHES, SEEDS = 20, {False: 6, True: 1}
 
 
-class SameBatches(StagedProblem):
+class SameBatches(ModelProblem):
     """A problem whose batches do not depend on the random key, so that exact gradients can be computed on a run's own batches."""
 
-    def batch(self, shards, shard, key, count):
-        return super().batch(shards, shard, jax.random.key(1), count)
+    def traced_batches(self, shards, worker, stream, step):
+        return super().traced_batches(shards, worker, jax.random.key(1), step)
 
 
 @cache
 def problem(seed: int) -> SameBatches:
     drawn = mlp(
-        J, data="clusters", hidden=(32,), activation="tanh", blocks=J - 2, reversible=True, pipeline=True,
-        initialization="lecun_normal", batch_size=32, seed=seed,
+        1, data="clusters", hidden=(32,), activation="tanh", blocks=J - 2, reversible=True,
+        initialization="lecun_normal", batch_size=BATCH_SIZE, seed=seed,
     )  # fmt: skip
-    fields = [field.name for field in dataclasses.fields(drawn) if field.init]
-    return SameBatches(**{name: getattr(drawn, name) for name in fields})
+    samples = drawn.data[0].read_all()
+    return SameBatches(
+        drawn.model,
+        samples,
+        n=J,
+        partition="shared",
+        batch_size=BATCH_SIZE,
+        sampling="replacement",
+        exact_loss=True,
+    )
 
 
 @partial(jax.jit, static_argnums=0)
 def exact(problem, params, count):
     """Return the backpropagation gradients of the batches ``count`` at ``params``. Both arguments have a leading batch axis."""
     key = jax.random.key(0)
-    return jax.lax.map(lambda one: problem.gradient(one[0], problem.shards, 0, key, one[1]), (params, count))
+
+    def loss(by_kind, step):
+        return problem.value_and_gradient(in_order(problem.stages, by_kind), problem.shards, 0, key, step)[0]
+
+    return jax.lax.map(lambda arguments: jax.grad(loss)(*arguments), (params, count))
 
 
 def by_stage(tree) -> list[np.ndarray]:
@@ -92,7 +105,7 @@ def cosines(k: int, learning_rate: float, seed: int, smoke: bool) -> np.ndarray:
     found = []
     for block, start in enumerate(STARTS[smoke]):
         counts = (start + batch).astype(np.uint32)
-        records = states[block * length : (block + 1) * length]
+        records = [state.algorithm for state in states[block * length : (block + 1) * length]]
         of = jax.tree.map(lambda *leaves: np.concatenate(leaves), *records)
         params = {kind: state.x for kind, state in of.items()}
         buffers = by_stage({kind: state.optimizer[0].trace for kind, state in of.items()})
@@ -104,7 +117,7 @@ def cosines(k: int, learning_rate: float, seed: int, smoke: bool) -> np.ndarray:
             at_now = by_stage(exact(problem(seed), now, counts))[j]
             emitted = buffers[j][tick + 1] - MOMENTUM * buffers[j][tick]
             if k > 1:  # An update consumes the accumulated sum and resets it.
-                total = by_stage({kind: state.total for kind, state in of.items()})[j]
+                total = by_stage({kind: state.total for kind, state in of.items()})[j] / (k * BATCH_SIZE)
                 update = ((counts + 1) % k == 0)[:, None]
                 emitted = np.where(update, emitted, total[tick + 1]) - total[tick]
             pairs = (emitted, at_now), (emitted, at_forward[j]), (at_forward[j], at_now)

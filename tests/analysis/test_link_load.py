@@ -93,9 +93,7 @@ def test_a_spanning_tree_loads_only_its_own_edges():
 
 @pytest.mark.slow
 def test_the_links_of_a_pipeline_carry_activations_of_their_own_size():
-    task = problem.mlp(
-        n=3, data="clusters", hidden=(8,), blocks=1, reversible=True, pipeline=True, batch_size=4
-    )
+    task = problem.mlp(n=3, data="clusters", hidden=(8,), blocks=1, reversible=True, batch_size=4)
     protocol = decentral.Pipeline()
     run = prepare(task, topology.named("path", n=3), decentral.PETRA(optimizer=SGD), protocol, stop=200.0)
     found, sizes = (

@@ -260,7 +260,7 @@ class Optical(Feedback):
 
 @pytest.fixture(scope="module")
 def layered():
-    return reversible_mlp(4, data="digits", stages=3, hidden=4, pipeline=False, batch_size=16)
+    return reversible_mlp(4, data="digits", stages=3, hidden=4, batch_size=16)
 
 
 def test_feedback_determines_the_request_of_a_gradient(layered):

@@ -279,19 +279,3 @@ def _mean_of_labeled(values: jax.Array, labels: jax.Array) -> jax.Array:
         return values
     mask = (labels >= 0).astype(values.dtype)
     return jnp.sum(values * mask) / jnp.sum(mask)
-
-
-@jax.custom_vjp
-def with_loss(x: jax.Array, loss: jax.Array) -> jax.Array:
-    """Return ``x`` unchanged, but add the gradient of the auxiliary ``loss`` during backpropagation.
-
-    The gradients are the same as if ``loss`` were added to the model's final loss. A pipeline stage can therefore have an
-    auxiliary loss without sending it to the last stage.
-
-    The class ``MoEAuxLossAutoScaler`` of the training framework Megatron-LM uses the same technique.
-    """
-    del loss
-    return x
-
-
-with_loss.defvjp(lambda x, loss: (x, jnp.ones_like(loss)), lambda one, cotangent: (cotangent, one))
