@@ -8,12 +8,15 @@ import equinox as eqx
 import jax
 
 from decentral.errors import Conflict, InvalidInput
-from decentral.model import conventions
+from decentral.model import conventions, equinox_layers
 from decentral.model.conventions import loaded, named_leaves, with_leaves
 from decentral.model.jax_adapter import JaxModel
+from decentral.model.named_stages import with_stages
 
 
-def make_model(model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, **options: Any) -> JaxModel:
+def make_model(
+    model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, stages: Any = None, **options: Any
+) -> JaxModel:
     """Wrap an Equinox model and its loss in a ``JaxModel``. :func:`~decentral.problem.from_equinox` describes the arguments."""
     if not isinstance(model, eqx.Module):
         advice = "eqx.nn.make_with_state returns a pair. Pass its first part as the model, and its second part as state=."
@@ -38,11 +41,11 @@ def make_model(model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, **
     # The user's State object becomes invalid when it is updated, so the model keeps its own.
     state_template = with_leaves(state, {})
 
+    def assemble(params, state, train=True):
+        return with_leaves(templates[train], params, _is_index), with_leaves(state_template, state)
+
     def run(params, state, batch, key, train):
-        module, model_state = (
-            with_leaves(templates[train], params, _is_index),
-            with_leaves(state_template, state),
-        )
+        module, model_state = assemble(params, state, train)
         function = loss if train else evaluate or loss
         if function is None:
             metrics, model_state = _default_metrics(module, model_state, batch, key)
@@ -63,7 +66,7 @@ def make_model(model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, **
 
     adapted = conventions.named_model(run, params, named_leaves(state), frozen, **options)
     adapted.state_paths = _state_paths(model, state)
-    return adapted
+    return with_stages(adapted, equinox_layers.model_layers(model, stages, assemble))
 
 
 def load_into(model: Any, params: Any, state: Any) -> Any:

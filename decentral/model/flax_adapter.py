@@ -11,15 +11,16 @@ import jax.numpy as jnp
 from flax import errors, linen, nnx
 
 from decentral.errors import Conflict, InvalidInput
-from decentral.model import conventions
+from decentral.model import conventions, flax_layers
 from decentral.model.conventions import accepted, loaded, mode_arguments, named_leaves, with_leaves
 from decentral.model.jax_adapter import JaxModel
+from decentral.model.named_stages import with_stages
 
 _EVALUATION_FLAGS = ("deterministic", "use_running_average")
 
 
 def make_model(
-    module: Any, loss: Any, evaluate: Any, variables: Any, frozen: Any, **options: Any
+    module: Any, loss: Any, evaluate: Any, variables: Any, frozen: Any, stages: Any = None, **options: Any
 ) -> JaxModel:
     """Wrap a Flax module and its loss in a ``JaxModel``. :func:`~decentral.problem.from_flax` describes the arguments."""
     for name, function in (("loss", loss), ("evaluate", evaluate)):
@@ -41,7 +42,9 @@ def make_model(
             raise InvalidInput(
                 "variables", type(variables).__name__, "the dictionary that module.init returns"
             )
-        return conventions.named_model(*_linen_parts(module, variables, output), frozen, **options)
+        run, params, state = _linen_parts(module, variables, output)
+        model = conventions.named_model(run, params, state, frozen, **options)
+        return with_stages(model, flax_layers.linen_layers(module, variables, stages, run))
     if not isinstance(module, nnx.Module):
         raise InvalidInput("module", type(module).__name__, "a flax.nnx.Module or a flax.linen.Module")
     if variables is not None:
@@ -49,7 +52,9 @@ def make_model(
             "variables",
             "The argument variables is only for Flax Linen modules, but the given module is an NNX module. Remove variables.",
         )
-    return conventions.named_model(*_nnx_parts(module, output), frozen, **options)
+    run, params, state = _nnx_parts(module, output)
+    model = conventions.named_model(run, params, state, frozen, **options)
+    return with_stages(model, flax_layers.nnx_layers(module, stages, run))
 
 
 def with_variables(base: Any, module: Any, batch: Any) -> tuple[Any, Any]:
@@ -122,7 +127,7 @@ def _nnx_parts(module: nnx.Module, output: Callable) -> tuple[Callable, dict, di
     templates = {True: nnx.split(training), False: nnx.split(evaluation)}
     streams = sorted({node.tag for _, node in nnx.iter_graph(training) if isinstance(node, nnx.RngKey)})
 
-    def run(params, state, batch, key, train):
+    def run(params, state, batch, key, train, output=output):
         instance = nnx.merge(*templates[train], copy=True)
         variables = _nnx_variables(instance)
         for name, value in (params | state).items():
@@ -155,7 +160,7 @@ def _linen_parts(module: linen.Module, variables: Mapping, output: Callable) -> 
     mutable = list(_state_collections(variables))
     fields = {field.name for field in dataclasses.fields(module)}
 
-    def run(params, state, batch, key, train):
+    def run(params, state, batch, key, train, output=output):
         mode: dict[str, Any] = {
             name: value for name, value in mode_arguments(train).items() if name in fields
         }
@@ -168,7 +173,7 @@ def _linen_parts(module: linen.Module, variables: Mapping, output: Callable) -> 
             result = output(bound, batch, jax.random.fold_in(key, 1), True)
             return result, _linen_arrays(bound.variables)[1]
         try:
-            return output(instance.bind(values), batch, key, False), state
+            return output(flax_layers.linen_for_evaluation(instance).bind(values), batch, key, False), state
         except (errors.ModifyScopeVariableError, errors.InvalidRngError) as error:
             advice = (
                 "Add an argument named train to your loss function and forward it to the module, "

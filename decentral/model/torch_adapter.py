@@ -20,18 +20,25 @@ import numpy as np
 import torch
 
 from decentral.data.checks import check_dtype
-from decentral.data.datasets import seeded_globally
 from decentral.errors import Conflict, InvalidInput
 from decentral.model import conventions, torch_losses, torch_observation, torch_profile
 from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
 from decentral.model.flops import Operations
 from decentral.model.layouts import Observation
 from decentral.model.losses import IGNORED_LABEL, LOG_PERPLEXITY, WeightedMean, warn_about_ignored_labels
+from decentral.model.torch_arrays import (
+    default_device,
+    dense_gradient,
+    seed_of,
+    seeded,
+    to_jax,
+    to_numpy,
+    torch_device,
+)
 from decentral.pytrees import PyTree
 
 PROBE_SAMPLES = 2
 """The size of the batch on which a module is examined. BatchNorm needs at least two samples."""
-_XLA_ALIGNMENT = 64
 _PARALLEL_WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
 
 
@@ -101,7 +108,7 @@ class TorchModel(Model):
                 raise Conflict(
                     "module", f"The parameter {name} contains NaN or infinity. All values must be finite."
                 )
-            self._trainable[name], self._params[name] = parameter, jnp.array(_to_numpy(parameter))
+            self._trainable[name], self._params[name] = parameter, jnp.array(to_numpy(parameter))
             parameter.data = torch.empty(0, dtype=self._float)
 
         self.frozen_parameters = sum(parameter.numel() for parameter in self._frozen.values())
@@ -137,11 +144,11 @@ class TorchModel(Model):
     def gradient(  # noqa: D102
         self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
     ) -> tuple[Any, PyTree, PyTree]:
-        target = _torch_device(device)
-        with self._bound(params, state or {}, target, int(_seed(key)), training=True):
+        target = torch_device(device)
+        with self._bound(params, state or {}, target, int(seed_of(key)), training=True):
             total = self._accumulate(batches, target)
             gradient = {
-                name: _to_jax(_dense_gradient(tensor), device) for name, tensor in self._trainable.items()
+                name: to_jax(dense_gradient(tensor), device) for name, tensor in self._trainable.items()
             }
             new_state = {name: self._stored(name, self._buffer(name)) for name in self._state}
         return self.dtype.type(float(total)), gradient, jax.device_put(new_state, device) or None
@@ -170,7 +177,7 @@ class TorchModel(Model):
         return float(total) * expected_weight / weight
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
-        target = _torch_device(device)
+        target = torch_device(device)
         with self._bound(params, state or {}, target, 0, training=False):
             return self._metrics(self._tensors(batch, target), target)
 
@@ -232,7 +239,7 @@ class TorchModel(Model):
         Yields:
             A dict of all the module's buffers by name.
         """
-        with torch.inference_mode(False), torch.set_grad_enabled(training), _seeded(seed, device):
+        with torch.inference_mode(False), torch.set_grad_enabled(training), seeded(seed, device):
             frozen, constants = self._constants(device)
             buffers = constants | {
                 name: torch.from_numpy(np.array(value)).to(device, self._buffers[name].dtype)
@@ -304,7 +311,7 @@ class TorchModel(Model):
                 f"The forward pass resizes or removes the module's buffer {name}. This is not supported, because each "
                 f"worker stores the buffer with the fixed shape {list(shape)}.",
             )
-        array = _to_numpy(buffer.to(self._float) if buffer.is_floating_point() else buffer)
+        array = to_numpy(buffer.to(self._float) if buffer.is_floating_point() else buffer)
         if array.dtype != np.int64:
             return array
         if not np.array_equal(array.astype(np.int32), array):
@@ -330,7 +337,7 @@ class TorchModel(Model):
                 if small is batch:
                     raise
                 small, probe = batch, self._probe(batch)
-            device = _torch_device(_default_device())
+            device = torch_device(default_device())
             with (
                 self._bound(self._params, self._all_buffers(), device, 0, training=False),
                 self._profile() as profile,
@@ -365,7 +372,7 @@ class TorchModel(Model):
         }
 
     def observe(self, params: PyTree, batch: PyTree) -> Observation:  # noqa: D102
-        device = _torch_device(_default_device())
+        device = torch_device(default_device())
         tensors = self._tensors(batch, device)
         with self._bound(params, self._all_buffers(), device, 0, training=False):
             return torch_observation.observe(
@@ -405,7 +412,7 @@ class TorchModel(Model):
         shapes = tuple(leaf.shape for leaf in jax.tree.leaves(batch))
         if shapes in self._probes:
             return self._probes[shapes]
-        device = _torch_device(_default_device())
+        device = torch_device(default_device())
         with contextlib.ExitStack() as stack:
             buffers = stack.enter_context(
                 self._bound(self._params, self._all_buffers(), device, 0, training=True)
@@ -729,7 +736,7 @@ def _check_causal(module: Any, batch: PyTree) -> None:
         raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
 
 
-# -- arrays, devices and random numbers --------------------------------------------------------------------------------------
+# -- batches ---------------------------------------------------------------------------------------------------------------
 
 
 def _head(batch: PyTree, size: int) -> PyTree:
@@ -741,52 +748,3 @@ def _head(batch: PyTree, size: int) -> PyTree:
     if len(lengths) != 1 or min(lengths) <= (size,):
         return batch
     return jax.tree.map(lambda leaf: leaf[:size], batch)
-
-
-def _to_numpy(tensor: torch.Tensor) -> np.ndarray:
-    return tensor.detach().cpu().contiguous().numpy()
-
-
-def _dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
-    return torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.detach().to_dense()
-
-
-def _to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:
-    """Convert a PyTorch tensor to a JAX array that shares its memory, copying only if it is non-contiguous or misaligned."""
-    flat = tensor.contiguous().view(-1)
-    flat = flat.clone() if flat.data_ptr() % _XLA_ALIGNMENT else flat
-    return jax.dlpack.from_dlpack(flat.view(tensor.shape), device=device)
-
-
-def _default_device() -> Any:
-    return next(iter(jnp.zeros(()).devices()))
-
-
-def _torch_device(device: Any) -> torch.device:
-    """Return the PyTorch device that shares its memory with a JAX device."""
-    if device.platform == "cpu":
-        return torch.device("cpu")
-    if device.platform == "gpu" and torch.cuda.is_available():
-        return torch.device("cuda", device.local_hardware_id)
-    advice = "Install PyTorch with CUDA, or set JAX_PLATFORMS=cpu."
-    raise InvalidInput("device", str(device), "a CPU, or a GPU that both JAX and PyTorch can use", advice)
-
-
-@jax.jit
-def _seed(key: jax.Array) -> jax.Array:
-    return jax.random.bits(key, dtype=jnp.uint32)
-
-
-@contextlib.contextmanager
-def _seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Return a context manager that seeds the global random generators of Python, NumPy and PyTorch, and then restores them.
-
-    This makes the randomness of a forward pass on ``device``, such as dropout, reproducible.
-    """
-    with seeded_globally(seed), contextlib.ExitStack() as stack:
-        # This is torch.manual_seed(seed), except that it leaves the generators of other devices alone.
-        torch.default_generator.manual_seed(seed)
-        if device.type == "cuda":
-            stack.enter_context(torch.random.fork_rng([device.index]))
-            torch.cuda.default_generators[device.index].manual_seed(seed)
-        yield

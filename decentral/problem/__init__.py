@@ -14,7 +14,7 @@ from decentral.model.stage_functions import Stage, reversible
 from decentral.model.stages import StageOutput, Stages
 from decentral.model.zoo.convnet import ConvNet
 from decentral.model.zoo.transformer import CausalTransformer
-from decentral.problem.adapters import from_equinox, from_flax, from_torch
+from decentral.problem.adapters import Reversible, from_equinox, from_flax, from_torch
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
 from decentral.problem.drift import Drifting, drifting
@@ -62,6 +62,7 @@ __all__ = [
     "Operations",
     "Problem",
     "Quadratic",
+    "Reversible",
     "Role",
     "Stage",
     "StageOutput",

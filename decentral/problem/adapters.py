@@ -13,12 +13,12 @@ _FRAMEWORKS = ("torch", "flax", "equinox")
 """The packages that have an adapter. Each has an extra of the same name."""
 
 
-def _adapter(framework: str, caller: str) -> Any:
+def _adapter(framework: str, caller: str, part: str = "adapter") -> Any:
     try:
         importlib.import_module(framework)
     except ModuleNotFoundError as error:
         raise MissingExtra(caller, framework, framework) from error
-    return importlib.import_module(f"decentral.model.{framework}_adapter")
+    return importlib.import_module(f"decentral.model.{framework}_{part}")
 
 
 def from_torch(
@@ -29,6 +29,7 @@ def from_torch(
     compute_dtype: Any = None,
     *,
     state_buffers: Any = None,
+    stages: Any = None,
     mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
@@ -63,6 +64,8 @@ def from_torch(
             in float32. This is the default for a module with bfloat16 parameters.
         state_buffers: The names, or shell-style patterns, of further buffers that belong to each worker's non-trainable state.
             Buffers that change in the first batch are detected automatically, so list only those that change later.
+        stages: The steps of the forward pass, for pipelines and direct feedback alignment. Each is a submodule, its name, a new
+            module around submodules, or a function. A ``Sequential`` container needs no list.
         mup_base: A narrower copy of the model. It puts the model in the maximal update
             parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
@@ -76,7 +79,8 @@ def from_torch(
             unsupported if its forward pass modifies a parameter, or if it is wrapped for parallel training, compiled to
             TorchScript, quantized, lazily initialized or in float16.
     """
-    model = _adapter("torch", "from_torch").TorchModel(module, loss, evaluate, compute_dtype, state_buffers)
+    adapter = _adapter("torch", "from_torch", "stages")
+    model = adapter.StagedTorchModel(module, loss, evaluate, compute_dtype, state_buffers, stages=stages)
     if mup_base is not None:
         options["mup_base"] = lambda _: type(model)(mup_base, loss, evaluate, compute_dtype, None)
     return ModelProblem(model, data, **options)
@@ -91,6 +95,7 @@ def from_flax(
     *,
     variables: Any = None,
     frozen: Any = None,
+    stages: Any = None,
     mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
@@ -120,6 +125,8 @@ def from_flax(
         variables: For a Linen module, the dictionary that ``module.init`` returns.
         frozen: The parameters that are not trained, as a shell-style pattern such as ``"encoder.*"``, a list of patterns, or
             a function of the dotted name.
+        stages: The steps of the forward pass, for pipelines and direct feedback alignment. Each is a submodule, its name, a new
+            module around submodules, or a function. A ``Sequential`` container needs no list.
         mup_base: A narrower copy of the model, or a Linen pair (module, variables). It puts the model in the maximal update
             parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
@@ -133,7 +140,7 @@ def from_flax(
             mode during evaluation, or an argument is invalid.
     """
     adapter = _adapter("flax", "from_flax")
-    model = adapter.make_model(module, loss, evaluate, variables, frozen, compute_dtype=compute_dtype)
+    model = adapter.make_model(module, loss, evaluate, variables, frozen, stages, compute_dtype=compute_dtype)
 
     def narrow(batch: Any) -> Any:
         base, base_variables = adapter.with_variables(mup_base, module, batch)
@@ -153,6 +160,7 @@ def from_equinox(
     *,
     state: Any = None,
     frozen: Any = None,
+    stages: Any = None,
     mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
@@ -178,6 +186,8 @@ def from_equinox(
         state: The ``eqx.nn.State`` of a model with stateful layers such as BatchNorm.
         frozen: The parameters that are not trained, as a shell-style pattern such as ``"layers.0.*"``, a list of patterns, or
             a function of the dotted name.
+        stages: The steps of the forward pass, for pipelines and direct feedback alignment. Each is a submodule, its name, a new
+            module around submodules, or a function. A ``Sequential`` container needs no list.
         mup_base: A narrower copy of the model, or a pair of it and its state. It puts the model in the maximal update
             parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
@@ -191,11 +201,39 @@ def from_equinox(
             has stateful layers, or an argument is invalid.
     """
     adapter = _adapter("equinox", "from_equinox")
-    adapted = adapter.make_model(model, loss, evaluate, state, frozen, compute_dtype=compute_dtype)
+    adapted = adapter.make_model(model, loss, evaluate, state, frozen, stages, compute_dtype=compute_dtype)
     if mup_base is not None:
         base, base_state = mup_base if isinstance(mup_base, tuple) else (mup_base, state)
         options["mup_base"] = lambda _: adapter.make_model(base, loss, evaluate, base_state, frozen)
     return ModelProblem(adapted, data, **options)
+
+
+def Reversible(block: Any, axis: int | None = None) -> Any:
+    """Create a residual layer whose input PETRA reconstructs from its output instead of storing it.
+
+    The layer splits its input into two halves ``(a, b)`` and returns the concatenation of ``(b + block(a), a)``, so two layers
+    in a row update both halves (Gomez et al., 2017, "The Reversible Residual Network"). Given a pair, it returns a pair.
+
+    Args:
+        block: A PyTorch, Flax or Equinox module that preserves the shape of one half. It may use dropout and BatchNorm.
+        axis: The axis to split. The default is the channel axis if the block has a convolution, and otherwise the last axis.
+
+    Returns:
+        A module of the block's framework, with the attribute ``block`` and the method ``inverse``.
+
+    Raises:
+        InvalidInput: The block is not a module of these frameworks.
+    """
+    for framework in _FRAMEWORKS:
+        if framework in _packages(block):
+            return _adapter(framework, "Reversible", "layers").Reversible(block, axis)
+    advice = "For JAX functions, use decentral.problem.residual."
+    raise InvalidInput("block", type(block).__name__, "a PyTorch, Flax or Equinox module", advice)
+
+
+def _packages(module: Any) -> set[str]:
+    """Return the packages from whose class ``Module`` an object derives."""
+    return {base.__module__.partition(".")[0] for base in type(module).__mro__ if base.__name__ == "Module"}
 
 
 def load_into(model: Any, params: Any, state: Any) -> Any:
@@ -204,8 +242,7 @@ def load_into(model: Any, params: Any, state: Any) -> Any:
     This implements :meth:`decentral.Result.load_into`.
     """
     is_pair = isinstance(model, tuple) and len(model) == 2
-    bases = type(model[0] if is_pair else model).__mro__
-    packages = {base.__module__.partition(".")[0] for base in bases if base.__name__ == "Module"}
+    packages = _packages(model[0] if is_pair else model)
     if isinstance(model, Mapping) and "params" in model:
         packages = {"flax"}
     for framework in ("equinox",) if is_pair else _FRAMEWORKS:

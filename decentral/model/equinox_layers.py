@@ -1,0 +1,94 @@
+"""The layers of Equinox models in stages, and their reversible block."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+
+from decentral.model import conventions, layer_lists
+from decentral.model.named_stages import Layers
+
+
+class Reversible(eqx.nn.StatefulLayer):
+    """The Equinox form of :func:`decentral.problem.Reversible`. Like other Equinox layers, it takes one sample."""
+
+    block: Any
+    axis: int = eqx.field(static=True)
+
+    def __init__(self, block: Any, axis: int | None = None) -> None:
+        self.block = block
+        default_axis = 0 if _instances(block, eqx.nn.Conv) else -1
+        self.axis = default_axis if axis is None else axis
+
+    def is_stateful(self) -> bool:
+        """Return whether the block has layers with state, such as BatchNorm."""
+        return bool(_instances(self.block, eqx.nn.StateIndex))
+
+    def __call__(self, x: Any, state: Any = None, *, key: Any = None) -> Any:
+        """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``. Given a state, also return the new state."""
+        return self._coupled(x, state, key, inverse=False)
+
+    def inverse(self, y: Any, state: Any = None, *, key: Any = None) -> Any:
+        """Reconstruct the input from the output. Given a state, also return the new state."""
+        return self._coupled(y, state, key, inverse=True)
+
+    def _coupled(self, x: Any, state: Any, key: Any, *, inverse: bool) -> Any:
+        def branch(half):
+            nonlocal state
+            change, state = _call(self.block, half, state, key)
+            return change
+
+        y = layer_lists.coupled(branch, x, self.axis, jnp.concatenate, inverse=inverse)
+        return y if state is None else (y, state)
+
+
+def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers | None:
+    """Return the listed layers of a model, those of an ``eqx.nn.Sequential``, or None.
+
+    ``assemble(params, state)`` returns the model in training mode and its ``eqx.nn.State``, given their arrays by name.
+    """
+    has_parameters = None
+    if stages is not None:
+        listed = layer_lists.listed_layers(stages, model)
+    elif isinstance(model, eqx.nn.Sequential):
+        listed = model.layers
+        has_parameters = [any(map(eqx.is_inexact_array, jax.tree.leaves(layer))) for layer in listed]
+    else:
+        return None
+    template, _ = assemble({}, {})
+    layers = layer_lists.moved(listed, model, template, eqx.Module)
+    axis_name = next((layer.axis_name for layer in _instances(model, eqx.nn.BatchNorm)), "batch")
+
+    def apply(index, params, state, x, key, inverse):
+        instance, model_state = assemble(params, state)
+        if stages is None:
+            layer = instance.layers[index]
+        else:
+            (layer,) = layer_lists.moved([layers[index]], template, instance, eqx.Module)
+
+        def on_sample(sample, key):
+            return _call(layer.inverse if inverse else layer, sample, model_state, key)
+
+        keys = jax.random.split(key, len(jax.tree.leaves(x)[0]))
+        y, new_state = jax.vmap(on_sample, out_axes=(0, None), axis_name=axis_name)(x, keys)
+        return y, conventions.named_leaves(new_state)
+
+    return Layers(layers, apply, has_parameters)
+
+
+def _call(layer: Callable, x: Any, state: Any, key: Any) -> tuple[Any, Any]:
+    """Apply a layer to one sample, with the state and the key if it takes them, and return the output and the state."""
+    keywords = conventions.accepted(layer, key=key)
+    if state is not None and "state" in conventions.argument_names(layer):
+        return layer_lists.call_layer(layer, x, state=state, **keywords)
+    return layer_lists.call_layer(layer, x, **keywords), state
+
+
+def _instances(tree: Any, kind: type) -> list[Any]:
+    return [
+        node for node in jax.tree.leaves(tree, lambda node: isinstance(node, kind)) if isinstance(node, kind)
+    ]

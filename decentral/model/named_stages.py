@@ -1,0 +1,69 @@
+"""The stages of a Flax or Equinox model, whose arrays are held by name."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from decentral.model import layer_lists
+from decentral.model.jax_adapter import JaxModel
+from decentral.model.jax_stages import JaxStage, traced_stages
+from decentral.model.stages import StageOutput
+
+
+@dataclasses.dataclass(frozen=True)
+class Layers:
+    """The consecutive layers of a model.
+
+    Attributes:
+        layers: The layers, which hold the initial arrays or none.
+        apply: The function ``(index, params, state, x, key, inverse) -> (y, state)`` that runs one layer or its inverse on a
+            batch, with all of the model's arrays.
+        has_parameters: For a ``Sequential`` container, whether each layer has parameters. None for the user's own list.
+    """
+
+    layers: Sequence[Any]
+    apply: Callable
+    has_parameters: Sequence[bool] | None = None
+
+
+def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
+    """Let a model derive its stages from its layers when they are needed, and return the model."""
+    if layers is None:
+        return model
+    starts = range(len(layers.layers))
+    if layers.has_parameters is not None:
+        pairs = zip(layers.layers, layers.has_parameters, strict=True)
+        has_weights = [flag and not layer_lists.is_normalization(layer) for layer, flag in pairs]
+        starts = layer_lists.stage_starts(layers.layers, has_weights)
+
+    def apply(index, params, state, x, key, inverse=False):
+        return layers.apply(index, params | model.frozen, state or {}, x, key, inverse)
+
+    def forward(indices, params, state, x, key):
+        auxiliary_loss = 0.0
+        for position, index in enumerate(indices):
+            x, state = apply(index, params, state, x, jax.random.fold_in(key, position))
+            if isinstance(x, StageOutput):
+                auxiliary_loss += jnp.mean(x.auxiliary_loss)
+                x = x.output
+        return x, auxiliary_loss, state or None
+
+    def inverse(index, params, state, y, key):
+        return apply(index, params, state, y, jax.random.fold_in(key, 0), inverse=True)[0]
+
+    stages = []
+    for start, end in itertools.pairwise([*starts, len(layers.layers)]):
+        is_reversible = end == start + 1 and layer_lists.is_reversible(layers.layers[start])
+        stages.append(
+            JaxStage(partial(forward, range(start, end)), partial(inverse, start) if is_reversible else None)
+        )
+    model.declares_stages = layers.has_parameters is None
+    model.find_stages = partial(traced_stages, model, stages)
+    return model

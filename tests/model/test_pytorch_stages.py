@@ -1,0 +1,180 @@
+"""The stages of PyTorch modules."""
+
+import jax
+import numpy as np
+import pytest
+
+import decentral as dc
+from decentral.model.stages import StageOutput
+from decentral.problem import Reversible, Tokens
+from tests.helpers.staged_models import (
+    DATA,
+    X,
+    assert_close,
+    assert_stages_equal_model,
+    backpropagated,
+    stages_of,
+)
+
+torch = pytest.importorskip("torch")
+nn = torch.nn
+F = nn.functional
+TEXT = np.tile(np.random.default_rng(0).permutation(16), 64)
+
+
+@pytest.fixture(autouse=True)
+def seeded():
+    torch.manual_seed(0)
+
+
+def problem_of(net, data=DATA, n=3, **options):
+    return dc.Problem.from_torch(net, data, n=n, batch_size=8, **options)
+
+
+def normalized():
+    return nn.Sequential(
+        nn.Flatten(),
+        *(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(inplace=True)),
+        *(nn.Linear(8, 8), nn.Tanh(), nn.BatchNorm1d(8)),
+        nn.Linear(8, 3),
+    )
+
+
+def reversible(dropout):
+    blocks = [
+        nn.Sequential(nn.ReLU(inplace=True), nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(dropout))
+        for _ in range(2)
+    ]
+    return nn.Sequential(nn.Linear(6, 8), *map(Reversible, blocks), nn.LayerNorm(8), nn.Linear(8, 3))
+
+
+class Transformer(nn.Module):
+    def __init__(self, dropout=0.0):
+        super().__init__()
+        self.tokens = nn.Embedding(16, 16)
+        self.positions = nn.Parameter(torch.zeros(8, 16))
+        self.blocks = nn.ModuleList(
+            nn.TransformerEncoderLayer(16, 2, 32, dropout, batch_first=True) for _ in range(2)
+        )
+        self.norm = nn.LayerNorm(16)
+        self.head = nn.Linear(16, 16)
+        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(8))
+
+    def embed(self, tokens):
+        return self.tokens(tokens) + self.positions
+
+    def forward(self, tokens, targets=None):
+        x = self.embed(tokens)
+        for block in self.blocks:
+            x = block(x, self.mask)
+        logits = self.head(self.norm(x))
+        return logits, F.cross_entropy(logits.flatten(0, 1), targets.flatten())
+
+
+def transformer_problem(dropout=0.0, **options):
+    net = Transformer(dropout)
+    blocks = [lambda x, block=block: block(x, net.mask) for block in net.blocks]
+    stages = [net.embed, *blocks, nn.Sequential(net.norm, net.head)]
+    return problem_of(net, Tokens(TEXT, 8), n=4, stages=stages, **options)
+
+
+@pytest.mark.parametrize("compute_dtype", [None, "bfloat16"])
+def test_a_sequential_needs_no_list(compute_dtype):
+    problem = problem_of(normalized(), compute_dtype=compute_dtype)
+    stages = assert_stages_equal_model(problem, 3)
+    assert sum(operations.flops for operations in stages.operations) == problem.gradient_flops
+
+
+def test_methods_functions_and_wrappers_are_stages():
+    assert_stages_equal_model(transformer_problem(), 4)
+
+
+def test_frozen_parameters_and_a_custom_loss():
+    net = normalized()
+    net[1:3].requires_grad_(False)
+
+    def loss(module, batch):
+        return F.mse_loss(module(2 * batch["signal"]).sum(1), batch["level"])
+
+    assert_stages_equal_model(problem_of(net, {"signal": X, "level": X[:, 0]}, loss=loss), 3)
+
+
+def test_a_stage_adds_an_auxiliary_loss():
+    class Penalized(nn.Sequential):
+        def forward(self, x):
+            hidden = self[0](x)
+            return self[1](hidden), hidden.square().mean()
+
+    def loss(module, batch):
+        logits, penalty = module(batch[0])
+        return F.cross_entropy(logits, batch[1]) + 0.1 * penalty
+
+    net = Penalized(nn.Linear(6, 4), nn.Linear(4, 3))
+    stages = ["0", lambda x: StageOutput(x, 0.1 * x.square().mean()), "1"]
+    assert_stages_equal_model(problem_of(net, loss=loss, stages=stages), 2)
+
+
+def test_inversion_and_recomputation_repeat_the_dropout_masks():
+    assert_stages_equal_model(problem_of(reversible(0.0)), 4)
+    problem = problem_of(reversible(0.5))
+    stages = stages_of(problem)
+    assert [stage.is_reversible for stage in stages.stages] == [False, True, True, False]
+    assert_close(backpropagated(problem, stages), backpropagated(problem, stages, invert=False))
+
+    problem = problem_of(nn.Sequential(nn.Linear(6, 8), nn.Dropout(0.5), nn.Linear(8, 3)))
+    stages = stages_of(problem)
+    key = jax.random.key(1)
+    arguments = (stages.params.split(problem.initial(key))[0], {}, X[:8], key)
+    y = stages[0].forward(*arguments).output
+    assert_close(stages[0].backward(*arguments, np.ones_like(y), 1.0).params["0.bias"], 2 * (y != 0).sum(0))
+
+
+@pytest.mark.parametrize(
+    ("listed", "message"),
+    [
+        (lambda net: [net[:5], net[6:]], "List every step"),
+        (lambda net: [net[:4], net[4:7]], "List every step"),
+        (lambda net: [net[:7], nn.Linear(8, 3)], "not the model's"),
+        (lambda net: [net[7], net[:7]], "failed for the input"),
+        (lambda net: ["stem"], "no submodule"),
+        (lambda net: 3, "a list of"),
+    ],
+)
+def test_wrong_stages_are_rejected(listed, message):
+    net = normalized()
+    with pytest.raises(dc.InvalidInput, match=message):
+        stages_of(problem_of(net, stages=listed(net)))
+
+
+def test_a_weight_penalty_is_rejected_only_when_stages_are_needed():
+    def loss(module, batch):
+        return F.cross_entropy(module(batch[0]), batch[1]) + 1e-9 * module[1].weight.square().sum()
+
+    problem = problem_of(normalized(), loss=loss)
+    with pytest.raises(dc.InvalidInput, match="weight decay"):
+        stages_of(problem)
+
+
+def decoder(family, **options):
+    transformers = pytest.importorskip("transformers")
+    sizes = {"vocab_size": 16, "hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
+    if family == "gpt2":
+        sizes |= {"n_positions": 8, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
+    else:
+        sizes |= {"intermediate_size": 32, "num_key_value_heads": 1}
+    config = transformers.AutoConfig.for_model(family, **sizes)
+    return transformers.AutoModelForCausalLM.from_config(config, **options)
+
+
+def padded_text():
+    tokens = TEXT[:256].reshape(32, 8)
+    mask = np.arange(8) >= np.arange(32)[:, None] % 4
+    return {"input_ids": tokens, "attention_mask": mask.astype(int), "labels": np.where(mask, tokens, -100)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attention", ["sdpa", "eager"])
+@pytest.mark.parametrize("family", ["gpt2", "llama", "qwen2"])
+def test_hugging_face_decoders(family, attention):
+    for data in (Tokens(TEXT, 8), padded_text()):
+        assert_stages_equal_model(problem_of(decoder(family, attn_implementation=attention), data), 4)
