@@ -108,11 +108,13 @@ def coupled(block: Callable, x: Any, axis: int, concatenate: Callable, *, invers
 def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> list[Any]:
     """Apply :func:`redirected` for a copy that has the same attributes as the model."""
     parts = {}
+    visited = set()
     pending = [(model, copy)]
     while pending:
         original, copied = pending.pop()
-        if id(original) in parts:
+        if id(original) in visited or isinstance(original, types.FunctionType):
             continue
+        visited.add(id(original))
         if isinstance(original, module_type) or hasattr(original, "shape"):
             parts[id(original)] = copied
         children = _children(copied, module_type)
