@@ -101,7 +101,7 @@ class JaxModel(Model):
 
     def __getstate__(self) -> dict[str, Any]:
         # Compiled functions and devices belong to one process.
-        jitted = ("_jitted_gradient", "traced_metrics", "_observe")
+        jitted = ("_jitted_gradient", "traced_metrics", "_evaluation_code", "_observe")
         state = {name: value for name, value in vars(self).items() if name not in jitted}
         return state | {"_compiled": {}, "_frozen_on": {}}
 

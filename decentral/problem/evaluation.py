@@ -89,7 +89,8 @@ class Evaluator:
         # The code is stored on the model, so that its problems share it and it is freed together with the model.
         means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
         norm = jax.jit(partial(_squared_gradient_norm, model))
-        self._compiled_means, self._compiled_norm = vars(model).setdefault("_evaluation_code", (means, norm))
+        cache = vars(model) if model.is_traceable else {}
+        self._compiled_means, self._compiled_norm = cache.setdefault("_evaluation_code", (means, norm))
 
     def share_code_of(self, other: Evaluator) -> None:
         """Reuse the compiled functions of an evaluator whose model computes the same."""

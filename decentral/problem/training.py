@@ -6,7 +6,7 @@ import copy
 import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import jax
@@ -877,6 +877,7 @@ class ModelProblem(Problem):
         return samples / self.eval_batch_size >= LONG_BATCHES or samples * forward_flops >= LONG_FLOPS
 
 
+@partial(jax.jit, static_argnums=(0, 1, 2), inline=True)  # Every run traces it several times.
 def _draws(
     sampling: str, batch_size: int, accumulate: int, stream: jax.Array, step: jax.Array, size: jax.Array
 ) -> tuple[jax.Array, jax.Array, jax.Array]:

@@ -250,7 +250,8 @@ def test_invalid_arguments_are_rejected(name, arguments):
     ],
 )
 def test_algorithms_that_need_more_than_a_gradient_are_rejected(algorithm, protocol):
-    with raises_invalid("algorithm", type(algorithm).__name__):
+    needs_stages = not isinstance(algorithm, decentral.Continuized)
+    with raises_invalid("problem", "stages=") if needs_stages else raises_invalid("algorithm", "Continuized"):
         simulate(models.network(N), GRAPH, algorithm, protocol, stop=1.0)
 
 
