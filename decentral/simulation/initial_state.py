@@ -32,6 +32,7 @@ from decentral.optimizer.base import bound_to
 from decentral.optimizer.noise import own_noise
 from decentral.problem import Problem
 from decentral.protocol import Environment
+from decentral.simulation.pipelines import pipeline_length
 from decentral.simulation.shapes import Shapes, check_trains_model, shapes_of
 from decentral.simulation.sharding import compiled
 
@@ -331,6 +332,9 @@ def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Ar
     if requested:
         requests = trace.operands[np.isin(trace.op, requested)]
         unit[requests[:, 0]] = requests[:, 1]
+        if trace.has_stages:  # The last stage of a pipeline requests the projections of all its stages.
+            stages = pipeline_length(trace)
+            unit = np.repeat(unit[stages - 1 :: stages], stages)
     return jnp.where(jnp.asarray(unit == 0), shared, jax.vmap(jax.random.fold_in)(shared, jnp.asarray(unit)))
 
 
@@ -502,7 +506,8 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
     sizes = {f"stage:{stage.kind}": 0 for stage in stages}
     for stage in stages:
         sizes[f"stage:{stage.kind}"] += trace.n_workers // len(stages)
-    if dict(trace.banks) != sizes or not set(trace.ops) <= {*pipeline_ops(stages), *feedback_ops(stages)}:
+    computed = {op for op in trace.ops if op.kind or not op.is_mark}
+    if dict(trace.banks) != sizes or not computed <= {*pipeline_ops(stages), *feedback_ops(stages)}:
         message = (
             f"The event types of the trace ({', '.join(op.name for op in trace.ops)}) do not match the {len(stages)} pipeline "
             "stages of the problem. Use a trace that was generated for the same kinds, shapes and number of stages."

@@ -51,9 +51,13 @@ def arranged_for_trace(algorithm: Algorithm, problem: Any, trace: Trace | Stream
         held = "the stages of a pipeline" if trace.has_stages else "whole models"
         message = f"The workers of the trace hold {held}, which {name} does not train. Use a trace of this algorithm."
         raise Conflict("algorithm", message, name)
+    return arranged_for(algorithm, problem, None, pipeline_length(trace) if trace.has_stages else None)
+
+
+def pipeline_length(trace: Trace | Stream) -> int:
+    """Return the number of stages in each pipeline of a trace."""
     # The first stage is the only one of its kind, so its bank has one element per pipeline.
-    stages = trace.n_workers // min(size for _, size in trace.banks) if trace.has_stages else None
-    return arranged_for(algorithm, problem, None, stages)
+    return trace.n_workers // min(size for _, size in trace.banks)
 
 
 def warn_of_separate_pipelines(protocol: Protocol, environment: Environment) -> None:

@@ -239,3 +239,18 @@ def test_each_stage_takes_the_time_of_its_own_workload(compute):
     )
     first, second = result.trace.duration_s[:2]
     assert second / first == pytest.approx(4, rel=0.01)
+
+
+@pytest.mark.slow
+def test_a_pipeline_queues_for_an_optical_unit():
+    algorithm = DFA(0.1, feedback={"matrix": "optical"})
+    result = simulate(
+        mlp_problem(data=(PAIRS[0], PAIRS[0])),
+        "complete",
+        algorithm,
+        cluster="opu_rack",
+        stop=StopAtGradients(20),
+        record=LAST,
+    )
+    assert result.trace.counts["request"] >= 20
+    assert result.metrics["loss"][0, -1] < result.metrics["loss"][0, 0]
