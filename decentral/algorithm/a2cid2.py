@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from typing import Any, NamedTuple
 
@@ -142,10 +141,10 @@ class A2CiD2(WithOptimizer):
         """
         optimizer = as_optimizer(self.optimizer)
         if self.eta is not None and self.alpha_tilde is not None and not optimizer.needs_learning_rate:
-            return dataclasses.replace(self, optimizer=optimizer)
+            return self._with_optimizer(optimizer, problem)
         if environment is not None and environment.topology.n == 1 and not optimizer.needs_learning_rate:
             # A single worker never exchanges, so its two copies stay equal and neither constant has an effect.
-            return fill(dataclasses.replace(self, optimizer=optimizer), eta=0.0, alpha_tilde=self.alpha)
+            return fill(self._with_optimizer(optimizer, problem), eta=0.0, alpha_tilde=self.alpha)
         if is_coarse(self.compressor) and (self.eta is None or self.alpha_tilde is None):
             raise Conflict(
                 "algorithm.compressor",
@@ -158,7 +157,7 @@ class A2CiD2(WithOptimizer):
         chi_1 = known("chi_1", graph and graph.chi_1, advice)
         chi_2 = known("chi_2", graph and graph.chi_2, advice)
         root = math.sqrt(chi_1 * chi_2)
-        rated = dataclasses.replace(self, optimizer=theory_learning_rate(optimizer, problem, root))
+        rated = self._with_optimizer(theory_learning_rate(optimizer, problem, root), problem)
         # Stability depends only on eta * alpha_tilde. Delays raise the steady-state error, and a larger alpha_tilde lowers it.
         shift = min(1 / graph.mean_weight, 2.0) if isinstance(graph, DelayedGossip) else 1.0
         return fill(rated, eta=0.5 / root / shift, alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2) * shift)

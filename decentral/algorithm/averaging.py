@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from decentral.algorithm.base import State, WithOptimizer, choose, known, pytree, static
 from decentral.errors import Needs, check_choice
 from decentral.optimizer.base import Optimizer, as_optimizer
+from decentral.optimizer.support import check_accumulators
 
 ACCUMULATORS = ("local", "average", "reset")
 RESCALES = ("none", "realized_rate")
@@ -56,6 +57,10 @@ class LocalOptimizers(WithOptimizer):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("algorithm.accumulators", self.accumulators, self._accumulator_choices)
+
+    def _check_optimizer_state(self, state: Any, problem: Any) -> None:
+        check_accumulators(state, self.accumulators)
+        super()._check_optimizer_state(state, problem)
 
     def _sent_accumulators(self, state) -> list[jax.Array]:
         return accumulators_of(state.optimizer) if self.accumulators == "average" else []
@@ -110,6 +115,10 @@ class Averaging(LocalOptimizers):
     def alpha(self) -> float:
         """The averaging step, which is the fraction of the distance to the received model that a worker moves."""
         return 1.0
+
+    def _bypasses_optimizer(self, problem: Any) -> bool:
+        is_alone = problem.n_workers == 1 and self.accumulators == "local"
+        return self.accumulators != "average" and not is_alone
 
     def message(self, state, local, key):
         return Sent(state.x, self._sent_accumulators(state)), state
@@ -189,6 +198,8 @@ def _is_floating(leaf: Any) -> bool:
 
 def _has_accumulators(optimizer: Any) -> bool:
     optimizer = as_optimizer(optimizer)
+    if optimizer.has_groups:
+        return True  # Its state cannot be created without the model.
     if optimizer.needs_learning_rate:
         optimizer = optimizer.with_learning_rate(0.0)
     return bool(accumulators_of(optimizer.transformation().init(jnp.zeros((2, 2)))))

@@ -5,9 +5,10 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Callable, Mapping
+from functools import partial
 from numbers import Real
 from types import FunctionType
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, Self, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +19,9 @@ from decentral.config.kinds import function_of, made, split_table
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice
 from decentral.optical.feedback import as_feedback
 from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
+from decentral.optimizer.iterates import is_evaluated_elsewhere
+from decentral.optimizer.support import check_no_own_iterate
+from decentral.optimizer.torch_groups import is_from_torch
 from decentral.protocol.base import Environment, Protocol, Requirements
 from decentral.protocol.defaults import USUAL_PROTOCOLS
 from decentral.pytrees import pytree as pytree
@@ -74,7 +78,8 @@ def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """
     arguments = dict(arguments)
     for name in OPTIMIZERS:
-        if isinstance(arguments.get(name), Mapping | str | Real | FunctionType):
+        given = arguments.get(name)
+        if isinstance(given, Mapping | str | Real | FunctionType | partial) or is_from_torch(given):
             arguments[name] = as_optimizer(arguments[name], name)
     if "feedback" in arguments:
         arguments["feedback"] = as_feedback(arguments["feedback"])
@@ -513,8 +518,28 @@ class WithOptimizer(Algorithm):
 
     optimizer: Any = dataclasses.field(default_factory=Optimizer)
 
-    def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
-        return dataclasses.replace(self, optimizer=given_optimizer(self.optimizer))  # type: ignore[type-var]
+    def resolve(self, problem: Any, environment: Environment | None) -> Self:
+        return self._with_optimizer(given_optimizer(self.optimizer), problem)
+
+    def _with_optimizer(self, optimizer: Optimizer, problem: Any) -> Self:
+        """Return a copy with an optimizer, after checking that it suits the problem and this algorithm."""
+        if problem is not None:
+            optimizer = optimizer.matched_to(problem)
+            if (state := optimizer.checked_state(problem)) is not None:
+                self._check_optimizer_state(state, problem)
+        return dataclasses.replace(self, optimizer=optimizer)
+
+    def _bypasses_optimizer(self, problem: Any) -> bool:
+        """Return whether communication changes the parameters without a matching change of the optimizer's state."""
+        return type(self).receive is not Algorithm.receive
+
+    def _check_optimizer_state(self, state: Any, problem: Any) -> None:
+        if self._bypasses_optimizer(problem):
+            remedy = (
+                "Use it with all-reduce SGD or ACCO, as DiLoCo's outer_optimizer, or with accumulators = 'average' in "
+                "LocalSGD or Gossip."
+            )
+            check_no_own_iterate(state, f"the communication of {type(self).__name__}", remedy)
 
     def with_update_weight(self, weight) -> WithOptimizer:
         weighted = copy.copy(self)  # The constructor would check values that are traced here.
@@ -531,7 +556,12 @@ class WithOptimizer(Algorithm):
     def local_optimizer(self, state) -> Optimizer | None:
         return self.optimizer
 
+    def query_point(self, state):
+        return state.x if is_evaluated_elsewhere(state) else self.eval_params(state)
+
     def eval_params(self, state):
+        if is_evaluated_elsewhere(getattr(state, "optimizer", None)):  # A server may have no optimizer.
+            return self.optimizer.eval_params(state.x, state.optimizer)
         return state.x
 
 

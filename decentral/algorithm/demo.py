@@ -54,6 +54,9 @@ class DeMo(SparseLoCo):
     compressor: Any = static(default=BlockTopK(k=32, transform="dct"))
     error_feedback: float | None = 0.999
 
-    def eval_params(self, state):
+    def query_point(self, state):
         # Until the outer step, x differs from the global parameters by an unscaled gradient.
         return state.anchor
+
+    def eval_params(self, state):
+        return self._outer.eval_params(state.anchor, state.outer)

@@ -14,6 +14,8 @@ from decentral.algorithm.base import fill, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.errors import Conflict, check_integer, check_number
 from decentral.optimizer.base import Optimizer, given_optimizer
+from decentral.optimizer.iterates import is_evaluated_elsewhere
+from decentral.optimizer.support import check_no_noise
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -148,8 +150,14 @@ class DiLoCo(Averaging):
         resolved = super().resolve(problem, environment)
         if self.outer_optimizer is not None:
             outer = given_optimizer(self.outer_optimizer, "outer_optimizer")
+            if problem is not None:
+                outer = outer.matched_to(problem)
+                check_no_noise(outer.checked_state(problem, "outer_optimizer"))
             return dataclasses.replace(resolved, outer_optimizer=outer)
         return fill(resolved, **self.outer_defaults)
+
+    def _bypasses_optimizer(self, problem: Any) -> bool:
+        return True
 
     @property
     def _outer(self) -> Optimizer:
@@ -179,6 +187,11 @@ class DiLoCo(Averaging):
     def receive(self, state, message, mine, weight) -> DiLoCoState:
         anchor, outer = self._outer.descend(state.anchor, message.x, state.outer)
         return self._next_round(state._replace(x=anchor, anchor=anchor, outer=outer), message.accumulators)
+
+    def eval_params(self, state):
+        if is_evaluated_elsewhere(state.outer):
+            return self._outer.eval_params(state.anchor, state.outer)
+        return state.x
 
     def recovery_state(self, state):
         # Between two rounds, x equals the global parameters.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any
 
 from decentral.algorithm.averaging import (
@@ -94,7 +93,7 @@ class Gossip(Averaging):
         if optimizer.needs_learning_rate:
             graph = environment and (environment.delayed if self.step_sizes == "cluster" else environment)
             optimizer = theory_learning_rate(optimizer, problem, None if graph is None else graph.chi_1)
-        return dataclasses.replace(self, optimizer=optimizer)
+        return self._with_optimizer(optimizer, problem)
 
     def message(self, state, local, key):
         sent, state = super().message(state, local, key)

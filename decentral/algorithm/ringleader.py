@@ -115,6 +115,9 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
             )
         return fill(super().resolve(problem, environment), workers=problem.n_workers)
 
+    def _bypasses_optimizer(self, problem: Any) -> bool:
+        return False  # Only the server has an optimizer.
+
     def init(self, params, key) -> PulledState:
         return PulledState(params, jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 

@@ -36,6 +36,7 @@ class Model(abc.ABC):
         frozen_parameters: The number of parameters that are not trained.
         draws_initial_params: Whether the initial parameters depend on a random key.
         independent_samples: Whether the model is known to treat the samples of a batch independently.
+        parameter_names: For a PyTorch module, the name of each of the user's parameter objects by its identifier.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
         declares_stages: Whether the user has listed the model's stages, which are then checked when a problem is created.
         roles: A pytree with each parameter tensor's role in the maximal update parametrization (µP), or None.
@@ -49,6 +50,7 @@ class Model(abc.ABC):
     state_paths: Sequence[str] | None = None
     declares_stages: bool = False
     config: Mapping[str, Any] | None = None
+    parameter_names: Mapping[str, str] = {}
     roles: PyTree | None = None
 
     @abc.abstractmethod

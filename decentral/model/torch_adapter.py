@@ -35,6 +35,7 @@ from decentral.model.torch_arrays import (
     to_numpy,
     torch_device,
 )
+from decentral.model.torch_identity import identifier_of
 from decentral.pytrees import PyTree
 
 PROBE_SAMPLES = 2
@@ -111,6 +112,10 @@ class TorchModel(Model):
             self._trainable[name], self._params[name] = parameter, jnp.array(to_numpy(parameter))
             parameter.data = torch.empty(0, dtype=self._float)
 
+        self.parameter_names = {
+            identifier_of(parameter): name.replace("_orig_mod.", "")  # torch.compile adds this prefix.
+            for name, parameter in module.named_parameters()
+        }
         self.frozen_parameters = sum(parameter.numel() for parameter in self._frozen.values())
         self.config = next(
             (layer.config.to_dict() for layer in module.modules() if _is_hugging_face(layer)), None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import inspect
 import warnings
 from collections.abc import Callable, Mapping
@@ -12,25 +13,39 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+import optax.contrib
 
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.step.optimizers import learned as learned_cost
 from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest
-from decentral.model.layouts import Labels
+from decentral.model.layouts import Labels, Layout, layouts_like
 from decentral.model.mup import PARAMETRIZATIONS, check_mup, roles_of
-from decentral.optimizer.binding import Binding, in_mup, in_standard_form, needs_layouts
-from decentral.optimizer.catalog import check_argument, learned_arguments, optimizers
+from decentral.optimizer.binding import Binding, contents, in_mup, in_standard_form, needs_layouts
+from decentral.optimizer.catalog import CONTRIBUTED, check_argument, learned_arguments, optimizers
+from decentral.optimizer.groups import (
+    Embedding,
+    fixed_if_tree,
+    may_select_tensors,
+    selects_tensors,
+    with_state_like,
+)
+from decentral.optimizer.iterates import evaluation_point, is_evaluated_elsewhere, with_plain_params
 from decentral.optimizer.learned import LearnedState
 from decentral.optimizer.meta_parameters import MetaParameters, parametrization_for
 from decentral.optimizer.muon import check_shape_scaling
 from decentral.optimizer.recipe import Recipe, check_hyperparameter
 from decentral.optimizer.schedules import as_schedule
-from decentral.optimizer.weight_decay import check_decay, with_weight_decay
+from decentral.optimizer.support import REJECTED, check_no_own_iterate, trial_state
+from decentral.optimizer.torch_groups import TorchGroups, is_from_torch, torch_groups
+from decentral.optimizer.weight_decay import check_decay, matrices, with_weight_decay
 
 _STEP_SCALE = "step_scale"
 """The entry of an optimizer's arguments that :func:`with_scaled_steps` sets."""
 
-_CONTINUED = ("ScaleByScheduleState", "WeightDecaySchedule", "AddNoiseState")
+_TORCH_ARGUMENTS = ("learning_rate", "schedule", "clip", "parametrization")
+"""The arguments that can be applied to a ``torch.optim`` optimizer."""
+
+_CONTINUED = ("ScaleByScheduleState", "WeightDecaySchedule", "AddNoiseState", "ApplyEvery")
 """The parts of an optax state that :meth:`Optimizer.reset` keeps, by class name because optax does not export all of them."""
 
 
@@ -56,7 +71,9 @@ class Optimizer(Recipe):
 
     Args:
         kind: The name of an optax optimizer, such as ``"adam"``, or ``"learned"`` for a learned optimizer. It may also be an
-            existing ``optax.GradientTransformation``, which takes no further arguments and cannot be swept.
+            existing ``optax.GradientTransformation``, which takes no further arguments and cannot be swept. Or it is a
+            configured ``torch.optim`` SGD, Adam, AdamW or Muon, or a list of them, which takes ``learning_rate`` (of the first
+            group; the others keep their ratios), ``schedule``, ``clip`` and ``parametrization``. See :doc:`/optimizers`.
         **arguments: The arguments of the optax function. If ``learning_rate`` is left out or ``None``, the algorithm fills in its
             theoretical step size, if it has one. The following arguments are added by decentral:
 
@@ -65,8 +82,8 @@ class Optimizer(Recipe):
               ``learning_rate * weight_decay * x``, with the scheduled learning rate. If False, ``weight_decay * x`` is added to
               the gradient (L2 regularization).
             - ``decay``: The arrays that get weight decay. The default is ``"all"``. ``"matrices"`` selects arrays with two or
-              more axes, unless their names mark them as biases or normalization layers. For any other selection, pass a function
-              from the parameters to a pytree of booleans. If you pass a number instead, it sets the unrelated argument ``decay``
+              more axes, unless their names mark them as biases or normalization layers. For any other selection, pass a pytree of
+              booleans, or a function that returns one. If you pass a number instead, it sets the unrelated argument ``decay``
               of ``optax.rmsprop``.
             - ``clip``: The largest global L2 norm of a gradient (``optax.clip_by_global_norm``). Clipping is applied before
               weight decay, to whatever this optimizer gets as its gradient. That may be one worker's gradient, the mean gradient
@@ -98,8 +115,13 @@ class Optimizer(Recipe):
         [0.5 1.5]
     """
 
-    def __init__(self, kind: str | optax.GradientTransformation = "sgd", **arguments: Any) -> None:
-        self.kind, self.arguments = kind, arguments
+    def __init__(self, kind: Any = "sgd", **arguments: Any) -> None:
+        if is_from_torch(kind):
+            kind = torch_groups(kind)
+        elif isinstance(kind, optax.MultiSteps):
+            kind = kind.gradient_transformation()
+        self.kind = kind
+        self.arguments = arguments
         if isinstance(kind, optax.GradientTransformation):
             if arguments:
                 raise Conflict(
@@ -109,23 +131,10 @@ class Optimizer(Recipe):
                     sorted(arguments),
                 )
             return
-        if not isinstance(kind, str) or kind not in optimizers():
-            allowed = 'an optax optimizer or "learned"'
-            raise InvalidInput("optimizer.kind", kind, allowed, suggest(str(kind), optimizers()))
-        accepted = inspect.signature(optimizers()[kind]).parameters
-        for name, value in arguments.items():
-            if name not in (*accepted, *ADDED_ARGUMENTS):
-                allowed = f"only the arguments of {kind if kind == 'learned' else f'optax.{kind}'}, which has no {name!r}"
-                raise InvalidInput(
-                    f"optimizer.{name}", value, allowed, suggest(name, {*accepted, *ADDED_ARGUMENTS})
-                )
-        if "learning_rate" in accepted:
-            arguments = {"learning_rate": None, **arguments}
-        elif kind == "learned":
-            arguments = learned_arguments(arguments)
-        for name, value in arguments.items():
-            if name not in (*ADDED_ARGUMENTS, "meta_parameters"):
-                check_argument(name, value, accepted[name].default)
+        if isinstance(kind, TorchGroups):
+            arguments = _torch_arguments(kind, arguments)
+        else:
+            arguments = _named_arguments(kind, arguments)
         for name in ("learning_rate", "weight_decay", "clip"):
             if arguments.get(name) is not None:
                 arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])
@@ -141,9 +150,7 @@ class Optimizer(Recipe):
         if "parametrization" in arguments:
             check_choice("optimizer.parametrization", arguments["parametrization"], PARAMETRIZATIONS)
         if arguments.get("parametrization") == "mup":
-            check_mup(kind)
-        check_decay(kind, arguments, accepted)
-        check_shape_scaling(arguments)
+            check_mup(self._rule)
         self.arguments = arguments
 
     @property
@@ -158,11 +165,30 @@ class Optimizer(Recipe):
 
     @property
     def clips(self) -> bool:
-        """Whether the optimizer clips gradients, which it does if its ``clip`` argument is set.
-
-        It is False if the optimizer wraps a ready-made optax transformation, because that cannot be inspected.
-        """
+        """Whether the optimizer limits the global norm of its gradients."""
+        if isinstance(self.kind, optax.GradientTransformation):
+            names = (getattr(value, "__qualname__", "") for _, value in contents("", self.kind, set()))
+            return any(name.startswith("clip_by_global_norm.") for name in names)
         return self.arguments.get("clip") is not None
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether the optimizer may have masks or parameter groups, which fit only one model."""
+        if isinstance(self.kind, str):
+            return any(selects_tensors(name, value) for name, value in self.arguments.items())
+        return isinstance(self.kind, TorchGroups) or may_select_tensors(self.kind)
+
+    @property
+    def _rule(self) -> str:
+        """The name of the update rule, which determines the factors of µP."""
+        if isinstance(self.kind, TorchGroups):
+            return " + ".join(sorted({group.rule.lower() for group in self.kind.groups}))
+        return self.kind
+
+    @property
+    def _decays_matrices(self) -> bool:
+        decay = self.arguments.get("decay")
+        return isinstance(decay, str) and decay == "matrices"
 
     @property
     def cost(self) -> OptimizerCost | None:
@@ -197,6 +223,68 @@ class Optimizer(Recipe):
         other.arguments = {**self.arguments, "meta_parameters": meta_parameters}
         return other
 
+    def matched_to(self, problem: Any) -> Optimizer:
+        """Return the optimizer with its masks and parameter groups tied to the tensors of the problem's model.
+
+        Args:
+            problem: The problem whose model is trained.
+
+        Raises:
+            InvalidInput: A ``torch.optim`` optimizer holds the parameters of another model.
+        """
+        if not (self.has_groups or self._decays_matrices):
+            return self
+        params = _parameter_shapes(problem)
+        matched = copy.copy(self)
+        matched.binding = dataclasses.replace(self.binding, shapes=Labels.of(params))
+        if isinstance(self.kind, TorchGroups):
+            model = problem.model
+            matched.kind = self.kind.matched(model.parameter_names if model else {}, params)
+        return matched
+
+    def checked_state(self, problem: Any, name: str = "optimizer") -> Any:
+        """Trace one step and return the shapes of the state, or return None if the optimizer has no special needs.
+
+        Args:
+            problem: The problem whose model is trained.
+            name: The name of the setting, for error messages.
+
+        Raises:
+            InvalidInput: The optimizer needs more than a gradient, or its masks do not fit the model.
+        """
+        if isinstance(self.kind, TorchGroups):
+            return None
+        is_standard = isinstance(self.kind, str) and self.kind in (*vars(optax), "learned", "muon")
+        if is_standard and not self.has_groups:
+            return None
+        return trial_state(self._transformation(), _parameter_shapes(problem), name)
+
+    def without_groups(self) -> Optimizer:
+        """Return an optimizer that can be priced on any model, with as much state per parameter as this one.
+
+        Raises:
+            InvalidInput: The optimizer's masks need a model, and it has not been matched to one.
+        """
+        if not self.has_groups:
+            return self
+        sized = self.with_learning_rate(1.0) if self.needs_learning_rate else self
+        if (shapes := self.binding.shapes) is not None:
+            params = shapes.structure.unflatten(shapes.leaves)
+        elif isinstance(self.kind, TorchGroups):
+            params = {
+                str(member.identifier): jax.ShapeDtypeStruct(member.shape, "float32")
+                for member in self.kind.members
+            }
+            sized = Optimizer(self.kind.matched({name: name for name in params}, params))
+        else:
+            try:
+                trial_state(sized._transformation(), jax.ShapeDtypeStruct((2, 2), "float32"), "optimizer")
+            except InvalidInput as error:
+                message = "This optimizer cannot be priced without its model. Pass the problem, or name the optimizer."
+                raise Conflict("optimizer", message) from error
+            return self
+        return Optimizer(with_state_like(sized._transformation(), params))
+
     def bound_to(self, problem: Any) -> Optimizer:
         """Return a copy of the optimizer that knows the layouts and the µP roles of the problem's tensors, if it needs them.
 
@@ -210,9 +298,11 @@ class Optimizer(Recipe):
             InvalidInput: The optimizer uses µP, but the problem's model does not.
         """
         roles = roles_of(problem) if self.parametrization == "mup" else None
-        is_oriented = not self.needs_learning_rate and needs_layouts(self._transformation())
-        bound = copy.copy(self)
-        bound.binding = Binding(Labels.of(problem.layouts if is_oriented else None), Labels.of(roles))
+        bound = copy.copy(self.matched_to(problem))
+        is_oriented = not self.needs_learning_rate and needs_layouts(bound._transformation())
+        bound.binding = Binding(
+            Labels.of(problem.layouts if is_oriented else None), Labels.of(roles), bound.binding.shapes
+        )
         return bound
 
     def for_part(self, part: Callable[[Any], Any]) -> Optimizer:
@@ -223,7 +313,18 @@ class Optimizer(Recipe):
         """
         other = copy.copy(self)
         other.binding = self.binding.select(part)
+        if (shapes := self.binding.shapes) is not None and not self.has_groups:
+            # The matrices are chosen by their names, which the part may lack.
+            chosen = part(matrices(shapes.structure.unflatten(shapes.leaves)))
+            other.arguments = self.arguments | {"decay": lambda params: chosen}
+            other.binding = dataclasses.replace(other.binding, shapes=None, indices=None)
         return other
+
+    @property
+    def _embedding(self) -> Embedding | None:
+        if self.binding.shapes is None or self.binding.indices is None:
+            return None
+        return Embedding(self.binding.shapes, self.binding.indices.leaves, isinstance(self.kind, TorchGroups))
 
     def transformation(self) -> optax.GradientTransformation:
         """Return this optimizer as an optax transformation, including its clipping, weight decay and learning-rate schedule.
@@ -231,22 +332,27 @@ class Optimizer(Recipe):
         The method can be called inside ``jax.jit`` or ``jax.grad``, where the optimizer's hyperparameters are traced values.
         """
         transformation = self._transformation()
+        if embedding := self._embedding:
+            transformation = embedding.wrap(transformation)
         if self.binding.layouts is not None:
             transformation = in_standard_form(transformation, self.binding.layouts)
         if self.parametrization == "mup":
-            transformation = in_mup(transformation, self.binding.roles, self.kind)
+            transformation = in_mup(transformation, self.binding.roles, self._rule)
         if _STEP_SCALE in self.arguments:
             transformation = _scale_steps(transformation, self.arguments[_STEP_SCALE])
         return transformation
 
     def _transformation(self) -> optax.GradientTransformation:
-        if not isinstance(self.kind, str):
-            return self.kind
+        if isinstance(self.kind, optax.GradientTransformation):
+            return with_plain_params(self.kind)
         arguments = dict(self.arguments)
         arguments.pop("parametrization", None)
         arguments.pop(_STEP_SCALE, None)
         clip = arguments.pop("clip", None)
-        optimizer = with_weight_decay(self.kind, arguments)
+        if isinstance(self.kind, TorchGroups):
+            optimizer = self.kind.transformation(**arguments)
+        else:
+            optimizer = with_weight_decay(self.kind, arguments)
         return optimizer if clip is None else optax.chain(optax.clip_by_global_norm(clip), optimizer)
 
     def descend(self, params: Any, gradient: Any, state: Any) -> tuple[Any, Any]:
@@ -263,12 +369,31 @@ class Optimizer(Recipe):
         step, state = self.transformation().update(gradient, state, params)
         return optax.apply_updates(params, step), state
 
+    def eval_params(self, params: Any, state: Any) -> Any:
+        """Return the parameters to evaluate and export. They equal ``params``, except for schedule-free, lookahead and SAM.
+
+        Args:
+            params: The parameters at which gradients are computed.
+            state: The optimizer's state.
+        """
+        if not is_evaluated_elsewhere(state):
+            return params
+        layouts = self.binding.layouts and layouts_like(self.binding.layouts, params)
+        if layouts is not None:
+            params = jax.tree.map(Layout.standardize, layouts, params)
+        if embedding := self._embedding:
+            params = embedding.part(evaluation_point(embedding.whole(params), state), params)
+        else:
+            params = evaluation_point(params, state)
+        return params if layouts is None else jax.tree.map(Layout.restore, layouts, params)
+
     def reset(self, params: Any, state: Any) -> Any:
         """Return a reinitialized optimizer state that keeps its position in the learning-rate schedule.
 
-        Momentum, second moments and Adam's bias correction start again. Besides the position in the schedule, two things are
+        Momentum, second moments and Adam's bias correction start again. Besides the position in the schedule, these are
         kept:
 
+        - The gradients that ``optax.MultiSteps`` has accumulated for its next step.
         - The random key of an optimizer that adds noise to gradients.
         - The step count of a learned optimizer, whose updates depend on this count as they would on a schedule.
 
@@ -281,7 +406,9 @@ class Optimizer(Recipe):
             return type(node).__name__ in _CONTINUED
 
         def is_node(node: Any) -> bool:
-            return continues(node) or isinstance(node, LearnedState | optax.InjectStatefulHyperparamsState)
+            return continues(node) or isinstance(
+                node, LearnedState | optax.MultiStepsState | optax.InjectStatefulHyperparamsState
+            )
 
         def merged(new: Any, old: Any) -> Any:
             if isinstance(old, LearnedState):
@@ -289,9 +416,58 @@ class Optimizer(Recipe):
             if isinstance(old, optax.InjectStatefulHyperparamsState):
                 inner = jax.tree.map(merged, new.inner_state, old.inner_state, is_leaf=is_node)
                 return old._replace(inner_state=inner)
+            if isinstance(old, optax.MultiStepsState):
+                inner = jax.tree.map(merged, new.inner_opt_state, old.inner_opt_state, is_leaf=is_node)
+                return old._replace(inner_opt_state=inner)
             return old if continues(old) else jnp.asarray(new, jnp.result_type(old))
 
         return jax.tree.map(merged, self.transformation().init(params), state, is_leaf=is_node)
+
+
+def _parameter_shapes(problem: Any) -> Any:
+    """Return the shapes of a problem's parameters, in the user's structure also if it is a pipeline."""
+    model = problem.model
+    return jax.eval_shape(lambda: (model.initial_params if model else problem.initial)(jax.random.key(0)))
+
+
+def _torch_arguments(groups: TorchGroups, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    for name, value in arguments.items():
+        if name not in _TORCH_ARGUMENTS:
+            message = f"Only {', '.join(_TORCH_ARGUMENTS)} can be applied to a torch.optim optimizer. Set {name} in PyTorch."
+            raise Conflict(f"optimizer.{name}", message, value)
+    return {"learning_rate": groups.learning_rate, **arguments}
+
+
+def _named_arguments(kind: Any, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Check the name of an optimizer and the arguments of its function, and return the completed arguments."""
+    if not isinstance(kind, str) or kind not in optimizers():
+        if reason := REJECTED.get(str(kind)):
+            raise Conflict("optimizer.kind", f"The optimizer {kind} {reason}", kind)
+        allowed = 'an optax optimizer or "learned"'
+        raise InvalidInput("optimizer.kind", kind, allowed, suggest(str(kind), optimizers()))
+    accepted = inspect.signature(optimizers()[kind]).parameters
+    arguments = {}
+    for name, value in given.items():
+        if name not in (*accepted, *ADDED_ARGUMENTS):
+            allowed = f"only the arguments of {kind if kind == 'learned' else f'optax.{kind}'}, which has no {name!r}"
+            raise InvalidInput(
+                f"optimizer.{name}", value, allowed, suggest(name, {*accepted, *ADDED_ARGUMENTS})
+            )
+        # TOML has no tuples.
+        is_tuple = isinstance(value, list) and name in accepted and isinstance(accepted[name].default, tuple)
+        arguments[name] = tuple(value) if is_tuple else fixed_if_tree(name, value)
+    if "learning_rate" in accepted:
+        default = accepted["learning_rate"].default
+        has_default = kind in CONTRIBUTED and isinstance(default, float)
+        arguments = {"learning_rate": default if has_default else None, **arguments}
+    elif kind == "learned":
+        arguments = learned_arguments(arguments)
+    for name, value in arguments.items():
+        if name not in (*ADDED_ARGUMENTS, "meta_parameters"):
+            check_argument(name, value, accepted[name].default)
+    check_decay(kind, arguments, accepted)
+    check_shape_scaling(arguments)
+    return arguments
 
 
 def with_scaled_steps(optimizer: Optimizer, factor: jax.Array) -> Optimizer:
@@ -307,6 +483,9 @@ def _scale_steps(
     """Scale the steps of a transformation. Unlike ``optax.chain``, this keeps the structure of its state."""
 
     def update(updates, state, params=None):
+        check_no_own_iterate(
+            state, "the scaling of a worker's steps", "Set rescale = 'none' and weights = 'workers'."
+        )
         steps, state = transformation.update(updates, state, params)
         return jax.tree.map(lambda leaf: jnp.asarray(factor, leaf.dtype) * leaf, steps), state
 
@@ -317,7 +496,7 @@ ADDED_ARGUMENTS = ("weight_decay", "decay", "decoupled", "clip", "schedule", "pa
 
 
 def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
-    """Convert an optax transformation or a dict of arguments to an :class:`Optimizer`. An ``Optimizer`` is returned as it is.
+    """Convert an optax or ``torch.optim`` optimizer, a name or a dict of arguments to an :class:`Optimizer`.
 
     Args:
         value: An ``Optimizer``, an optax transformation, or a dict such as ``{"kind": "sgd", "learning_rate": 0.1}``.
@@ -328,21 +507,21 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
     """
     if isinstance(value, Optimizer):
         return value
-    if isinstance(value, optax.GradientTransformation):
-        return Optimizer(value)
     if isinstance(value, Real) and not isinstance(value, bool):
         value = {"kind": "sgd", "learning_rate": value}
-    elif isinstance(value, str):
+    elif isinstance(value, str | optax.GradientTransformation | optax.MultiSteps) or is_from_torch(value):
         value = {"kind": value}
-    elif (
-        inspect.isfunction(value) and value.__module__.startswith("optax.") and value.__name__ in optimizers()
-    ):
-        value = {"kind": value.__name__}
+    elif callable(value):
+        functions = vars(optax) | vars(optax.contrib)
+        value = next(
+            ({"kind": kind} for kind in (*optimizers(), *REJECTED) if functions.get(kind) is value), value
+        )
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
         raise InvalidInput(
             name,
             value,
-            "an optax transformation, a name such as 'adamw', a learning rate for SGD, or a table (dict) with the key 'kind'",
+            "an optax transformation, a torch.optim optimizer, a name such as 'adamw', a learning rate for SGD, "
+            "or a table (dict) with the key 'kind'",
         )
     try:
         return Optimizer(**value)

@@ -31,14 +31,28 @@ _ORIENTED = {
 
 @dataclasses.dataclass(frozen=True)
 class Binding:
-    """The layouts and the roles of a model's tensors. Each is None if the optimizer does not need it."""
+    """The layouts and the roles of a model's tensors. Each is None if the optimizer does not need it.
+
+    An optimizer with masks or parameter groups also needs the ``shapes`` of the whole model and, if it trains only a part,
+    the ``indices`` of that part's tensors.
+    """
 
     layouts: Labels | None = None
     roles: Labels | None = None
+    shapes: Labels | None = None
+    indices: Labels | None = None
 
     def select(self, part: Callable[[PyTree], PyTree]) -> Binding:
         """Return the binding for the tensors that ``part`` extracts from a pytree like the parameters."""
-        return Binding(self.layouts and self.layouts.select(part), self.roles and self.roles.select(part))
+        indices = self.indices
+        if self.shapes is not None and indices is None:
+            indices = Labels(tuple(range(len(self.shapes.leaves))), self.shapes.structure)
+        return dataclasses.replace(
+            self,
+            layouts=self.layouts and self.layouts.select(part),
+            roles=self.roles and self.roles.select(part),
+            indices=indices and indices.select(part),
+        )
 
 
 def needs_layouts(transformation: optax.GradientTransformation) -> bool:
@@ -47,7 +61,7 @@ def needs_layouts(transformation: optax.GradientTransformation) -> bool:
     It does not if the user gave it dimension numbers, which refer to the stored axes.
     """
     is_oriented = False
-    for name, value in _contents("", transformation, set()):
+    for name, value in contents("", transformation, set()):
         if inspect.isfunction(value) and value.__module__.startswith(("optax.", "decentral.")):
             is_oriented |= value.__qualname__.partition(".")[0] in _ORIENTED
         if name.endswith("weight_dimension_numbers") and value not in (
@@ -60,7 +74,7 @@ def needs_layouts(transformation: optax.GradientTransformation) -> bool:
     return is_oriented
 
 
-def _contents(name: str, value: Any, seen: set[Callable]) -> Iterator[tuple[str, Any]]:
+def contents(name: str, value: Any, seen: set[Callable]) -> Iterator[tuple[str, Any]]:
     """Yield the named values inside an optax transformation, which keeps its parts and its arguments only in closures."""
     yield name, value
     children = []
@@ -68,13 +82,15 @@ def _contents(name: str, value: Any, seen: set[Callable]) -> Iterator[tuple[str,
         children = list(value.items())
     elif isinstance(value, tuple | list):
         children = list(enumerate(value))
+    elif inspect.ismethod(value) and isinstance(value.__self__, optax.MultiSteps):
+        children = list(vars(value.__self__).items())
     elif inspect.isfunction(value) and value not in seen:
         seen.add(value)
         for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # The variable may never have been assigned.
                 children.append((variable, cell.cell_contents))
     for key, child in children:
-        yield from _contents(str(key), child, seen)
+        yield from contents(str(key), child, seen)
 
 
 def in_standard_form(

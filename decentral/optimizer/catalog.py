@@ -12,6 +12,7 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 import optax
+import optax.contrib
 
 from decentral.errors import InvalidInput
 from decentral.optimizer.learned import learned
@@ -25,9 +26,27 @@ from decentral.optimizer.muon import muon
 from decentral.optimizer.noise import noisy_sgd
 from decentral.optimizer.recipe import check_hyperparameter
 from decentral.optimizer.schedules import times
+from decentral.optimizer.support import REJECTED
 
 _CONSTANT_RATE = ("rprop", "sm3")
 """The optimizers whose optax function accepts no learning-rate schedule. Their updates are multiplied by the schedule."""
+
+CONTRIBUTED = (
+    "acprop",
+    "ademamix",
+    "adopt",
+    "cocob",
+    "dadapt_adamw",
+    "dog",
+    "dowg",
+    "galore",
+    "madgrad",
+    "prodigy",
+    "schedule_free_adamw",
+    "schedule_free_sgd",
+    "simplified_ademamix",
+)
+"""The optimizers of ``optax.contrib`` that are available unchanged, including their default learning rates."""
 
 
 def scheduled(kind: str, schedule: Any, /, **arguments: Any) -> optax.GradientTransformation:
@@ -112,7 +131,7 @@ def check_argument(name: str, value: Any, default: Any) -> None:
 def optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
     """Return a dict from the name of each supported optimizer to the function that builds it.
 
-    These are the learned optimizer (``"learned"``) and the optax optimizers that take a learning rate and do no line search.
+    These are the learned optimizer (``"learned"``) and the optax optimizers that take a learning rate and need only gradients.
     """
     functions = (
         (name, getattr(optax, name)) for name in dir(optax) if not name.startswith(("_", "scale_by_"))
@@ -122,9 +141,10 @@ def optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
         | {
             name: function
             for name, function in functions
-            if inspect.isfunction(function)
+            if inspect.isfunction(getattr(function, "func", function))  # nadam is a partial function.
             and "learning_rate" in inspect.signature(function).parameters
-            and name not in ("lbfgs", "optimistic_adam")  # optimistic_adam_v2 replaces the latter.
+            and name not in REJECTED
         }
+        | {name: getattr(optax.contrib, name) for name in CONTRIBUTED}
         | {"noisy_sgd": noisy_sgd, "muon": muon}
     )

@@ -48,6 +48,7 @@ muon.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
 
 
 def check_shape_scaling(arguments: Mapping[str, Any]) -> None:
+    """Reject an unknown ``shape_scaling``, or one that conflicts with another argument."""
     if "shape_scaling" not in arguments:
         return
     scaling = arguments["shape_scaling"]

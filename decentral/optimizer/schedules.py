@@ -190,10 +190,12 @@ def _milestones(key: str, value: Any, warmup_steps: Any) -> tuple[int, ...]:
 
 
 def times(factor: Any, schedule: Any) -> Any:
+    """Multiply a schedule by a factor, or return the factor if there is no schedule."""
     return factor if schedule is None else lambda count: factor * schedule(count)
 
 
 def as_schedule(value: Any) -> LearningRateSchedule:
+    """Convert a dictionary of arguments to a schedule."""
     if isinstance(value, LearningRateSchedule):
         return value
     if not isinstance(value, Mapping):

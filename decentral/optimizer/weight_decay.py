@@ -19,11 +19,28 @@ from decentral.optimizer.schedules import times
 DECAYS = ("all", "matrices")
 """The values of an optimizer's ``decay``, which applies weight decay to all arrays or only to weight matrices."""
 
-DECOUPLED_IN_OPTAX = ("adabelief", "adamaxw", "adamw", "adan", "lion", "muon")
+DECOUPLED_IN_OPTAX = (
+    "acprop",
+    "adabelief",
+    "adamaxw",
+    "adamw",
+    "adan",
+    "ademamix",
+    "dadapt_adamw",
+    "galore",
+    "lion",
+    "muon",
+    "nadamw",
+    "prodigy",
+    "simplified_ademamix",
+)
 """The optimizers whose optax function has a decoupled ``weight_decay``, as in AdamW."""
 
 DECOUPLED_BY_DEFAULT = ("adafactor", "rprop", "sign_sgd", "signum")
 """Optimizers without a ``weight_decay`` in optax, to which a decoupled one is added, as in PyTorch and DeMo."""
+
+NEVER_DECOUPLED = ("cocob", "dog", "dowg", "madgrad", "schedule_free_adamw", "schedule_free_sgd")
+"""Optimizers that would undo a separate decay step, or whose ``learning_rate`` is not their step size."""
 
 
 def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTransformation:
@@ -43,7 +60,7 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
     make, mask = partial(scheduled, kind, schedule), None
     if _is_mask(arguments.get("decay")):
         decay = arguments.pop("decay")
-        mask = decay if callable(decay) else _matrices if decay == "matrices" else None
+        mask = decay if callable(decay) else matrices if decay == "matrices" else None
 
     def then_decayed(optimizer: Any, weight_decay: Any, rate: Any, mask: Any) -> optax.GradientTransformation:
         return optax.chain(optimizer, optax.add_decayed_weights(times(-weight_decay * rate, schedule), mask))
@@ -90,7 +107,7 @@ def _mask_name(accepted: Mapping[str, Any]) -> str | None:
 _NORMALIZATION = re.compile(r"norm(?!al$)|(^|_)(ln|bn|gn)(_?[0-9f]+)?$")
 
 
-def _matrices(params: Any) -> Any:
+def matrices(params: Any) -> Any:
     """Return a pytree of booleans that marks the weight matrices in ``params``, so that only they get weight decay.
 
     A weight matrix has at least two axes, and its name is not that of a bias or a normalization scale. The name is needed because
@@ -113,6 +130,7 @@ def _is_mask(decay: Any) -> bool:
 
 
 def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, Any]) -> None:
+    """Reject settings of weight decay that have no effect or contradict each other."""
     decay, decoupled = arguments.get("decay"), arguments.get("decoupled")
     if "decay" in accepted and not _is_mask(decay):
         decay = None
@@ -120,6 +138,9 @@ def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, 
         check_choice("optimizer.decay", decay, DECAYS)
     if decoupled is not None:
         check_flag("optimizer.decoupled", decoupled)
+    if decoupled and kind in NEVER_DECOUPLED:
+        message = f"The optimizer {kind} has its own form of weight decay. Remove decoupled."
+        raise Conflict("optimizer.decoupled", message, decoupled)
     for name, value in (("decay", decay), ("decoupled", decoupled)):
         if value is None:
             continue

@@ -52,14 +52,16 @@ def optical_sketch(algorithm: Algorithm) -> Sketch | None:
 
 
 def for_any_model(algorithm: Algorithm) -> Algorithm:
-    """Replace learned optimizers and optical sketches, which restrict the model, without changing message sizes."""
+    """Replace learned optimizers, parameter groups and optical sketches, which restrict the model, without changing message sizes."""
     if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
         return dataclasses.replace(algorithm, inner=for_any_model(inner))  # type: ignore[type-var]
     if sketch := optical_sketch(algorithm):
         digital = dataclasses.replace(sketch, projector="gaussian")
         algorithm = dataclasses.replace(algorithm, compressor=digital)  # type: ignore[type-var]
     adam = Optimizer("adam", learning_rate=0.01)
-    return with_optimizers(algorithm, lambda _, optimizer: adam if optimizer.cost else optimizer)
+    return with_optimizers(
+        algorithm, lambda _, optimizer: adam if optimizer.cost else optimizer.without_groups()
+    )
 
 
 def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, OptimizerCost | None]:
@@ -233,12 +235,14 @@ def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, proble
     optimizer = as_optimizer(getattr(innermost(algorithm), "optimizer", None) or Optimizer())
     if optimizer.cost:
         return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
-    # Plain SGD is the default of every algorithm, but real models are trained with Adam.
-    if optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None:
+    # Plain SGD is the default of every algorithm, but the models that a cluster names are trained with Adam.
+    if job.model is not None and optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None:
         return OPTIMIZER_BYTES
     if job.model is None:
         copies = _state_copies(resolved, problem) - _state_copies(_with_plain_sgd(resolved), problem)
     else:
+        if optimizer.has_groups:
+            optimizer = as_optimizer(innermost(resolved).optimizer)  # This one knows the sizes of its groups.
         if optimizer.needs_learning_rate:
             optimizer = optimizer.with_learning_rate(1.0)
         copies = _state_copies(SGD(optimizer), None)

@@ -7,14 +7,16 @@ import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import optax
 
 from decentral.engine.arrays import unwrap_keys
 from decentral.engine.trace import ColumnHash, Trace
+from decentral.optimizer.torch_groups import TorchGroups
 from decentral.problem import Problem
 
 _ADDRESS = re.compile(r"0x[0-9a-f]+")
@@ -108,6 +110,10 @@ def _contents(value: Any, parents: tuple[Any, ...] = ()) -> Iterator[bytes]:
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # The variable was never assigned.
                 parts.append(cell.cell_contents)
+    elif isinstance(value, MethodType) and isinstance(value.__self__, optax.MultiSteps):
+        parts = vars(value.__self__).items()
+    elif isinstance(value, TorchGroups):
+        parts = value.groups, value.members
     elif isinstance(value, CodeType):
         parts = value.co_code, value.co_names, value.co_consts
     elif isinstance(value, partial):

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.averaging import accumulators_of
@@ -135,7 +136,7 @@ def _check_rescaled_gradients(algorithm: Any, problem: Problem) -> None:
         return
     response = _response(algorithm, problem)
     # A user's transformation that is not proportional may clip after it has updated its state.
-    is_named = isinstance(algorithm.optimizer.kind, str)
+    is_named = not isinstance(algorithm.optimizer.kind, optax.GradientTransformation)
     if response is _Response.CLIPPED or (response is _Response.NORMALIZED and not is_named):
         message = (
             "With accumulators = 'average', rescale = 'realized_rate' has to scale the gradients, which this optimizer may undo. "

@@ -88,7 +88,7 @@ def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
     """Return a copy of a component with new values for dotted keys. They are set together, because they may be related."""
     if not values:
         return component
-    if isinstance(component, Optimizer | optax.GradientTransformation):
+    if isinstance(component, Optimizer | optax.GradientTransformation | optax.MultiSteps):
         component = _tunable_optimizer(component, where)
     settings = _settings(component)
     is_recipe = isinstance(component, Optimizer | LearningRateSchedule)
@@ -111,7 +111,7 @@ def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
 
 def _tunable_optimizer(value: Any, where: str) -> Optimizer:
     optimizer = as_optimizer(value, where)
-    if not isinstance(optimizer.kind, str):
+    if isinstance(optimizer.kind, optax.GradientTransformation):
         raise Conflict(
             where,
             "An optax transformation such as optax.adamw(1e-3) does not reveal its arguments, so they cannot be tuned. Pass "

@@ -16,6 +16,7 @@ from decentral import A2CiD2, Gossip, Record, Trace, problem, replay, simulate
 from decentral.algorithm import DiLoCo
 from decentral.engine.trace import merge
 from decentral.optimizer import LearningRateSchedule, Optimizer, as_optimizer, optimizers
+from decentral.optimizer.catalog import CONTRIBUTED
 from decentral.problem import moe
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
@@ -264,7 +265,7 @@ def test_a_decay_of_the_functions_own_stays_a_number():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind != "learned"])
+@pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)])
 def test_every_optimizer_descends_and_takes_its_own_defaults(kind):
     """The optimizer is jitted as in a run, so its numeric arguments are traced."""
     accepted = inspect.signature(optimizers()[kind]).parameters

@@ -16,6 +16,7 @@ from decentral.algorithm import COMPRESSORS, GASLoC, NoLoCo
 from decentral.algorithm.compression import decompress
 from decentral.cost import price
 from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
+from decentral.optimizer.catalog import CONTRIBUTED
 from decentral.simulation.shapes import bytes_per_parameter, size_of
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
@@ -142,7 +143,7 @@ def test_clipping_that_would_undo_the_weights_of_workers_is_rejected(algorithm, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind != "learned"])
+@pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)])
 def test_every_optimizer_has_masked_decay_of_both_kinds_and_a_schedule(kind):
     gradient = jax.tree.map(jnp.cos, START)
     table = {"learning_rate": 0.2, "schedule": {"kind": "goyal", "warmup_steps": 0, "factor": 0.5}}

@@ -1,0 +1,207 @@
+"""The translation of configured ``torch.optim`` optimizers, with their parameter groups, to optax."""
+
+from __future__ import annotations
+
+import dataclasses
+import gc
+import inspect
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import optax
+
+from decentral.errors import Conflict
+from decentral.model.torch_identity import identifier_of
+from decentral.optimizer.schedules import times
+from decentral.optimizer.torch_rules import RULES
+from decentral.pytrees import PyTree
+
+_UNTRAINED = -1
+"""The label of the parameters that are in no group."""
+
+_SCHEDULER = (
+    "A PyTorch learning-rate scheduler cannot be translated, because the training loop decides when it advances. Create the "
+    "optimizer without one, and pass, for example, Optimizer(optimizer, schedule={'kind': 'cosine', 'steps': 1000})."
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class Member:
+    """A parameter in a group. It has an ``identifier`` until it has been found in a model, and a ``name`` from then on."""
+
+    identifier: str | None
+    name: str | None
+    shape: tuple[int, ...]
+
+
+@dataclasses.dataclass(frozen=True)
+class Group:
+    """A parameter group, with the name of its optimizer's class and the arguments of that class's update rule."""
+
+    rule: str
+    learning_rate: float
+    settings: tuple[tuple[str, Any], ...]
+    members: tuple[Member, ...]
+
+    def __repr__(self) -> str:
+        settings = "".join(f", {name}={value!r}" for name, value in self.settings)
+        return f"torch.optim.{self.rule}({len(self.members)} tensors, lr={self.learning_rate}{settings})"
+
+
+@dataclasses.dataclass(frozen=True)
+class TorchGroups:
+    """The parameter groups of one or more PyTorch optimizers, as plain data that holds no tensors."""
+
+    groups: tuple[Group, ...]
+
+    def __repr__(self) -> str:
+        return " + ".join(map(repr, self.groups))
+
+    @property
+    def learning_rate(self) -> float:
+        """The first positive learning rate. The other groups keep their ratios to it when it is changed."""
+        return next((group.learning_rate for group in self.groups if group.learning_rate > 0), 0.0)
+
+    @property
+    def members(self) -> list[Member]:
+        """The parameters of all groups."""
+        return [member for group in self.groups for member in group.members]
+
+    def matched(self, names: Mapping[str, str], params: PyTree) -> TorchGroups:
+        """Find the groups' parameters in a model, by identity or else by name.
+
+        Args:
+            names: The name of each of the model's parameters, including frozen ones, by its identifier.
+            params: The shapes of the trainable parameters.
+
+        Raises:
+            InvalidInput: A parameter is not the model's, or none is trainable.
+        """
+        if not names:
+            raise Conflict(
+                "optimizer",
+                "A torch.optim optimizer needs a problem from Problem.from_torch. For other problems, pass an optax optimizer.",
+            )
+        known_names = set(names.values())
+
+        def named(member: Member) -> Member:
+            name = names.get(member.identifier or "", member.name)
+            if name not in known_names or (name in params and params[name].shape != member.shape):
+                raise Conflict(
+                    "optimizer",
+                    f"The optimizer has a parameter of shape {member.shape} that is not in the problem's module. Create it "
+                    "from the module that you passed to from_torch, or from named_parameters() of a copy.",
+                )
+            return Member(None, name, member.shape)
+
+        groups = (
+            dataclasses.replace(group, members=tuple(map(named, group.members))) for group in self.groups
+        )
+        matched = TorchGroups(tuple(groups))
+        trained = [member.name for member in matched.members if member.name in params]
+        if not trained:
+            message = (
+                "All of the optimizer's parameters are frozen. Set requires_grad before you call from_torch."
+            )
+            raise Conflict("optimizer", message)
+        if len(set(trained)) < len(trained):
+            repeated = max(trained, key=trained.count)
+            raise Conflict(
+                "optimizer", f"The parameter {repeated} is listed twice. Put it in only one group."
+            )
+        return matched
+
+    def transformation(self, learning_rate: Any, schedule: Any = None) -> optax.GradientTransformation:
+        """Return the optimizer for a dictionary of named parameters, with a new value for :attr:`learning_rate`."""
+        if any(member.name is None for member in self.members):
+            raise Conflict(
+                "optimizer",
+                "A torch.optim optimizer needs the model whose parameters it holds. Pass the problem, or call "
+                "optimizer.bound_to(problem) first.",
+            )
+        parts: dict[Any, optax.GradientTransformation] = {_UNTRAINED: optax.set_to_zero()}
+        labels = {}
+        for label, group in enumerate(self.groups):
+            ratio = group.learning_rate / self.learning_rate if self.learning_rate else 1.0
+            parts[label] = optax.chain(
+                RULES[group.rule](**dict(group.settings)),
+                optax.scale_by_learning_rate(times(ratio * learning_rate, schedule)),
+            )
+            labels |= {member.name: label for member in group.members}
+        return optax.partition(parts, lambda params: {name: labels.get(name, _UNTRAINED) for name in params})
+
+
+def is_from_torch(value: Any) -> bool:
+    """Return whether a value is a PyTorch optimizer or scheduler, the class of one, or a list that contains one."""
+    if isinstance(value, list | tuple):
+        return any(map(is_from_torch, value))
+    cls = value if isinstance(value, type) else type(value)
+    return any(base.__module__.startswith("torch.optim") for base in cls.__mro__)
+
+
+def torch_groups(value: Any) -> TorchGroups:
+    """Copy the settings of a PyTorch optimizer, or of a list of them, and reject what cannot be translated."""
+    groups = []
+    for optimizer in value if isinstance(value, list | tuple) else [value]:
+        _check(optimizer)
+        groups += [_group(type(optimizer).__name__, group) for group in optimizer.param_groups]
+    return TorchGroups(tuple(groups))
+
+
+def _check(optimizer: Any) -> None:
+    optim = sys.modules["torch.optim"]
+    cls = type(optimizer)
+    if isinstance(optimizer, type):
+        message = f"Pass a configured optimizer, such as {optimizer.__name__}(module.parameters(), lr=0.001), not its class."
+        raise Conflict("optimizer", message)
+    if isinstance(optimizer, optim.lr_scheduler.LRScheduler):
+        raise Conflict("optimizer", _SCHEDULER)
+    if cls.__name__ not in RULES or cls is not getattr(optim, cls.__name__, None):
+        raise Conflict(
+            "optimizer",
+            f"{cls.__module__}.{cls.__name__} cannot be translated. Use one of torch.optim's {', '.join(RULES)} (not a "
+            "subclass), or an optax optimizer.",
+        )
+    if _has_scheduler(optimizer):
+        raise Conflict("optimizer", _SCHEDULER)
+    if any(optimizer.state.values()):
+        raise Conflict(
+            "optimizer",
+            "The optimizer has state from earlier steps, but workers start with a new one. Create a new optimizer, or call "
+            "optimizer.state.clear().",
+        )
+    if (
+        optimizer._optimizer_step_pre_hooks
+        or optimizer._optimizer_step_post_hooks
+        or "step" in vars(optimizer)
+    ):
+        message = "The optimizer's step has hooks, which would not run. Remove them. To clip, pass Optimizer(optimizer, clip=1.0)."
+        raise Conflict("optimizer", message)
+
+
+def _has_scheduler(optimizer: Any) -> bool:
+    if any("initial_lr" in group for group in optimizer.param_groups):
+        return True
+    # ReduceLROnPlateau leaves no mark on its optimizer. It refers to it directly, or through its __dict__.
+    plateau = sys.modules["torch.optim"].lr_scheduler.ReduceLROnPlateau
+    return any(
+        isinstance(owner, plateau) or (isinstance(owner, dict) and "num_bad_epochs" in owner)
+        for owner in gc.get_referrers(optimizer)
+    )
+
+
+def _group(rule: str, group: Mapping[str, Any]) -> Group:
+    def plain(value: Any) -> Any:
+        if isinstance(value, list | tuple):
+            return tuple(map(plain, value))
+        return value.item() if hasattr(value, "item") else value
+
+    accepted = inspect.signature(RULES[rule]).parameters
+    settings = tuple((name, plain(group[name])) for name in accepted if name in group)
+    names = group.get("param_names") or [None] * len(group["params"])
+    members = tuple(
+        Member(identifier_of(parameter), name, tuple(parameter.shape))
+        for name, parameter in zip(names, group["params"], strict=True)
+    )
+    return Group(rule, float(group["lr"]), settings, members)

@@ -1,0 +1,124 @@
+"""Configured torch.optim optimizers equal a PyTorch loop."""
+
+import copy
+import pickle
+
+import numpy as np
+import pytest
+
+import decentral as dc
+
+torch = pytest.importorskip("torch")
+optim = torch.optim
+pytestmark = pytest.mark.slow
+STEPS = 6
+
+
+@pytest.fixture
+def net():
+    torch.manual_seed(0)
+    linear = torch.nn.Linear
+    return torch.nn.Sequential(linear(3, 5), torch.nn.Tanh(), linear(5, 5), linear(5, 5), linear(5, 2))
+
+
+def data():
+    return torch.arange(24.0).reshape(8, 3).square().sin(), torch.arange(8) % 2
+
+
+def problem_of(net, n=1):
+    return dc.Problem.from_torch(net, data(), n=n, batch_size=8 // n)
+
+
+def trained(problem, algorithm):
+    graph = dc.topology.named("complete", n=1)
+    return dc.simulate(problem, graph, algorithm, stop=dc.StopAtGradients(STEPS), record=dc.Record(count=1))
+
+
+def assert_equals_loop(params, net, optimizers, schedulers=(), atol=1e-5):
+    x, y = data()
+    for _ in range(STEPS):
+        net.zero_grad()
+        torch.nn.functional.cross_entropy(net(x), y).backward()
+        for stepper in (*optimizers, *schedulers):
+            stepper.step()
+    for name, parameter in net.named_parameters():
+        np.testing.assert_allclose(params[name], parameter.detach(), atol=atol, err_msg=name)
+
+
+def mixture(net):
+    """Return optimizers that use all options between them, and leave the last bias untrained."""
+    sgd = [
+        {"params": [net[0].weight], "momentum": 0.9, "dampening": 0.3},
+        {"params": [net[0].bias], "momentum": 0.8, "nesterov": True, "lr": 0.03},
+        {"params": [net[2].bias], "maximize": True},
+    ]
+    adam = [
+        {"params": [net[2].weight], "amsgrad": True, "betas": (0.5, 0.6)},
+        {"params": [net[3].bias], "maximize": True, "eps": 0.01},
+        {"params": [net[3].weight], "decoupled_weight_decay": True},
+    ]
+    return [
+        optim.SGD(sgd, lr=0.1, weight_decay=0.1),
+        optim.Adam(adam, lr=0.02, weight_decay=0.2),
+        optim.AdamW([net[4].weight], lr=torch.tensor(0.01)),
+    ]
+
+
+@pytest.mark.parametrize(
+    "method", [dc.SGD, lambda given: dc.DiLoCo(1.0, local_steps=1, outer_optimizer=given)]
+)
+def test_groups_equal_a_loop_also_after_pickling(net, method, tmp_path):
+    optimizers = mixture(net)
+    algorithm = pickle.loads(pickle.dumps(method(optimizers)))
+    result = trained(pickle.loads(pickle.dumps(problem_of(net))), algorithm)
+    assert_equals_loop(result.model(), net, optimizers)
+    result.save(tmp_path / "run")
+
+
+def test_muon_with_adamw(net):
+    matrices = [
+        {"params": [net[0].weight]},
+        {"params": [net[4].weight], "adjust_lr_fn": "match_rms_adamw", "nesterov": False},
+    ]
+    pair = (optim.Muon(matrices, lr=0.02), optim.AdamW(net[2].parameters()))
+    # PyTorch iterates in bfloat16, whose rounding depends on the CPU.
+    assert_equals_loop(trained(problem_of(net), dc.SGD(pair)).model(), net, pair, atol=2e-6)
+
+
+def test_a_new_learning_rate_and_a_schedule_scale_all_groups(net):
+    optimizers = mixture(net)
+    scheduled = dc.Optimizer(optimizers, learning_rate=0.2, schedule={"kind": "linear", "steps": 10})
+    params = trained(problem_of(net), dc.SGD(scheduled)).model()
+    schedulers = [optim.lr_scheduler.LambdaLR(one, lambda step: 2 - step / 5) for one in optimizers]
+    assert_equals_loop(params, net, optimizers, schedulers)
+
+
+def test_a_copy_is_matched_by_name_only(net):
+    problem = problem_of(copy.deepcopy(net))
+    with pytest.raises(dc.InvalidInput, match="not in the problem's module"):
+        trained(problem, dc.SGD(optim.SGD(net.parameters())))
+    optimizer = optim.SGD(net.named_parameters(), lr=0.1)
+    assert_equals_loop(trained(problem, dc.SGD(optimizer)).model(), net, [optimizer])
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda optimizer: optim.lr_scheduler.StepLR(optimizer, 3), "scheduler"),
+        (optim.lr_scheduler.ReduceLROnPlateau, "scheduler"),
+        (lambda optimizer: optimizer.step(), "earlier steps"),
+        (lambda optimizer: optimizer.register_step_pre_hook(print), "hooks"),
+    ],
+)
+def test_what_would_be_lost_is_rejected(net, change, reason):
+    optimizer = optim.Adam(net.parameters())
+    net(data()[0]).sum().backward()
+    _attached = change(optimizer)
+    with pytest.raises(dc.InvalidInput, match=f"outer_optimizer.*{reason}"):
+        dc.DiLoCo(0.1, outer_optimizer=optimizer)
+
+
+@pytest.mark.parametrize("cls", [optim.RMSprop, type("Adam", (optim.Adam,), {})])
+def test_other_classes_are_rejected(net, cls):
+    with pytest.raises(dc.InvalidInput, match="cannot be translated"):
+        dc.SGD(cls(net.parameters()))
