@@ -62,7 +62,7 @@ class StreamingDiLoCo(LocalOptimizers):
     the paper, whereas torchft sets both to 0. Unlike torchft, we allow a ``delay`` above H / P.
 
     Args:
-        optimizer: The inner optimizer, which can be any optax optimizer. Its learning rate must be given.
+        optimizer: The inner optimizer. Its learning rate must be given.
         outer_learning_rate: The learning rate of the outer Nesterov step.
         outer_momentum: The momentum of the outer Nesterov step.
         local_steps: H, the number of steps between two outer steps of one fragment. It must be a multiple of ``fragments``.

@@ -131,10 +131,8 @@ class Optimizer(Recipe):
                     sorted(arguments),
                 )
             return
-        if isinstance(kind, TorchGroups):
-            arguments = _torch_arguments(kind, arguments)
-        else:
-            arguments = _named_arguments(kind, arguments)
+        completed = _torch_arguments if isinstance(kind, TorchGroups) else _named_arguments
+        arguments = completed(kind, arguments)
         for name in ("learning_rate", "weight_decay", "clip"):
             if arguments.get(name) is not None:
                 arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])

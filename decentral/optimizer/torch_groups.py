@@ -176,7 +176,7 @@ def _check(optimizer: Any) -> None:
         or optimizer._optimizer_step_post_hooks
         or "step" in vars(optimizer)
     ):
-        message = "The optimizer's step has hooks, which would not run. Remove them. To clip, pass Optimizer(optimizer, clip=1.0)."
+        message = "The optimizer has step hooks, which would not run. Remove them. To clip, pass Optimizer(optimizer, clip=1.0)."
         raise Conflict("optimizer", message)
 
 

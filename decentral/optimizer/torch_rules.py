@@ -100,11 +100,10 @@ def stored_axes_muon(
 
     def direction(matrix, params=None):
         rows, columns = matrix.shape
-        if adjust_lr_fn == "match_rms_adamw":
-            scale = 0.2 * math.sqrt(max(rows, columns))
-        else:
-            scale = math.sqrt(max(1, rows / columns))
-        return scale * _orthogonalized(matrix, ns_coefficients, ns_steps, eps)
+        squared_scale = (
+            0.2**2 * max(rows, columns) if adjust_lr_fn == "match_rms_adamw" else max(1, rows / columns)
+        )
+        return math.sqrt(squared_scale) * _orthogonalized(matrix, ns_coefficients, ns_steps, eps)
 
     return optax.chain(
         optax.scale(1 - momentum),

@@ -52,7 +52,7 @@ def optical_sketch(algorithm: Algorithm) -> Sketch | None:
 
 
 def for_any_model(algorithm: Algorithm) -> Algorithm:
-    """Replace learned optimizers, parameter groups and optical sketches, which restrict the model, without changing message sizes."""
+    """Replace learned optimizers, groups and optical sketches, which restrict the model, without changing message sizes."""
     if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
         return dataclasses.replace(algorithm, inner=for_any_model(inner))  # type: ignore[type-var]
     if sketch := optical_sketch(algorithm):

@@ -29,13 +29,13 @@ def problem():
     def loss(params, state, batch, key):
         return objective(params) * batch.mean(), state
 
-    return dc.Problem.from_loss(loss, START, np.ones(4), n=2, dtype="float64")
+    return dc.Problem.from_loss(loss, START, np.ones(4), n=2, validation=np.ones(2), dtype="float64")
 
 
-def simulate(algorithm, protocol=None, steps=STEPS):
+def simulate(algorithm, steps=STEPS):
     graph = dc.topology.named("complete", n=2)
     stop = dc.StopAtGradients(2 * steps)
-    return dc.simulate(problem(), graph, algorithm, protocol, stop=stop, record=dc.Record(count=1))
+    return dc.simulate(problem(), graph, algorithm, stop=stop, record=dc.Record(count=1))
 
 
 def plain_loop(transformation, steps=STEPS, params=START):
@@ -60,7 +60,7 @@ def assert_same_steps(params, expected):
 
 def assert_trains_to(result, expected):
     assert_same_steps(result.model(), expected)
-    assert result.final("loss") == pytest.approx(objective(expected), rel=1e-5)
+    assert result.metrics["validation_loss"][0, -1] == pytest.approx(float(objective(expected)), rel=1e-5)
 
 
 def test_every_optimizer_of_optax_has_been_reviewed():
@@ -184,6 +184,6 @@ def test_a_mask_may_be_a_tree(accumulators):
     ],
 )
 def test_groups_freeze_and_train(algorithm):
-    params = simulate(algorithm).model()
+    params = simulate(algorithm, steps=6).model()
     np.testing.assert_allclose(params["body"], START["body"])
     assert objective(params) < objective(START) - 0.1

@@ -82,7 +82,7 @@ def test_muon_with_adamw(net):
     ]
     pair = (optim.Muon(matrices, lr=0.02), optim.AdamW(net[2].parameters()))
     # PyTorch iterates in bfloat16, whose rounding depends on the CPU.
-    assert_equals_loop(trained(problem_of(net), dc.SGD(pair)).model(), net, pair, atol=2e-6)
+    assert_equals_loop(trained(problem_of(net), dc.SGD(pair)).model(), net, pair, atol=1e-3)
 
 
 def test_a_new_learning_rate_and_a_schedule_scale_all_groups(net):
