@@ -83,6 +83,9 @@ class StageAlgorithm(WithOptimizer):
             )
         return resolved
 
+    def _bypasses_optimizer(self, problem: Any) -> bool:
+        return problem.n_workers > problem.workers_per_model  # Several pipelines average their stages.
+
     def for_part(self: Own, select: Callable[[Any], Any]) -> Own:
         """Return the algorithm of the stage whose tensors ``select`` extracts from a pytree like the model's parameters."""
         algorithm = copy.copy(self)
@@ -103,7 +106,7 @@ class StageAlgorithm(WithOptimizer):
 
     def eval_params(self, state):
         """Return the parameters of the stage whose state is ``state``."""
-        return state.x
+        return self.optimizer.eval_params(state.x, state.optimizer)
 
     def forward(self, stage: StagePass, state, inputs) -> tuple[Any, Any]:
         """Run the forward pass of one batch through a pipeline stage other than the last.

@@ -19,6 +19,7 @@ from jax.extend.core import get_opaque_trace_state
 
 from decentral.engine.arrays import unwrap_keys, wrap_keys
 from decentral.engine.local_parameters import LocalParameters, LocalState, join
+from decentral.errors import Conflict
 
 MODEL_ORACLE = "model"
 """The name of the gradient oracle whose input and output are :class:`ModelTensors`, which include non-trainable state."""
@@ -249,7 +250,13 @@ class WithModelState:
         if self.rule.local_parameters is None:
             return state
         local = self._local(params)
-        optimizer_state = self._local_optimizer(algorithm).transformation().init(local)
+        optimizer = self._local_optimizer(algorithm)
+        optimizer_state = optimizer.transformation().init(local)
+        if optimizer.eval_params(local, optimizer_state) is not local:
+            message = (
+                "Local parameters do not support schedule-free, lookahead or SAM. Use another optimizer."
+            )
+            raise Conflict("problem.local", message)
         return state._replace(local=LocalState(local, optimizer_state))
 
     def init_server(self, params, key):  # noqa: D102
@@ -275,7 +282,7 @@ class WithModelState:
         tensors = gradient.tensors
         if state.local is not None:
             optimizer = self._local_optimizer(state.algorithm)
-            if optimizer.clips:  # The norm is that of both parts together.
+            if optimizer.arguments.get("clip") is not None:  # The norm is that of both parts together.
                 clip = optax.clip_by_global_norm(optimizer.arguments["clip"])
                 tensors, _ = clip.update(tensors, optax.EmptyState())
             stepped = optimizer.descend(state.local.params, self._local(tensors), state.local.optimizer)

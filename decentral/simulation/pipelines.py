@@ -10,6 +10,7 @@ from decentral.algorithm.base import name_in_messages
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, RunWarning
+from decentral.optimizer import as_optimizer
 from decentral.problem.pipelining import pipeline_lengths, required_stages
 from decentral.protocol import Environment, Pipeline, Protocol
 from decentral.topology import DirectedTopology, Topology
@@ -41,7 +42,7 @@ def arranged_for(
             length for length in pipeline_lengths(problem) if not any(start % length for start in starts)
         ]
         stages = max(lengths, default=None)
-    return problem.pipelined(stages)
+    return problem.pipelined(stages, distinct=as_optimizer(algorithm.optimizer).has_groups)
 
 
 def arranged_for_trace(algorithm: Algorithm, problem: Any, trace: Trace | Stream) -> Any:

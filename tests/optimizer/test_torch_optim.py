@@ -4,6 +4,7 @@ import copy
 import pickle
 
 import numpy as np
+import optax
 import pytest
 
 import decentral as dc
@@ -122,3 +123,17 @@ def test_what_would_be_lost_is_rejected(net, change, reason):
 def test_other_classes_are_rejected(net, cls):
     with pytest.raises(dc.InvalidInput, match="cannot be translated"):
         dc.SGD(cls(net.parameters()))
+
+
+@pytest.mark.parametrize("from_torch", [True, False])
+@pytest.mark.parametrize(("method", "options"), [(dc.PETRA, {}), (dc.Gossip, {"local": ["*.bias"]})])
+def test_groups_reach_equal_stages_and_local_parameters(net, method, options, from_torch):
+    chosen = {name: name in ("3.weight", "2.bias") for name in net.state_dict()}
+    optimizer = optax.partition({True: optax.adam(0.1), False: optax.set_to_zero()}, chosen)
+    if from_torch:
+        optimizer = optim.Adam([net[3].weight, net[2].bias], lr=0.1)
+    problem = dc.Problem.from_torch(net, data(), n=4, batch_size=2, **options)
+    params = dc.simulate(
+        problem, "ring", method(optimizer), stop=dc.StopAtGradients(24), record=dc.Record(count=1)
+    ).model()
+    assert {name: not np.allclose(params[name], old) for name, old in net.state_dict().items()} == chosen
