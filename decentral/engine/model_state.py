@@ -379,7 +379,7 @@ class WithModelState:
         params = self.inner.eval_params(state.algorithm)
         if self.rule.local_parameters is None:
             return params
-        return join(params, state.local.params)
+        return join(params, self._local_optimizer(state.algorithm).eval_params(*state.local))
 
     def messages_sent(self, state):  # noqa: D102
         return self.inner.messages_sent(state.algorithm)
