@@ -1053,7 +1053,7 @@ def beside_scan(
 
     theirs()  # compile
     best = best_times({"ours": ours, "theirs": clock(theirs)}, 2 if quick else 5)
-    final = algorithm.eval_params(results["ours"].final)
+    final = jax.tree.map(lambda leaf: leaf[None], results["ours"].model())
     whole = jax.tree.map(lambda leaf: leaf[None], results["theirs"])
     same_state("by hand", np.asarray(leaf(final)), np.asarray(leaf(whole)), limits["tolerance"])
     for side, what in (("ours", "timeline, batching and run"), ("theirs", "hand-written scan")):

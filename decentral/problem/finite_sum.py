@@ -372,7 +372,7 @@ def from_sample_loss(
 
             - The samples are evaluated in chunks.
             - The workers' models are evaluated one at a time.
-            - If there is a validation set (``validation``), the individual workers' models are not evaluated on the training data.
+            - If there is a validation set, the individual workers' models are not evaluated on the training data.
 
         roles: A pytree like ``params`` with one :class:`Role` per array, for a model in the maximal update parametrization
             (µP). Optimizers with ``parametrization="mup"`` use it to scale their updates.
