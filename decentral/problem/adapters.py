@@ -227,7 +227,7 @@ def Reversible(block: Any, axis: int | None = None) -> Any:
     for framework in _FRAMEWORKS:
         if framework in _packages(block):
             return _adapter(framework, "Reversible", "layers").Reversible(block, axis)
-    advice = "For JAX functions, use decentral.problem.residual."
+    advice = "For JAX functions, use decentral.problem.reversible."
     raise InvalidInput("block", type(block).__name__, "a PyTorch, Flax or Equinox module", advice)
 
 

@@ -173,7 +173,10 @@ def test_the_other_algorithms_are_rejected(kind, small_problem):
         if is_pipeline
         else topology.named("ring", n=4)
     )
-    with raises_invalid("algorithm", type(golden.ALGORITHMS[kind]).__name__):
+    expected = (
+        ("problem", "two stages") if is_pipeline else ("algorithm", type(golden.ALGORITHMS[kind]).__name__)
+    )
+    with raises_invalid(*expected):
         simulate(small_problem, graph, golden.ALGORITHMS[kind], UNSUPPORTED[kind], stop=8.5)
 
 
@@ -181,7 +184,7 @@ def test_features_that_trace_the_gradient_are_rejected(small_problem):
     arguments = small_problem, topology.named("ring", n=4)
     with raises_invalid("executor"):
         simulate(*arguments, decentral.Gossip(loops.OPTIMIZER), stop=1.0, executor="batched")
-    with raises_invalid("algorithm"):
+    with raises_invalid("problem", "two stages"):
         simulate(
             *arguments, decentral.Gossip(loops.OPTIMIZER, feedback=as_feedback({"kind": "shallow"})), stop=1.0
         )
