@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 import decentral as dc
-from decentral.model.stages import StageOutput
-from decentral.problem import Reversible, Tokens
+from decentral.optical.feedback import Feedback
+from decentral.problem import Reversible, StageOutput, Tokens
 from tests.helpers.staged_models import (
     DATA,
     X,
@@ -178,3 +178,74 @@ def padded_text():
 def test_hugging_face_decoders(family, attention):
     for data in (Tokens(TEXT, 8), padded_text()):
         assert_stages_equal_model(problem_of(decoder(family, attn_implementation=attention), data), 4)
+
+
+# -- training --------------------------------------------------------------------------------------------------------------
+
+METHODS = {
+    "petra": lambda optimizer: (dc.PETRA(optimizer), 150.0),
+    "dfa": lambda optimizer: (dc.DFA(optimizer), 150.0),
+    "optical": lambda optimizer: (dc.Gossip(optimizer, feedback=Feedback(matrix="optical", error="ternary", threshold=0.2)), 20.0),
+}
+
+
+def train(problem, method, optimizer=0.05):
+    algorithm, stop = METHODS[method](optimizer)
+    return dc.simulate(problem, "path", algorithm, stop=stop, record=dc.Record(count=2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", METHODS)
+def test_pytorch_equals_jax(method):
+    net = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
+    params = {name: tensor.detach().numpy() for name, tensor in net.named_parameters()}
+
+    def layer(j, activation):
+        return lambda params, x: activation(x @ params[f"{j}.weight"].T + params[f"{j}.bias"])
+
+    layers = [layer(0, jax.nn.tanh), layer(2, jax.nn.tanh), layer(4, lambda x: x)]
+
+    def loss(params, batch):
+        x, labels = batch
+        for function in layers:
+            x = function(params, x)
+        return -jax.nn.log_softmax(x)[np.arange(len(x)), labels].mean()
+
+    expected = train(dc.Problem.from_loss(loss, params, DATA, n=3, batch_size=8, stages=layers), method).model()
+    assert np.abs(expected["0.weight"] - params["0.weight"]).max() > 1e-3
+    assert_close(train(problem_of(net), method).model(), expected, 1e-6)
+
+
+def test_a_flushed_pipeline_equals_a_pytorch_loop():
+    net = reversible(0.0)
+    problem = problem_of(net, n=2)
+    schedule = dc.Pipeline("gpipe", micro_batches=2)
+    stop = dc.protocol.StopAtGradients(12)  # Each of the two stages computes six.
+    result = dc.simulate(problem, "path", dc.PETRA(0.1, accumulate=2), schedule, stop=stop, record=dc.Record(count=1))
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    for step in range(6):
+        ((x, labels),), _ = problem.pipelined().batch(0, step)
+        (F.cross_entropy(net(torch.tensor(x)), torch.tensor(labels).long()) / 2).backward()
+        if step % 2:
+            optimizer.step()
+            optimizer.zero_grad()
+    assert_close(result.load_into(reversible(0.0)).state_dict(), net.state_dict(), 1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "compute_dtype"), [("petra", "bfloat16"), ("optical", None)])
+def test_a_transformer_learns(method, compute_dtype):
+    problem = transformer_problem(0.1, compute_dtype=compute_dtype)
+    first, last = train(problem, method, {"kind": "adam", "learning_rate": 0.01}).metrics["loss"][0, [0, -1]]
+    assert last < 0.7 * first
+
+
+@pytest.mark.slow
+def test_a_pipeline_needs_untied_embeddings():
+    model = decoder("gpt2")
+    with pytest.raises(dc.InvalidInput, match="Untie"):
+        train(problem_of(model, padded_text(), n=4), "petra")
+    model.lm_head.weight = nn.Parameter(model.lm_head.weight.detach().clone())
+    for method in ("petra", "optical"):
+        first, last = train(problem_of(model, padded_text(), n=4), method).metrics["loss"][0, [0, -1]]
+        assert last < first
