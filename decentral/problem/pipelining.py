@@ -65,7 +65,8 @@ def pipeline_stages(problem: Any, count: int, *, distinct: bool) -> Stages:
                 raise Conflict(
                     "stages",
                     f"The stages {owners[0]} and {owners[-1]} share the tensor {name}, but each stage of a pipeline updates its "
-                    "own. Untie the weights (for example with tie_word_embeddings=False), or use a method without a pipeline.",
+                    "own. Untie the weights (in PyTorch, head.weight = nn.Parameter(head.weight.detach().clone())), "
+                    "or use a method without a pipeline.",
                 )
     stages = stages.balanced(count)
     if distinct:

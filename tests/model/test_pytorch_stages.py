@@ -185,13 +185,16 @@ def test_hugging_face_decoders(family, attention):
 METHODS = {
     "petra": lambda optimizer: (dc.PETRA(optimizer), 150.0),
     "dfa": lambda optimizer: (dc.DFA(optimizer), 150.0),
-    "optical": lambda optimizer: (dc.Gossip(optimizer, feedback=Feedback(matrix="optical", error="ternary", threshold=0.2)), 20.0),
+    "optical": lambda optimizer: (
+        dc.Gossip(optimizer, feedback=Feedback(matrix="optical", error="ternary", threshold=0.4)),
+        40.0,
+    ),
 }
 
 
 def train(problem, method, optimizer=0.05):
     algorithm, stop = METHODS[method](optimizer)
-    return dc.simulate(problem, "path", algorithm, stop=stop, record=dc.Record(count=2))
+    return dc.simulate(problem, "complete", algorithm, stop=stop, record=dc.Record(count=2))
 
 
 @pytest.mark.slow
@@ -211,7 +214,9 @@ def test_pytorch_equals_jax(method):
             x = function(params, x)
         return -jax.nn.log_softmax(x)[np.arange(len(x)), labels].mean()
 
-    expected = train(dc.Problem.from_loss(loss, params, DATA, n=3, batch_size=8, stages=layers), method).model()
+    expected = train(
+        dc.Problem.from_loss(loss, params, DATA, n=3, batch_size=8, stages=layers), method
+    ).model()
     assert np.abs(expected["0.weight"] - params["0.weight"]).max() > 1e-3
     assert_close(train(problem_of(net), method).model(), expected, 1e-6)
 
@@ -220,8 +225,10 @@ def test_a_flushed_pipeline_equals_a_pytorch_loop():
     net = reversible(0.0)
     problem = problem_of(net, n=2)
     schedule = dc.Pipeline("gpipe", micro_batches=2)
-    stop = dc.protocol.StopAtGradients(12)  # Each of the two stages computes six.
-    result = dc.simulate(problem, "path", dc.PETRA(0.1, accumulate=2), schedule, stop=stop, record=dc.Record(count=1))
+    stop = 30.0  # The third flush has ended, and no later backward pass has.
+    result = dc.simulate(
+        problem, "path", dc.PETRA(0.1, accumulate=2), schedule, stop=stop, record=dc.Record(count=1)
+    )
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     for step in range(6):
         ((x, labels),), _ = problem.pipelined().batch(0, step)
