@@ -269,6 +269,10 @@ class _Stacked:
         self.mean = _mean(models, members)
 
     def distance_to(self, center: Any) -> Any:
+        first = jax.tree.leaves(self.models)[0]
+        if center is self.mean and len(first) == 1 and self.members is None:
+            # A single model is its own mean. For a deep pipeline, the sums over all tensors would take seconds to compile.
+            return jnp.zeros((), first.dtype)
         return _spread(self.models, center, self.members)
 
     def mean_distance_to(self, center: Any) -> Any:
