@@ -111,7 +111,7 @@ def recorder(program: Program, bank: str, per_problem: bool, evaluate: bool, nor
 def loss_recorder(problem: Any, per_problem: bool, norm: bool):
     """Return a compiled function that evaluates models on a problem's data, which gives their losses and accuracies.
 
-    That function is ``losses(models, shards, validation, optimal_value) -> Metrics``. ``per_problem`` is true if each seed has its
+    It is ``losses(models, shards, validation, optimal_value) -> Metrics``. ``per_problem`` is true if each seed has its
     own data, and ``norm`` adds the squared norm of the gradient at the average model.
     """
     of_models = _of_models(problem, per_problem, norm)

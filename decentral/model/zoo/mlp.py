@@ -72,7 +72,7 @@ class MLP(Network):
             message = f"A reversible network needs exactly one hidden layer, but hidden is {hidden}. Give a single width."
             raise Conflict("problem.hidden", message, got=hidden)
         if self.reversible and not self.residual_blocks:
-            message = "A reversible network needs residual blocks, but blocks is 0. Set blocks to at least 1, or remove reversible."
+            message = "A reversible network needs residual blocks, but blocks is 0. Set it to at least 1, or remove reversible."
             raise Conflict("problem.blocks", message, got=0)
 
     @property
