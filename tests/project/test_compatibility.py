@@ -1,17 +1,20 @@
 """The tables in ``docs/compatibility.md`` agree with what ``simulate`` does."""
 
+import functools
+
+import numpy as np
 import pytest
 
 import decentral
 from decentral.protocol import PROTOCOLS
-from tools import compatibility
+from tools import compatibility, model_compatibility
 from tools.compatibility import CONDITIONS, NO, UNTUNED, YES
 
 
 def cells() -> dict[tuple[str, ...], str]:
     """Return the cells of the committed page, keyed by (algorithm, protocol, condition)."""
     found = {}
-    for line in compatibility.PAGE.read_text().splitlines():
+    for line in compatibility.PAGE.read_text().partition("## Convergence")[2].splitlines():
         first, *row = line.strip("| ").split(" | ")
         if first.startswith("`") and row:
             algorithm = first.strip("`")
@@ -20,6 +23,12 @@ def cells() -> dict[tuple[str, ...], str]:
                 (algorithm, protocol, name): cell for name, cell in zip(CONDITIONS, row[1:], strict=True)
             }
     return found
+
+
+def listed_losses(model: str) -> list[str]:
+    """Return one row of the committed table of models."""
+    row = compatibility.PAGE.read_text().partition(f"\n| {model} | ")[2].partition(" |\n")[0]
+    return row.split(" | ")
 
 
 def test_every_algorithm_and_protocol_is_listed():
@@ -63,4 +72,34 @@ def test_the_page_lists_what_is_accepted():
             return NO
         return accepted.get((algorithm, type(protocol).__name__, condition), "new")
 
-    assert compatibility.PAGE.read_text() == compatibility.page(mark), "Run python -m tools.compatibility."
+    assert compatibility.PAGE.read_text() == compatibility.page(mark, listed_losses), (
+        "Run python -m tools.compatibility."
+    )
+
+
+@functools.cache
+def classifier(model: str) -> decentral.Problem:
+    if framework := {"PyTorch": "torch", "Flax": "flax", "Equinox": "equinox"}.get(model):
+        pytest.importorskip(framework)
+    return model_compatibility.MODELS[model]()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["PETRA", "µLO", "optical DFA"])
+@pytest.mark.parametrize("model", ["built-in", "Flax", "Equinox"])
+def test_the_loss_falls_as_the_table_of_models_says(model, method):
+    listed = dict(zip(model_compatibility.METHODS, listed_losses(model), strict=True))
+    remaining = model_compatibility.remaining_loss(model_compatibility.train(classifier(model), method))
+    assert remaining < 0.9
+    assert remaining == pytest.approx(float(listed[method]), abs=0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", model_compatibility.METHODS)
+def test_pytorch_and_jax_train_the_same_parameters(method):
+    in_pytorch = model_compatibility.train(classifier("PyTorch"), method, stop_s=12.0)
+    in_jax = model_compatibility.train(classifier("`from_loss`"), method, stop_s=12.0)
+    assert model_compatibility.remaining_loss(in_jax) < 1
+    for index, layer in zip((0, 2), in_jax.model(), strict=True):
+        for name, array in layer.items():
+            np.testing.assert_allclose(in_pytorch.model()[f"{index}.{name}"].T, array, atol=1e-5)
