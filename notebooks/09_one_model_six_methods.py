@@ -91,9 +91,9 @@ problem = decentral.Problem.from_torch(
 # %% [markdown]
 # ## Six methods on one cluster
 #
-# The cluster has four H100 GPUs that share an optical processing unit (OPU). Under PETRA, each GPU holds one stage. Under the other
-# methods, each holds the whole model. All methods process the same number of tokens. The learning rate is not tuned, so this is an
-# illustration and not a benchmark.
+# The cluster has four H100 GPUs that share an optical processing unit (OPU). Under PETRA, each GPU holds one stage. Under the
+# other methods, each holds the whole model. All methods process the same number of tokens. The learning rate is not tuned, so
+# this is an illustration and not a benchmark.
 
 # %%
 adam = {"kind": "adam", "learning_rate": 3e-3}

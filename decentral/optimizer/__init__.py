@@ -1,7 +1,7 @@
 """Optimizers: recipes for optax, learning-rate schedules, µP and learned optimizers."""
 
-from decentral.optimizer.base import Optimizer, as_optimizer
+from decentral.optimizer.base import Optimizer
 from decentral.optimizer.catalog import optimizers
-from decentral.optimizer.schedules import SCHEDULES, LearningRateSchedule
+from decentral.optimizer.schedules import LearningRateSchedule
 
-__all__ = ["SCHEDULES", "LearningRateSchedule", "Optimizer", "as_optimizer", "optimizers"]
+__all__ = ["LearningRateSchedule", "Optimizer", "optimizers"]
