@@ -10,7 +10,7 @@ from decentral.algorithm.base import name_in_messages
 from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, RunWarning
-from decentral.optimizer import as_optimizer
+from decentral.optimizer.base import as_optimizer
 from decentral.problem.pipelining import pipeline_lengths, required_stages
 from decentral.protocol import Environment, Pipeline, Protocol
 from decentral.topology import DirectedTopology, Topology

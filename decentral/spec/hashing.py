@@ -19,7 +19,8 @@ from decentral.cluster.compute import COMPUTE
 from decentral.cluster.links import LINKS
 from decentral.config.plugins import code_of
 from decentral.optical.newma import DETECTORS
-from decentral.optimizer import SCHEDULES, LearningRateSchedule, optimizers
+from decentral.optimizer import LearningRateSchedule, optimizers
+from decentral.optimizer.schedules import SCHEDULES
 from decentral.spec.input_files import hashes_under, input_hashes
 from decentral.spec.registry import REGISTRIES
 from decentral.spec.spec import Spec, default_dtype

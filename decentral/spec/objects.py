@@ -12,7 +12,8 @@ import optax
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, suggest
-from decentral.optimizer import LearningRateSchedule, as_optimizer
+from decentral.optimizer import LearningRateSchedule
+from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.simulation.tables import as_problem, as_protocol, as_topology, takes_seed

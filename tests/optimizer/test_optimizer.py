@@ -15,7 +15,8 @@ import pytest
 from decentral import A2CiD2, Gossip, Record, Trace, problem, replay, simulate
 from decentral.algorithm import DiLoCo
 from decentral.engine.trace import merge
-from decentral.optimizer import LearningRateSchedule, Optimizer, as_optimizer, optimizers
+from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
+from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.catalog import CONTRIBUTED
 from decentral.problem import moe
 from decentral.simulation.setup import hyperparameters

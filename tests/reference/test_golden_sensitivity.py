@@ -17,7 +17,8 @@ import pytest
 
 from decentral import InvalidInput
 from decentral.algorithm import ALGORITHMS
-from decentral.optimizer import LearningRateSchedule, Optimizer, as_optimizer
+from decentral.optimizer import LearningRateSchedule, Optimizer
+from decentral.optimizer.base import as_optimizer
 from tests.helpers import golden
 
 pytestmark = pytest.mark.filterwarnings("ignore")
