@@ -35,6 +35,7 @@ from decentral.model.stages import (
     key_shape,
     reporting_errors,
     shown,
+    warn_of_stale_state,
 )
 from decentral.pytrees import PyTree
 
@@ -251,7 +252,7 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     if "while[" not in program and "random_gamma" not in program:
         arguments = (*arguments[:3], jax.random.key(0, impl=_UNSPLITTABLE))
     size = stages.scores.size
-    activations, auxiliary_loss, _ = _run(stages.forward, *arguments)
+    activations, auxiliary_loss, new_state = _run(stages.forward, *arguments)
     dtype = model.compute_dtype or model.dtype
     tolerance = float(jnp.finfo(dtype).eps) ** 0.5
     _check_inverses(stages, activations, arguments, tolerance)
@@ -270,7 +271,9 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
         "output_loss", "output_loss(output, batch) must return the mean loss, but it failed"
     ):
         value = _run(partial(output_error, output_loss), activations[-1], batch).loss
-    check_same_loss(value + auxiliary_loss, _run(loss, *arguments).value, dtype)
+    expected, expected_state = _run(model._training_loss, *arguments, model.frozen)
+    check_same_loss(value + auxiliary_loss, expected.value, dtype)
+    warn_of_stale_state(model.initial_state(), new_state, expected_state)
     return output_loss
 
 

@@ -6,6 +6,7 @@ import abc
 import dataclasses
 import itertools
 import math
+import warnings
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
@@ -15,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.engine.arrays import unwrap_keys
 from decentral.engine.kernel import shapes_like
 from decentral.engine.ops import StageShape
 from decentral.errors import Conflict, InvalidInput
@@ -429,6 +431,27 @@ def check_same_loss(of_stages: Any, of_model: Any, compute_dtype: Any) -> None:
             "stages",
             f"The stages give the loss {float(of_stages):.7g} on a batch, but the model gives {float(of_model):.7g}. List "
             "every step of the forward pass in stages, in order, including activation functions and skip connections.",
+        )
+
+
+def warn_of_stale_state(initial: PyTree, of_stages: PyTree, of_model: PyTree) -> None:
+    """Warn about arrays of the state that a batch changes in the model but not in its stages."""
+    arrays = zip(
+        jax.tree.leaves_with_path(unwrap_keys(initial)),
+        jax.tree.leaves(unwrap_keys(of_stages)),
+        jax.tree.leaves(unwrap_keys(of_model)),
+        strict=True,
+    )
+    stale = [
+        jax.tree_util.keystr(path, simple=True, separator=".") or "state"
+        for (path, before), actual, expected in arrays
+        if np.array_equal(actual, before) and not np.allclose(expected, before, atol=1e-6)
+    ]
+    if stale:
+        warnings.warn(
+            f"The model updates {', '.join(stale[:5])}, but no stage does, so pipelines and feedback alignment keep the "
+            "initial values. Update this state in a stage.",
+            stacklevel=2,
         )
 
 

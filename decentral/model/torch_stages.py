@@ -35,6 +35,7 @@ from decentral.model.stages import (
     floats,
     reporting_errors,
     shown,
+    warn_of_stale_state,
 )
 from decentral.model.torch_adapter import TorchModel
 from decentral.model.torch_arrays import default_device, dense_gradient, seed_of, seeded, to_jax, torch_device
@@ -230,13 +231,15 @@ class StagedTorchModel(TorchModel):
                 _check_stage(j, x, names, is_last=j == len(layers) - 1)
                 uses.append(names)
                 auxiliary_losses.append(auxiliary_loss)
+            outputs.append(x)
             return returned(x, call)
 
         with self.holding(params, self._state, 0) as device, torch.no_grad(), _Reads(self._module) as reads:
             expected = self._loss_with(whole, batch, device).value
+            expected_state = self.new_state(self._state)
         if len(outputs) != 1 or not reads.names.isdisjoint(self._params):
             raise Conflict("loss", _CALL_ONCE)
-        returned = functools.partial(_as_returned, self._module, _form_of(outputs.pop()))
+        returned = functools.partial(_as_returned, self._module, _form_of(outputs[0]))
         with (
             self.holding(params, self._state, 0) as device,
             torch.no_grad(),
@@ -244,7 +247,12 @@ class StagedTorchModel(TorchModel):
             reporting_errors("stages", "The loss failed on the output of the last stage"),
         ):
             loss = self._loss_with(in_stages, batch, device).value + sum(auxiliary_losses)
+            new_state = self.new_state(self._state)
         check_same_loss(loss, expected, self.compute_dtype or self.dtype)
+        if self.compute_dtype is not None:
+            # In 16 bits, any two untrained classifiers have the same loss up to rounding.
+            _check_same_output(outputs[-1], outputs[0], self.compute_dtype)
+        warn_of_stale_state(self._state, new_state, expected_state)
         self._add_unread(layers, uses)
         return uses, returned
 
@@ -467,6 +475,21 @@ def _check_stage(index: int, output: PyTree, names: set[str], *, is_last: bool) 
         )
         raise Conflict(
             "stages", f"Stage {index} returns a {type(output).__name__}, but it must return {allowed}."
+        )
+
+
+def _check_same_output(output: torch.Tensor, result: Any, compute_dtype: Any) -> None:
+    """Compare the last stage's output with the tensors of the same size in the module's result, if there are any."""
+    errors = [
+        float((output.flatten().float() - entry.flatten()).norm() / entry.float().norm())
+        for entry in jax.tree.leaves(dict(result) if isinstance(result, Mapping) else result)
+        if torch.is_tensor(entry) and entry.ndim and entry.numel() == output.numel()
+    ]
+    if min(errors, default=0.0) > float(jnp.finfo(compute_dtype).eps) ** 0.5:
+        raise Conflict(
+            "stages",
+            f"The output of the stages differs from the model's by {min(errors):.0%} on a batch. List every step of the "
+            "forward pass in stages, in order, including activation functions and skip connections.",
         )
 
 

@@ -146,6 +146,25 @@ def test_wrong_stages_are_rejected(listed, message):
         stages_of(problem_of(net, stages=listed(net)))
 
 
+def test_a_missing_activation_is_rejected_in_bfloat16():
+    net = nn.Sequential(nn.Flatten(), nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 100, bias=False))
+    nn.init.normal_(net[3].weight, std=0.02)
+    with pytest.raises(dc.InvalidInput, match="output of the stages differs"):
+        problem_of(net, stages=["0", "1", "3"], compute_dtype="bfloat16")
+
+
+def test_a_buffer_that_no_stage_updates_is_reported():
+    class Counting(nn.Sequential):
+        def forward(self, x):
+            self.get_buffer("steps").add_(self.training)
+            return super().forward(x)
+
+    net = Counting(*normalized())
+    net.register_buffer("steps", torch.zeros(()))
+    with pytest.warns(UserWarning, match="updates steps, but no stage"):
+        problem_of(net, stages=list(net))
+
+
 def test_a_weight_penalty_is_rejected_only_when_stages_are_needed():
     def loss(module, batch):
         return F.cross_entropy(module(batch[0]), batch[1]) + 1e-9 * module[1].weight.square().sum()

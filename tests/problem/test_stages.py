@@ -212,6 +212,22 @@ def test_tied_weights_are_summed_under_feedback_and_rejected_in_pipelines():
         simulate(task, "path", PETRA(0.1), stop=9.0)
 
 
+def test_state_that_no_stage_updates_is_reported():
+    def loss(params, state, batch, key):
+        return mlp_loss(params, batch), state | {"mean": batch[0].mean()}
+
+    with pytest.warns(UserWarning, match="updates mean, but no stage"):
+        Problem.from_loss(
+            loss,
+            LAYERS,
+            PAIRS,
+            n=3,
+            state={"mean": 0.0, "key": jax.random.key(0)},
+            evaluate=lambda params, state, batch: mlp_loss(params, batch),
+            stages=[linear, jnp.tanh, linear, linear],
+        )
+
+
 def test_invalid_stages():
     with raises_invalid("stages", "reproduce"):
         mlp_problem([linear, linear, linear])
