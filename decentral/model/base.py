@@ -37,6 +37,8 @@ class Model(abc.ABC):
         draws_initial_params: Whether the initial parameters depend on a random key.
         independent_samples: Whether the model is known to treat the samples of a batch independently.
         parameter_names: For a PyTorch module, the name of each of the user's parameter objects by its identifier.
+        used_parameters: For a PyTorch module, the names of the parameters that some backward pass has reached.
+        unused_parameters: For a PyTorch module, the names of the parameters that some backward pass has not reached.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
         declares_stages: Whether the user has listed the model's stages, which are then checked when a problem is created.
         roles: A pytree with each parameter tensor's role in the maximal update parametrization (µP), or None.
@@ -51,6 +53,8 @@ class Model(abc.ABC):
     declares_stages: bool = False
     config: Mapping[str, Any] | None = None
     parameter_names: Mapping[str, str] = {}
+    used_parameters: frozenset[str] = frozenset()
+    unused_parameters: frozenset[str] = frozenset()
     roles: PyTree | None = None
 
     @abc.abstractmethod

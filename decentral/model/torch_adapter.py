@@ -152,11 +152,17 @@ class TorchModel(Model):
         target = torch_device(device)
         with self._bound(params, state or {}, target, int(seed_of(key)), training=True):
             total = self._accumulate(batches, target)
-            gradient = {
-                name: to_jax(dense_gradient(tensor), device) for name, tensor in self._trainable.items()
-            }
+            gradient = self._gradients(self._trainable, device)
             new_state = {name: self._stored(name, self._buffer(name)) for name in self._state}
         return self.dtype.type(float(total)), gradient, jax.device_put(new_state, device) or None
+
+    def _gradients(self, params: Mapping[str, Any], device: Any) -> dict[str, jax.Array]:
+        """Return the gradients that a backward pass has left in the named parameters, and record which it has reached."""
+        used = {name for name in params if self._trainable[name].grad is not None}
+        if used:  # A batch without weight has no backward pass.
+            self.used_parameters = self.used_parameters.union(used)
+            self.unused_parameters = self.unused_parameters.union(params.keys() - used)
+        return {name: to_jax(dense_gradient(self._trainable[name]), device) for name in params}
 
     def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> float:
         """Backpropagate the weighted mean of the micro-batches' losses, and return that mean."""

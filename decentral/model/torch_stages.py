@@ -138,8 +138,7 @@ class StagedTorchModel(TorchModel):
 
     def gradients(self, params: Mapping[str, Any]) -> dict[str, jax.Array]:
         """Return the gradients that a backward pass has left in the loaded parameters."""
-        device = default_device()
-        return {name: to_jax(dense_gradient(self._trainable[name]), device) for name in params}
+        return self._gradients(params, default_device())
 
     def new_state(self, state: Mapping[str, Any]) -> dict[str, np.ndarray]:
         """Return the current values of the loaded buffers."""

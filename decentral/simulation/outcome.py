@@ -34,6 +34,7 @@ from decentral.simulation.events import has_graph_constants
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
 from decentral.simulation.initial_state import unequal_samples
+from decentral.simulation.model_warnings import model_warnings
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, hyperparameters
 from decentral.simulation.simulation import Simulation
@@ -131,12 +132,15 @@ class RunOutcome:
 
     @cached_property
     def warning(self) -> RunWarning | None:
-        """The most serious warning about how the finished run's error developed, or None."""
+        """The most serious warning about the finished run, or None."""
         if message := self._overflow_message() or self.divergence_warning:
             return DivergenceWarning(message)
+        messages = []
         if message := self._worsening_message() or self._idle_server_message():
-            return RunWarning(f"{self.run.name}: {message}")
-        return None
+            messages.append(message)
+        if self.run.done:
+            messages += model_warnings(self.problems[0], self.algorithms[0], self.trace, self.run.elements)
+        return RunWarning(f"{self.run.name}: {' Also, '.join(messages)}") if messages else None
 
     def _overflow_message(self) -> str | None:
         """Return a message if the run went on although a state had become NaN or infinite."""

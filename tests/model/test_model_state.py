@@ -3,6 +3,8 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
+import optax.contrib
 import pytest
 
 import decentral as dc
@@ -129,3 +131,26 @@ def test_fedbn_keeps_whole_batch_norm_layers_on_the_clients(options):
     result = dc.simulate(problem, GRAPH, dc.LocalSGD(0.1, local_steps=1), stop=1.0, record=ONCE)
     np.testing.assert_allclose([result.model(k)["1.bias"][0] for k in (0, 1)], [0.2, -0.2], atol=1e-4)
     assert result.info["message_bytes"] == 4 * 2
+
+
+def test_the_warning_about_stale_statistics_gives_their_pace_and_a_remedy():
+    def run(problem):
+        return dc.simulate(
+            problem, GRAPH, dc.ADPSGD(0.01), dc.Mailbox(), cluster=SLOW_LINKS, stop=40.5, seeds=2, record=ONCE
+        )
+
+    with pytest.warns(UserWarning, match="normal pace"):
+        result = run(counting())
+    assert f"{result.model_state()['passes'] / 40:.0%}" in result.warnings[-1]
+    assert run(counting(model_state="local", local=[])).model_state()["passes"] == 40
+
+
+def test_statistics_of_another_iterate_cause_a_warning():
+    with pytest.warns(UserWarning, match="schedule-free"):
+        dc.simulate(counting(), GRAPH, dc.SGD(optax.contrib.schedule_free_sgd(0.1)), stop=2.0, record=ONCE)
+
+
+def test_clipping_local_parameters_separately_causes_a_warning():
+    algorithm = dc.LocalSGD(optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1)), local_steps=1)
+    with pytest.warns(UserWarning, match="separately"):
+        dc.simulate(counting(local="bias"), GRAPH, algorithm, stop=1.0, record=ONCE)

@@ -137,3 +137,24 @@ def test_groups_reach_equal_stages_and_local_parameters(net, method, options, fr
         problem, "ring", method(optimizer), stop=dc.StopAtGradients(24), record=dc.Record(count=1)
     ).model()
     assert {name: not np.allclose(params[name], old) for name, old in net.state_dict().items()} == chosen
+
+
+def test_an_unused_parameter_causes_a_warning_only_if_it_moves(net):
+    net[0].spare = torch.nn.Parameter(torch.ones(1))
+    problem = problem_of(net)
+    assert trained(problem, dc.SGD(optim.Adam(net.parameters()))).model()["0.spare"] == 1
+    with pytest.warns(UserWarning, match=r"did not use, such as 0\.spare"):
+        trained(problem, dc.SGD(optim.AdamW(net.parameters())))
+
+
+def test_a_parameter_in_no_group_causes_a_warning_only_if_it_moves(net):
+    problem = problem_of(net)
+    inner = optim.SGD(net[4].parameters(), lr=0.1)
+    harmless = dc.DiLoCo(inner, local_steps=2, outer_optimizer=optax.sgd(1.0), compressor="sign")
+    np.testing.assert_array_equal(trained(problem, harmless).model()["0.bias"], net[0].bias.detach())
+    for algorithm in (
+        dc.DiLoCo(inner, local_steps=2, outer_optimizer=optax.adamw(0.01)),
+        dc.LocalSGD(inner, local_steps=2, compressor="bf16"),
+    ):
+        with pytest.warns(UserWarning, match=r"in no group.*0\.bias"):
+            trained(problem, algorithm)

@@ -1,0 +1,134 @@
+"""Warnings about runs that treat a model differently than its user would expect from an ordinary training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+import optax.contrib
+
+from decentral.algorithm import Algorithm, DiLoCo
+from decentral.algorithm.base import innermost
+from decentral.engine.ops import RECEIVE, SEND
+from decentral.engine.stream import Stream
+from decentral.engine.trace import Trace
+from decentral.model.base import Model
+from decentral.optimizer.base import Optimizer
+from decentral.optimizer.iterates import nodes_of
+from decentral.optimizer.torch_groups import TorchGroups
+from decentral.problem import Problem
+from decentral.simulation.shapes import model_state_rule
+
+_LEAST_PACE = 0.75
+"""The share of their normal pace below which running statistics count as lagging."""
+_EXAMINED_EVENTS = 100_000
+
+
+def model_warnings(
+    problem: Problem, algorithm: Algorithm, events: Trace | Stream, elements: Mapping[str, Any]
+) -> list[str]:
+    """Return the warnings about a finished run, given the shapes of its states in ``elements``."""
+    model = problem.model
+    rule = model_state_rule(problem)
+    if model is None or rule is None:
+        return []
+    messages = []
+    leaves = jax.tree.leaves(model.initial_state())
+    statistics = [index for index, leaf in enumerate(leaves) if jnp.issubdtype(leaf.dtype, jnp.floating)]
+    if any(map(rule.shares, statistics)) and (pace := _pace_of_statistics(events)) < _LEAST_PACE:
+        messages.append(
+            f"running statistics advanced at about {pace:.0%} of their normal pace, because one-sided messages averaged "
+            "them with stale ones. To keep them out of messages, give the problem model_state='local' and local=[]."
+        )
+    if statistics and any(
+        isinstance(node, optax.contrib.ScheduleFreeState) for node in nodes_of(dict(elements))
+    ):
+        messages.append(
+            "a schedule-free optimizer is evaluated at other parameters than those at which the running statistics were "
+            "collected, which biases the metrics. Recompute the exported model's statistics with forward passes in "
+            "training mode, or use LayerNorm or GroupNorm."
+        )
+
+    algorithm = innermost(algorithm)
+    optimizer = getattr(algorithm, "optimizer", None)
+    if not isinstance(optimizer, Optimizer):
+        return messages
+    is_optax = isinstance(optimizer.kind, optax.GradientTransformation)
+    if rule.local_parameters is not None and is_optax and optimizer.clips:
+        messages.append(
+            "optax.clip_by_global_norm clipped the local and the shared parameters separately. To clip the whole "
+            "gradient, name the optimizer, as in Optimizer('adamw', learning_rate=0.001, clip=1.0)."
+        )
+    if not isinstance(optimizer.kind, TorchGroups):
+        return messages
+    if names := _stepped_without_gradient(optimizer.kind, model):
+        messages.append(
+            f"weight decay or momentum acted on parameters that a batch did not use, such as {min(names)}, whereas "
+            "torch.optim skips them. Freeze parameters that are never used with requires_grad_(False)."
+        )
+    shapes = jax.eval_shape(model.initial_params, jax.random.key(0))
+    shared = rule.local_parameters.shared(shapes) if rule.local_parameters else shapes
+    grouped = {member.name for member in optimizer.kind.members}
+    ungrouped = {name for name, shape in shared.items() if shape is not None and name not in grouped}
+    if ungrouped and (names := ungrouped & _moved_by_communication(algorithm, shapes)):
+        messages.append(
+            "compression or the outer optimizer can change parameters that are in no group of the torch.optim optimizer, "
+            f"such as {min(names)}. Freeze them with requires_grad_(False) before you call from_torch."
+        )
+    return messages
+
+
+def _pace_of_statistics(events: Trace | Stream) -> float:
+    """Return how far a count of forward passes gets with stale one-sided messages, relative to fresh ones."""
+    if RECEIVE not in events.ops:
+        return 1.0
+    trace = events if isinstance(events, Trace) else next(events.windows()).trace
+    stale = [0.0] * trace.total_workers
+    fresh = [0.0] * trace.total_workers
+    in_flight: dict[tuple[int, int], tuple[int, float]] = {}
+    examined = slice(_EXAMINED_EVENTS)
+    for code, operands in zip(trace.op[examined].tolist(), trace.operands[examined].tolist(), strict=True):
+        op = trace.ops[code]
+        worker = operands[0]
+        message = (worker // trace.n_workers, operands[1])  # Each seed numbers its own messages.
+        if op.name == SEND.name:
+            in_flight[message] = (worker, stale[worker])
+        elif op.name == RECEIVE.name and message in in_flight:
+            sender, sent = in_flight.pop(message)
+            stale[worker] = (stale[worker] + sent) / 2
+            fresh[worker] = (fresh[worker] + fresh[sender]) / 2
+        elif op.gradients and not op.is_group:
+            stale[worker] += 1
+            fresh[worker] += 1
+    return sum(stale) / sum(fresh) if any(fresh) else 1.0
+
+
+def _stepped_without_gradient(groups: TorchGroups, model: Model) -> set[str]:
+    """Return the parameters for which a zero gradient had another effect than PyTorch's missing gradient."""
+    names: set[str] = set()
+    for group in groups.groups:
+        settings = dict(group.settings)
+        unused = model.unused_parameters.intersection(member.name for member in group.members)
+        if settings["weight_decay"]:
+            names |= unused
+        elif settings.get("momentum") or "betas" in settings:
+            names |= unused & model.used_parameters
+    return names
+
+
+def _moved_by_communication(algorithm: Algorithm, shapes: Mapping[str, Any]) -> set[str]:
+    """Return the parameters that can change although no worker's optimizer changes them."""
+    if not isinstance(algorithm, DiLoCo):
+        return set() if getattr(algorithm, "compressor", None) is None else set(shapes)
+    # DiLoCo compresses the change of each tensor, and a change of zero stays zero.
+    if algorithm.outer_optimizer is None:
+        return set()
+    outer = algorithm.outer_optimizer.transformation()
+    params = {name: jnp.ones((2,) * shape.ndim, shape.dtype) for name, shape in shapes.items()}
+    zeros = optax.tree.zeros_like(params)
+    _, state = outer.update(zeros, outer.init(params), params)  # A warmup begins with a step of zero.
+    steps, _ = outer.update(zeros, state, params)
+    return {name for name, step in steps.items() if step.any()}
