@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Any
 
 import jax
+import jax.core
 import numpy as np
 
 from decentral.data.checks import check_workers

@@ -86,7 +86,9 @@ class Kernel:
             mask = union(masks.get(v, 0) for v in equation.invars if not isinstance(v, Literal))
             masks |= dict.fromkeys(equation.outvars, mask)
             self.effect_inputs |= mask if equation.effects else 0
-        names = [object() if isinstance(variable, Literal) else variable for variable in jaxpr.outvars]
+        names: list[Any] = [
+            object() if isinstance(variable, Literal) else variable for variable in jaxpr.outvars
+        ]
         inputs, first = {variable: k for k, variable in enumerate(jaxpr.invars)}, {}
         self.dependencies = [masks.get(name, 0) for name in names]
         self.forwarded = {k: inputs[name] for k, name in enumerate(names) if name in inputs}

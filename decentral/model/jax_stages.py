@@ -86,8 +86,8 @@ class JaxStage(AbstractStage):
         return self._inverse(params, state, y, key)
 
     def operations(self, params, state, x) -> Operations:  # noqa: D102
-        def backward(*arguments):
-            return self.backward(*arguments, 1.0)
+        def backward(params, state, x, key, cotangent):
+            return self.backward(params, state, x, key, cotangent, 1.0)
 
         arguments = (params, state, x, key_shape())
         forward, shapes = jax.make_jaxpr(self.forward, return_shape=True)(*arguments)

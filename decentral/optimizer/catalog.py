@@ -121,9 +121,9 @@ def check_argument(name: str, value: Any, default: Any) -> None:
     elif type(default) is int and not isinstance(value, Integral):
         raise InvalidInput(key, value, "an integer")
     elif isinstance(value, Real) and not isinstance(value, bool):
-        if not -float("inf") < value < float("inf"):
+        if not -float("inf") < float(value) < float("inf"):
             raise InvalidInput(key, value, "a finite number")
-        if name in ("momentum", "b1", "b2", "b3") and not 0 <= value < 1:
+        if name in ("momentum", "b1", "b2", "b3") and not 0 <= float(value) < 1:
             raise InvalidInput(key, value, "a number, at least 0 and below 1")
 
 

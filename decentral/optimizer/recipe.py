@@ -92,6 +92,6 @@ def check_hyperparameter(key: str, value: Any) -> Any:
         raise InvalidInput(key, value, "a finite number, at least 0")
     if not isinstance(value, Real):
         return value  # This is an array with one value per replica, or a traced value.
-    if not 0 <= value < float("inf"):
+    if not 0 <= float(value) < float("inf"):
         raise InvalidInput(key, value, "a finite number, at least 0")
     return float(value)

@@ -19,7 +19,7 @@ from decentral.pytrees import PyTree
 class MomentumState(NamedTuple):
     """The momentum of SGD, and the number of steps so far."""
 
-    count: jax.Array
+    count: jax.Array  # type: ignore[assignment]  # This is the name that optax uses.
     momentum: PyTree
 
 

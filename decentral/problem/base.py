@@ -16,6 +16,7 @@ import numpy as np
 from decentral.data.stacked import pad
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.model.base import ADDRESS, Model, array_digest
+from decentral.model.sharing import LocalArrays
 from decentral.problem.evaluation import Evaluator
 from decentral.pytrees import PyTree
 
@@ -67,6 +68,7 @@ class Problem(abc.ABC):
         tokens_per_sample: The number of tokens in a sample, or None if the problem does not count tokens.
         model: The :class:`Model` that is trained on mini-batches, or None if the objective is given directly.
         model_state: How workers treat the model's non-trainable state, or None if there is no model.
+        local_arrays: The parameters and statistics that each worker keeps to itself.
         weights: Whether all ``"workers"`` or all ``"samples"`` have the same weight in the objective.
         evaluated_workers: The number of workers whose own models a run evaluates by default.
 
@@ -94,6 +96,7 @@ class Problem(abc.ABC):
     tokens_per_sample: int | None = None
     model: Model | None = None
     model_state: str | None = None
+    local_arrays: LocalArrays = LocalArrays()
     weights: str = "workers"
     evaluated_workers: int = 16
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import jax
+import jax.core
 import jax.numpy as jnp
 import numpy as np
 
@@ -84,7 +85,7 @@ class Evaluator:
         self.batch_size = batch_size
         self.is_compiled = is_compiled
         self.has_perplexity = has_perplexity
-        self.derived = derived
+        self.derived: Callable | None = derived
         self._on_device: dict[tuple[str, Any], _Split] = {}
         # The code is stored on the model, so that its problems share it and it is freed together with the model.
         means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
@@ -102,11 +103,14 @@ class Evaluator:
     ) -> dict[str, Any]:
         """Return the metrics of one model, or of the models along the first axis, as NumPy values."""
         if self.is_compiled:
-            means = self._compiled_means(params, state, *self._inputs(splits, device), is_stacked=is_stacked)
+            data, frozen = self._inputs(splits, device)
+            means = self._compiled_means(params, state, data, frozen, is_stacked=is_stacked)
         elif is_stacked:
             count = len(jax.tree.leaves(params)[0])
             models = (jax.tree.map(lambda leaf, k=k: leaf[k], (params, state)) for k in range(count))
-            results = [self.metrics(*model, splits, device) for model in models]
+            results = [
+                self.metrics(own_params, own_state, splits, device) for own_params, own_state in models
+            ]
             return {name: np.array([result[name] for result in results]) for name in results[0]}
         else:
             means = {split: self._streamed_means(params, state, split, device) for split in splits}

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from typing import Any
 
 import jax
+import jax.core
 import jax.numpy as jnp
 import numpy as np
 
@@ -166,7 +167,9 @@ class ModelProblem(Problem):
         seed: int = 0,
         name: str = "model",
     ) -> None:
-        self.model, self.name, self.dtype = model, name, model.dtype
+        self.model: Model = model  # type: ignore[override]
+        self.name = name
+        self.dtype = model.dtype
         self.model_state = check_choice("problem.model_state", model_state, MODEL_STATES)
         self.sampling = check_choice("problem.sampling", sampling, SAMPLINGS)
         self.weights = check_choice("problem.weights", weights, WEIGHTS)

@@ -11,6 +11,7 @@ from decentral.engine.stream import Stream
 from decentral.engine.trace import Trace
 from decentral.errors import Conflict, RunWarning
 from decentral.optimizer.base import as_optimizer
+from decentral.problem import Problem
 from decentral.problem.pipelining import pipeline_lengths, required_stages
 from decentral.protocol import Environment, Pipeline, Protocol
 from decentral.topology import DirectedTopology, Topology
@@ -21,7 +22,7 @@ def arranged_for(
     problem: Any,
     topology: Topology | DirectedTopology | None,
     stages: int | None = None,
-) -> Any:
+) -> Problem:
     """Return the problem in the form that the algorithm trains.
 
     Unless ``stages`` is given, pipelines are as long as the model and the edges of the graph allow.

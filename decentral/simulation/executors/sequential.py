@@ -350,7 +350,9 @@ class SequentialExecutor(Executor):
             )
             for bank, places in self._stage_places(model).items()
         }
-        initial = layout.problems[model // layout.models].model.initial_state()
+        network = layout.problems[model // layout.models].model
+        assert network is not None
+        initial = network.initial_state()
         return store.adopt(pipeline_state(layout.program.problem.stages, initial, stages))
 
     def _view_routine(self, interpreter: EventInterpreter) -> Any:
