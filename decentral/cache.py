@@ -29,7 +29,7 @@ THRESHOLDS = {
 """The JAX options that make the compilation cache store small programs too, because a run compiles many of them."""
 LARGEST_BYTES = 2**30
 """The size limit of the default cache. The oldest files are deleted first."""
-LARGEST_MAPPING_FRACTION = 0.5
+LARGEST_MAPPING_FRACTION = 0.25
 """The part of the limit on memory mappings above which compiled programs are unloaded."""
 
 

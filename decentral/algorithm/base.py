@@ -44,7 +44,7 @@ NAMED_METHODS: dict[str, dict[str, Any]] = {
     },
     "optical_dfa": {
         "kind": "sgd",
-        "feedback": {"kind": "dfa", "matrix": "optical", "error": "ternary", "threshold": 0.2},
+        "feedback": {"kind": "dfa", "matrix": "optical", "error": "ternary"},
     },
 }
 """The methods that are settings of another algorithm. Their names are accepted wherever a ``kind`` is."""

@@ -96,7 +96,7 @@ class Feedback:
         k: The number of entries that ``"top_k"`` keeps. Ties go to the lower index.
         threshold: The threshold of ``"ternary"``. For classification, it must exceed 1/C, which is about the error of each wrong
             class at initialization. A lower threshold would keep all these errors, and they would dominate the error of the
-            correct class.
+            correct class. The default is 2/C for C outputs, limited to the range from 0.2 to 0.5.
         snr: The signal-to-noise ratio of the feedback, or None for no noise. Gaussian noise is added to each sample's signal,
             with a standard deviation of the signal's root mean square divided by ``snr``.
 
@@ -124,12 +124,11 @@ class Feedback:
         check_choice("feedback.error", self.error, ("full", "top_k", "ternary"))
         for name, error in (("k", "top_k"), ("threshold", "ternary")):
             value = getattr(self, name)
-            if (value is None) == (self.error == error):
-                if value is None:
-                    message = f"error = {error!r} needs a value for {name}. Set feedback.{name}."
-                else:
-                    message = f"{name} = {value} applies only to error = {error!r}, but error is {self.error!r}. Remove {name}."
+            if value is not None and self.error != error:
+                message = f"{name} applies only to error = {error!r}. Set feedback.error, or remove feedback.{name}."
                 raise Conflict(f"feedback.{name}", message, value)
+        if self.error == "top_k" and self.k is None:
+            raise Conflict("feedback.k", "error = 'top_k' needs a value for k. Set feedback.k.", None)
         if self.k is not None:
             check_integer("feedback.k", self.k)
         for name in ("threshold", "snr"):
@@ -219,8 +218,9 @@ class Feedback:
                 )
             largest = jax.lax.top_k(size, self.k)[1]
             return error * jax.nn.one_hot(largest, error.shape[-1], dtype=error.dtype).sum(-2)
-        if self.threshold is not None:
-            kept = size > self.threshold
+        if self.error == "ternary":
+            threshold = self.threshold or min(max(2 / error.shape[-1], 0.2), 0.5)
+            kept = size > threshold
             mean = jnp.sum(size * kept, -1, keepdims=True) / jnp.maximum(jnp.sum(kept, -1, keepdims=True), 1)
             return jnp.sign(error) * kept * mean
         return error

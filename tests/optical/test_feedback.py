@@ -207,7 +207,6 @@ def test_feedback_of_a_token_is_of_its_own_error():
         ({"kind": "dfe"}, raises_invalid("feedback.kind")),
         ({"error": "top_k"}, raises_invalid("feedback.k")),
         ({"k": 3}, raises_invalid("feedback.k")),
-        ({"error": "ternary"}, raises_invalid("feedback.threshold", got=None)),
         ({"snr": 0.0}, raises_invalid("feedback.snr")),
         ({"kind": "shallow", "matrix": "uniform"}, raises_invalid("feedback", "'shallow'")),
         ({"kind": "intensity", "matrix": "optical"}, raises_invalid("feedback.matrix")),
