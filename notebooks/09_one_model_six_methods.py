@@ -108,7 +108,8 @@ methods = {
 stop = decentral.StopAtTokens(8_000 if "DECENTRAL_SMOKE" in os.environ else 200_000)
 comparison = decentral.compare(problem, "ring", methods, cluster="opu_rack", stop=stop, record={"count": 10})
 figure = comparison.plot("validation_loss", against="seconds", log=False)
-figure.axes[0].set(xscale="log", xlim=(5e-3, 200))
+figure.axes[0].set_xscale("log", nonpositive="mask")
+figure.axes[0].autoscale()
 figure
 
 # %%
@@ -117,5 +118,6 @@ print(comparison.table(["validation_loss", "time_s", "tokens_per_s", "mfu", "mem
 # %% [markdown]
 # This model is far too small for an H100: launching its kernels takes most of a step, so the MFU is below 0.1%, and nearly all
 # the memory is the runtime's own. Optical DFA is a thousand times slower than the others, because the OPU projects one token's
-# error at a time. [Optical computing](../docs/optical.md) gives the model size at which that pays off, and
-# [the cost notebook](04_price_it_on_a_cluster.py) prices large models.
+# error at a time. With these settings it also learns little more than the frequencies of the bytes.
+# [Optical computing](../docs/optical.md) explains when an OPU pays off, and [the cost notebook](04_price_it_on_a_cluster.py)
+# prices large models.
