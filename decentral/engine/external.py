@@ -95,7 +95,7 @@ class Cut:
     Attributes:
         callee: The function to call.
         arguments: The outputs of the program that are the flattened arguments of the call.
-        carried: The outputs that are computed on the way to the arguments, and that later parts of the program need again.
+        carried: The outputs that are computed along with the arguments, and that later parts of the program need again.
         inputs: The inputs of the program that receive the carried values, followed by the results of the call.
     """
 

@@ -120,7 +120,7 @@ def test_tokens_and_epochs_are_axes(runs):
         result.time_to_target("validation_loss", level, axis=axis) for axis in ("seconds", "hours")
     )
     assert hours == pytest.approx(seconds / 3600)
-    assert np.isfinite(result.time_to_target("validation_perplexity", 6.9, axis="tokens")).all()
+    assert np.isfinite(result.time_to_target("validation_loss", np.log(6.9), axis="tokens")).all()
     assert decentral.resume(result, stop=StopAtTokens(4800)).metrics["epochs"][0, -1] == 3
 
 
