@@ -130,15 +130,15 @@ def _named_entries(module: linen.Module, stages: Any) -> list[Any]:
     counts: Counter[str] = Counter()
 
     def named(entry: Any) -> Any:
-        if inspect.ismethod(entry) and entry.__self__ is module:
-            return entry.__name__
+        if inspect.ismethod(entry):
+            return entry.__name__ if entry.__self__ is module else entry
         if not isinstance(entry, linen.Module):
             return entry
         if id(entry) in paths:
             return paths[id(entry)]
         if entry.name is not None:
             return entry
-        kind = type(entry).__name__
+        kind = str(type(entry).__name__)
         counts[kind] += 1
         return entry.clone(name=f"{kind}_{counts[kind] - 1}")
 

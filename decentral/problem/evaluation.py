@@ -85,7 +85,7 @@ class Evaluator:
         self.batch_size = batch_size
         self.is_compiled = is_compiled
         self.has_perplexity = has_perplexity
-        self.derived: Callable | None = derived
+        self.derived = derived
         self._on_device: dict[tuple[str, Any], _Split] = {}
         # The code is stored on the model, so that its problems share it and it is freed together with the model.
         means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
@@ -138,7 +138,7 @@ class Evaluator:
             if self.has_perplexity and log_perplexity is not None:
                 means.setdefault("perplexity", exp(log_perplexity))
             if self.derived is not None and split == "validation":
-                means |= self.derived(means)
+                means.update(self.derived(means))
             if split == "train":
                 metrics["loss"] = means.pop("loss")
             metrics |= {f"{split}_{name}": mean for name, mean in means.items()}

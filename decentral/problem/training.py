@@ -167,7 +167,7 @@ class ModelProblem(Problem):
         seed: int = 0,
         name: str = "model",
     ) -> None:
-        self.model: Model = model  # type: ignore[override]
+        self.model = model  # pyright: ignore[reportIncompatibleVariableOverride]
         self.name = name
         self.dtype = model.dtype
         self.model_state = check_choice("problem.model_state", model_state, MODEL_STATES)

@@ -235,7 +235,8 @@ def test_where_nothing_is_to_be_predicted_nothing_is_after_a_drift():
     language = transformer(
         2, sequences=16, validation_sequences=2, length=6, width=4, heads=1, blocks=1, batch_size=4
     )
-    before, after = np.asarray(drifting(language).shards["data"]["samples"]["target"][0])
+    [(_, before)], _ = language.batch(0, 0)
+    [(_, after)], _ = drifting(language).batch(0, 0)
     np.testing.assert_array_equal(before < 0, after < 0)
     assert (before != after)[before >= 0].all()
 
@@ -246,9 +247,8 @@ def test_a_model_in_a_pipeline_drifts_with_its_data():
     model = reversible_mlp(8, data="digits", stages=4, hidden=4, batch_size=4)
     changed = drifting(model, worker=5, after=2)
     for shard, count in ((0, 2), (1, 1), (1, 2)):
-        (x, labels), (same, other) = (
-            one.batch(one.shards, jnp.int32(shard), KEY, jnp.uint32(count)) for one in (model, changed)
-        )
+        [(x, labels)], _ = model.pipelined().batch(shard, count)
+        [(same, other)], _ = changed.pipelined().batch(shard, count)
         np.testing.assert_array_equal(x, same)
         assert (labels != other).all() == (labels != other).any() == ((shard, count) == (1, 2))
 
