@@ -247,8 +247,8 @@ def test_a_model_in_a_pipeline_drifts_with_its_data():
     model = reversible_mlp(8, data="digits", stages=4, hidden=4, batch_size=4)
     changed = drifting(model, worker=5, after=2)
     for shard, count in ((0, 2), (1, 1), (1, 2)):
-        [(x, labels)], _ = model.pipelined().batch(shard, count)
-        [(same, other)], _ = changed.pipelined().batch(shard, count)
+        [(x, labels)], _ = model.pipelined().batch(4 * shard, count)
+        [(same, other)], _ = changed.pipelined().batch(4 * shard, count)
         np.testing.assert_array_equal(x, same)
         assert (labels != other).all() == (labels != other).any() == ((shard, count) == (1, 2))
 
