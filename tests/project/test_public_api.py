@@ -159,12 +159,17 @@ def prose() -> dict[str, str]:
     return {str(file.relative_to(ROOT)): file.read_text() for file in files}
 
 
+def is_module_file(name: str) -> bool:
+    """Find a module without importing it, because it may need a framework that is not installed."""
+    return (ROOT / f"{name.replace('.', '/')}.py").is_file()
+
+
 def test_dotted_names_exist(reference):
     missing = [
         (file, name)
         for file, text in prose().items()
         for name in sorted(set(re.findall(r"(?<![\w./-])decentral(?:\.\w+)+", text)))
-        if not uses_an_absent_app(name) and reference.looked_up(name) is None
+        if not uses_an_absent_app(name) and not is_module_file(name) and reference.looked_up(name) is None
     ]
     assert not missing
 
