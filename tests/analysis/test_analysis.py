@@ -181,10 +181,10 @@ def test_tables():
     a2cid2 = {"validation_accuracy": {"mean": NAN, "half_width": None}, "loss": 1e-5, "paired": "50 % & a_b"}
     summaries = {"gossip": gossip, "a2cid2": a2cid2}
     assert comparison_table(summaries) == (
-        "algorithm    validation accuracy  gradients     pairing       loss\n"
-        "---------  ---------------  ---------  ----------  ---------\n"
-        "gossip     0.9512 ± 0.0012      12800       trace          -\n"
-        "a2cid2                 nan          -  50 % & a_b  1.000e-05\n"
+        "algorithm  validation accuracy  gradients     pairing       loss\n"
+        "---------  -------------------  ---------  ----------  ---------\n"
+        "gossip         0.9512 ± 0.0012      12800       trace          -\n"
+        "a2cid2                     nan          -  50 % & a_b  1.000e-05\n"
     )
     assert comparison_table(summaries, "latex").splitlines()[2:6] == [
         r"algorithm & validation accuracy & gradients & pairing & loss \\",
@@ -193,7 +193,7 @@ def test_tables():
         r"a2cid2 & nan & -- & 50 \% \& a\_b & $1.000 \times 10^{-5}$ \\",
     ]
     assert comparison_table(summaries, "csv").splitlines() == [
-        "algorithm,validation_accuracy,test_accuracy_half_width,gradients,paired,loss",
+        "algorithm,validation_accuracy,validation_accuracy_half_width,gradients,paired,loss",
         "gossip,0.95123,0.0012,12800,trace,",
         "a2cid2,nan,,,50 % & a_b,1e-05",
     ]

@@ -160,13 +160,13 @@ def test_a_custom_score_needs_an_explicit_direction():
     )  # fmt: skip
     run = own, topology.named("path", n=2), decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1})
     result = decentral.simulate(*run, stop=20.0, record=decentral.Record(count=10))
-    assert "test_closeness_workers" in result.metrics
-    assert "test_closeness_worst" not in result.metrics, "the highest or the lowest: nobody knows"
-    assert 0 < result.time_to_target("test_closeness", -0.5, direction="above")[0] < 20
+    assert "validation_closeness_workers" in result.metrics
+    assert "validation_closeness_worst" not in result.metrics, "the highest or the lowest: nobody knows"
+    assert 0 < result.time_to_target("validation_closeness", -0.5, direction="above")[0] < 20
     with raises_invalid("direction", "'above'", "'below'", got=None):
-        result.time_to_target("test_closeness", -0.5)
+        result.time_to_target("validation_closeness", -0.5)
     for metric, rejected in (
-        ("test_closeness", raises_invalid("record.target_direction", got=None)),
+        ("validation_closeness", raises_invalid("record.target_direction", got=None)),
         ("closenes", raises_invalid("record.target_metric")),
     ):
         with rejected:
