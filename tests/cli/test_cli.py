@@ -582,8 +582,8 @@ def test_list_names_everything_a_spec_can_use(decentral):
     for name in ("dadao/star300", "learned", "adamw", *SHIPPED):
         assert f"\n  {name} " in output.out
     for line in output.out.splitlines():
-        # Each entry has a description.
-        assert not line.startswith(" ") or len(line.split(maxsplit=1)[1]) > 10
+        # Each entry has a description. Those that come from optax can be a single word.
+        assert not line.startswith(" ") or len(line.split()) > 1
 
 
 @pytest.mark.parametrize("category", LISTED)
