@@ -14,8 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from decentral.engine.instructions import Draw
-from decentral.engine.pipeline import in_order
+from decentral.executor.instructions import Draw
+from decentral.model.pipeline import in_order
 from decentral.optimizer.learned import TIMES, factored_axes
 
 

@@ -95,7 +95,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
 
     import decentral
     from decentral import Environment, StopAtTime, topology
-    from decentral.engine.execute import executor
+    from decentral.executor.program import executor
     from decentral.simulation.driver import run_to_end
     from decentral.simulation.setup import replay_setup
     from decentral.simulation.simulation import Simulation

@@ -55,12 +55,12 @@ from .cluster import Cluster as Cluster
 from .cluster import Faults as Faults
 from .cluster import Links as Links
 from .cluster.file import load_cluster as load_cluster
-from .engine.trace import Trace as Trace
 from .errors import DecentralError as DecentralError
 from .errors import InvalidInput as InvalidInput
 from .errors import ProtocolError as ProtocolError
 from .errors import RunFailed as RunFailed
 from .errors import RunWarning as RunWarning
+from .executor.devices import Devices as Devices
 from .problem import Problem as Problem
 from .protocol import AllReduce as AllReduce
 from .protocol import Environment as Environment
@@ -96,9 +96,9 @@ from .simulation.api import simulate as simulate
 from .simulation.divergence import Diverged as Diverged
 from .simulation.observer import WorkerView as WorkerView
 from .simulation.record import Record as Record
-from .simulation.sharding import Devices as Devices
 from .spec.registry import register as register
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology
+from .trace.trace import Trace as Trace
 
 __version__: str

@@ -12,9 +12,9 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
-from decentral.engine.arrays import unwrap_keys
-from decentral.engine.instructions import INSTRUCTIONS, Actor, Local, communicate
+from decentral.arrays import unwrap_keys
 from decentral.errors import Conflict, DecentralError, InvalidInput
+from decentral.executor.instructions import INSTRUCTIONS, Actor, Local, communicate
 from decentral.problem import Problem, from_sample_loss
 from decentral.protocol import Environment, Poisson
 from decentral.topology import Topology, named

@@ -11,9 +11,9 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
-from decentral.engine.pipeline import StagePass, add_weighted
 from decentral.errors import check_integer
 from decentral.model.losses import share_of
+from decentral.model.pipeline import StagePass, add_weighted
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="StageAlgorithm")

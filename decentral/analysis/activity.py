@@ -18,9 +18,9 @@ from decentral.analysis.events import Slots, members, require_one_replica, slots
 from decentral.analysis.pipeline import changes_of, delays, in_flight
 from decentral.analysis.tables import comparison_table, format_interval
 from decentral.compiling import njit
-from decentral.engine.ops import DOWNLOAD, GRADIENT_START, MIX, REQUEST, SERVE, SERVER, SYNC, UNKNOWN
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, check_integer
+from decentral.trace.ops import DOWNLOAD, GRADIENT_START, MIX, REQUEST, SERVE, SERVER, SYNC, UNKNOWN
+from decentral.trace.trace import Trace
 
 __all__ = [
     "Activity",

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.engine.ops import Op
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict
+from decentral.trace.ops import Op
+from decentral.trace.trace import Trace
 
 
 def require_one_replica(trace: Trace) -> None:

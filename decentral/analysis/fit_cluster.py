@@ -11,9 +11,9 @@ from decentral import files
 from decentral.analysis.activity import Activity, Outcome, activity
 from decentral.analysis.events import members, slots_of, where
 from decentral.cluster.cluster import NANOSECOND_S
-from decentral.engine.ops import AVERAGE, GATHER, GRADIENT, MIX, SERVER
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict
+from decentral.trace.ops import AVERAGE, GATHER, GRADIENT, MIX, SERVER
+from decentral.trace.trace import Trace
 
 __all__ = ["write_cluster"]
 

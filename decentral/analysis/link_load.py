@@ -11,11 +11,11 @@ from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.events import members, slots_of, where
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable
-from decentral.engine.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN
-from decentral.engine.trace import Trace
 from decentral.protocol import Environment, NodeProtocol
 from decentral.protocol.synchronous.collectives import collective_order
 from decentral.topology import neighbors
+from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN
+from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
     pass

@@ -9,10 +9,10 @@ import numpy as np
 
 from decentral.analysis.activity import served
 from decentral.cluster import Cluster
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
 from decentral.protocol.service import Service, optical_loads
+from decentral.trace.trace import Trace
 
 __all__ = ["OpticalUnitUsage", "unit_accounts"]
 

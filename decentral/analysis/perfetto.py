@@ -12,9 +12,9 @@ import numpy as np
 from decentral import files
 from decentral.analysis.activity import Intervals, activity, served
 from decentral.analysis.events import where
-from decentral.engine.ops import SERVER, UNKNOWN
-from decentral.engine.trace import Trace
 from decentral.topology.nodes import worker_name
+from decentral.trace.ops import SERVER, UNKNOWN
+from decentral.trace.trace import Trace
 
 __all__ = ["write_perfetto"]
 

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.events import require_one_replica, slots_of, spans_s, where
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, check_integer
+from decentral.trace.trace import Trace
 
 __all__ = ["Delays", "InFlight", "batch_ends_s", "delays", "in_flight", "stage_bytes"]
 

@@ -17,8 +17,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.model_state import ModelTensors
 from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.model.state import ModelTensors
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.plotting.coordinate_check import CoordinateCheck
 from decentral.problem.base import Problem

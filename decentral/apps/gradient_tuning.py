@@ -15,8 +15,8 @@ from jax.tree_util import keystr, tree_leaves_with_path, tree_map_with_path
 
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
-from decentral.engine.metrics import require_direction, require_recorded
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_integer, check_number, suggest
+from decentral.metrics import require_direction, require_recorded
 from decentral.problem import Problem
 from decentral.progress import bar
 from decentral.protocol import Protocol, Stop

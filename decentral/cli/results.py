@@ -114,11 +114,11 @@ def trace(options: argparse.Namespace) -> None:
     """Run ``decentral trace``, which prints a summary of the events of a run, exports them, or draws a Gantt chart."""
     from decentral.analysis.activity import trace_table
     from decentral.analysis.perfetto import write_perfetto
-    from decentral.engine.torch_profiler import profile_files
-    from decentral.engine.trace import Trace
     from decentral.files import blaming
     from decentral.protocol import Recorded
     from decentral.results.folder import read_manifest, require_run
+    from decentral.trace.torch_profiler import profile_files
+    from decentral.trace.trace import Trace
 
     trace_of: dict[str, str] = {}
     if os.path.isfile(options.dir) or profile_files(Path(options.dir)):

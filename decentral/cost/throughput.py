@@ -19,11 +19,11 @@ from decentral.analysis.link_load import traffic_routes
 from decentral.cluster import Faults
 from decentral.cluster.compute import LONGEST_NS, ComputeModel
 from decentral.cluster.sharing import NO_RESOURCE
-from decentral.engine.ops import EXCHANGE, FETCH, SERVER, Op
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict
 from decentral.protocol import Environment, Federated, NodeProtocol, Rounds, StepCosts, StopAtTime
 from decentral.protocol.simulator import Simulator
+from decentral.trace.ops import EXCHANGE, FETCH, SERVER, Op
+from decentral.trace.trace import Trace
 
 WORKER_ROUNDS = 12_000
 """The number of communication rounds, summed over the workers, that are simulated to measure throughput with random timing.

@@ -26,8 +26,8 @@ from decentral.data.conversion import (
 )
 from decentral.data.datasets import Arrays, Dataset, as_column, as_dataset, holds_columns
 from decentral.data.sampling import shuffled
-from decentral.engine.kernel import QUICK_COMPILATION
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+from decentral.jaxpr.kernel import QUICK_COMPILATION
 from decentral.pytrees import PyTree
 
 PARTITIONS = ("iid", "contiguous")

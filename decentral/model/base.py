@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.arrays import unwrap_keys
+from decentral.arrays import unwrap_keys
 from decentral.errors import InvalidInput
 from decentral.model.flops import Operations
 from decentral.model.layouts import Layout, Observation, leaf_names

@@ -14,11 +14,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import SingleDeviceSharding
 
+from decentral.arrays import is_key
 from decentral.data.checks import check_dtype
 from decentral.data.stacked import in_chunks
-from decentral.engine.arrays import is_key
-from decentral.engine.kernel import Kernel, shapes_like
 from decentral.errors import Conflict, InvalidInput
+from decentral.jaxpr.kernel import Kernel, shapes_like
 from decentral.model import jax_observation, losses
 from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key, scaled
 from decentral.model.flops import Operations, gradient_operations

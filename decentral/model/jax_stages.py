@@ -15,9 +15,9 @@ from jax.extend.core import ClosedJaxpr, Var, jaxpr_as_fun
 from jax.extend.random import define_prng_impl, threefry_prng_impl
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from decentral.engine.external import needed_equations, rewired
-from decentral.engine.kernel import QUICK_COMPILATION
 from decentral.errors import Conflict, InvalidInput
+from decentral.jaxpr.external import needed_equations, rewired
+from decentral.jaxpr.kernel import QUICK_COMPILATION
 from decentral.model.flops import Operations, count_operations
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.losses import sample_count, weighted, zero_if_weightless

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 
 import jax
 
-from decentral.engine.local_parameters import LocalParameters
 from decentral.errors import Conflict
 from decentral.model.base import Model
 from decentral.model.conventions import matching, named_leaves
+from decentral.model.local_parameters import LocalParameters
 
 _RUNNING_MEANS = ("running_mean", "mean", "ema_state_index", "batch_state_index")
 """The attributes in which the BatchNorm layers of PyTorch, Flax and Equinox keep their running means."""

@@ -16,12 +16,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.arrays import unwrap_keys
-from decentral.engine.kernel import shapes_like
-from decentral.engine.ops import StageShape
+from decentral.arrays import unwrap_keys
 from decentral.errors import Conflict, InvalidInput
+from decentral.jaxpr.kernel import shapes_like
 from decentral.model.flops import Operations
 from decentral.pytrees import PyTree
+from decentral.trace.ops import StageShape
 
 
 class StageOutput(NamedTuple):

@@ -17,9 +17,9 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from decentral.engine.external import external_call
-from decentral.engine.kernel import shapes_like
 from decentral.errors import Conflict
+from decentral.jaxpr.external import external_call
+from decentral.jaxpr.kernel import shapes_like
 from decentral.model import layer_lists, torch_profile
 from decentral.model.base import array_digest
 from decentral.model.flops import Operations

@@ -32,12 +32,12 @@ from jax.flatten_util import ravel_pytree
 from decentral.cluster import optical_unit
 from decentral.config.kinds import made
 from decentral.cost.step.optical import RandomProjection
-from decentral.engine.model_state import ModelTensors
-from decentral.engine.pipeline import add_weighted, read_batches, scan_batches
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.model.base import micro_batch_key
 from decentral.model.losses import share_of
+from decentral.model.pipeline import add_weighted, read_batches, scan_batches
 from decentral.model.stages import Stages, feedback_widths, floats, is_float, shown, stage_key
+from decentral.model.state import ModelTensors
 from decentral.optical.projection import Dense, fold, words_of
 from decentral.optical.unit import OpticalUnit
 from decentral.problem import Problem

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral.engine.arrays import unwrap_keys
+from decentral.arrays import unwrap_keys
 
 
 def noisy_sgd(

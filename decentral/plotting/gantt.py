@@ -23,10 +23,10 @@ from decentral.analysis.activity import (
 )
 from decentral.analysis.events import where
 from decentral.analysis.pipeline import broadcasts_errors, changes_of
-from decentral.engine.ops import SERVER, UNKNOWN
-from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
 from decentral.plotting.style import BLUE, OTHERS, PURPLE, RED, STYLE
+from decentral.trace.ops import SERVER, UNKNOWN
+from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
-from decentral.engine.metrics import require_recorded
 from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.metrics import require_recorded
 from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, paper_style, styles
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from decentral.data.shards import Shard
 from decentral.data.stacked import chunk_rows, signature
-from decentral.engine.kernel import QUICK_COMPILATION
+from decentral.jaxpr.kernel import QUICK_COMPILATION
 from decentral.model.base import Model
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, share_of

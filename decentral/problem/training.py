@@ -18,11 +18,10 @@ from decentral.data.datasets import as_dataset
 from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.data.stacked import stack_padded
-from decentral.engine.external import external_call
-from decentral.engine.instructions import Draw, worker_keys
-from decentral.engine.kernel import QUICK_COMPILATION
-from decentral.engine.model_state import MODEL_ORACLE, ModelTensors
 from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
+from decentral.executor.instructions import Draw, worker_keys
+from decentral.jaxpr.external import external_call
+from decentral.jaxpr.kernel import QUICK_COMPILATION
 from decentral.model.base import Model, array_digest
 from decentral.model.flops import Operations
 from decentral.model.jax_adapter import JaxModel
@@ -33,6 +32,7 @@ from decentral.model.mup_inference import convert_to_mup
 from decentral.model.sharing import local_arrays
 from decentral.model.stage_functions import declare_stages
 from decentral.model.stages import Stages
+from decentral.model.state import MODEL_ORACLE, ModelTensors
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
 from decentral.problem.evaluation import (
     ALL_TRAINING,

@@ -25,13 +25,13 @@ from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.config.kinds import made
 from decentral.cost.step.network import Communicator
 from decentral.cost.step.worker import WorkerStep
-from decentral.engine.ops import StageShape
-from decentral.engine.trace import Replica, Trace
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_choice, check_integer, check_number
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.observer import Observer
 from decentral.protocol.service import Service
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
+from decentral.trace.ops import StageShape
+from decentral.trace.trace import Replica, Trace
 
 COMMUNICATION_PATTERNS = {
     "exchange": "pairwise exchanges between neighbors",

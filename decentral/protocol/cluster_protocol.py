@@ -14,7 +14,6 @@ import numpy as np
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import check_draws, to_ns
-from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import ProtocolError
 from decentral.protocol.base import (
     Environment,
@@ -27,6 +26,7 @@ from decentral.protocol.base import (
 )
 from decentral.protocol.service import gradient_rate
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.trace import Replica, Trace, joined
 
 PIECE_EVENTS = 2**18
 """The number of events per piece when a whole trace is generated."""

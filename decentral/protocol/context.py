@@ -19,10 +19,10 @@ from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.faults import Partitions
 from decentral.cluster.random_streams import Purpose, four_uniforms
 from decentral.cluster.transport import Link, LinkTable, Transport
-from decentral.engine.ops import DROP, RECEIVE, SEND, Op
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment
 from decentral.topology import neighbors
+from decentral.trace.ops import DROP, RECEIVE, SEND, Op
 
 Slot = int | str
 """The name of a buffer slot, which holds a gradient or a message in flight. It is an integer, or a string in a live run."""

@@ -19,12 +19,12 @@ from decentral.cluster.bulk import AFTER_ANY_RUN_NS, IndependentLosses, Transfer
 from decentral.cluster.compute import LONGEST_NS, check_surprise, duration_ns
 from decentral.cluster.faults import Faults
 from decentral.cluster.links import Links
-from decentral.engine.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT_COMMIT, GRADIENT_START, Op
-from decentral.engine.trace import Trace
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.context import Context, ProtocolRules
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
+from decentral.trace.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT_COMMIT, GRADIENT_START, Op
+from decentral.trace.trace import Trace
 
 _BLOCK_TICKS = 1024
 """The number of ticks that the coordinator draws at a time, unless the graph has more edges."""

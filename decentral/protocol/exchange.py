@@ -7,9 +7,9 @@ node needs to know the state of another one.
 from __future__ import annotations
 
 from decentral.cluster.transport import Link
-from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, RECEIVE
 from decentral.protocol.context import COORDINATOR, Context, Message
 from decentral.protocol.node import Node
+from decentral.trace.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, RECEIVE
 
 
 class ExchangeWorker(Node):

@@ -12,7 +12,13 @@ import numpy as np
 from decentral.cluster import Cluster, Purpose
 from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.transport import LinkTable
-from decentral.engine.ops import (
+from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, check_number
+from decentral.protocol.base import Environment, Requirements, StepCosts
+from decentral.protocol.context import Context, Message, Slot
+from decentral.protocol.node import Node, NodeProtocol
+from decentral.protocol.server import server_place, star_links
+from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import (
     ABANDON,
     ACCEPT,
     ADOPT,
@@ -31,12 +37,6 @@ from decentral.engine.ops import (
     UPLOAD_AGAIN,
     Op,
 )
-from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, check_number
-from decentral.protocol.base import Environment, Requirements, StepCosts
-from decentral.protocol.context import Context, Message, Slot
-from decentral.protocol.node import Node, NodeProtocol
-from decentral.protocol.server import server_place, star_links
-from decentral.topology import DirectedTopology, Topology
 
 STEPS = ("equal", "speed")
 ROUNDINGS = ("down", "up")

@@ -12,7 +12,14 @@ from typing import Any, ClassVar
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.transport import LinkTable
-from decentral.engine.ops import (
+from decentral.errors import InvalidInput, ProtocolError, RunFailed
+from decentral.protocol.base import Environment, Requirements, RoundIncomplete, StepCosts
+from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.protocol.context import Context, Message
+from decentral.protocol.overlap import message_s
+from decentral.protocol.simulator import Simulator
+from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import (
     ABANDON,
     COPY,
     DROP,
@@ -23,14 +30,7 @@ from decentral.engine.ops import (
     SEND,
     Op,
 )
-from decentral.engine.trace import Trace
-from decentral.errors import InvalidInput, ProtocolError, RunFailed
-from decentral.protocol.base import Environment, Requirements, RoundIncomplete, StepCosts
-from decentral.protocol.cluster_protocol import ClusterProtocol
-from decentral.protocol.context import Context, Message
-from decentral.protocol.overlap import message_s
-from decentral.protocol.simulator import Simulator
-from decentral.topology import DirectedTopology, Topology
+from decentral.trace.trace import Trace
 
 GRADIENT_OPS = (GRADIENT_START, GRADIENT_COMMIT, ABANDON, COPY, RESET)
 """The ops that :meth:`Context.compute` and recoveries record."""

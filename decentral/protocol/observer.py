@@ -11,8 +11,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from decentral.engine.trace import Trace
 from decentral.errors import ProtocolError
+from decentral.trace.trace import Trace
 
 
 class ObserverRequired(ProtocolError):

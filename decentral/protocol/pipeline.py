@@ -17,7 +17,6 @@ from decentral.cluster.compute import to_ns
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.transport import LinkTable
 from decentral.cost.step.pipeline import dfa_times
-from decentral.engine.ops import Op, StageShape, feedback_ops, pipeline_ops
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
@@ -25,6 +24,7 @@ from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.service import optical_loads
 from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import Op, StageShape, feedback_ops, pipeline_ops
 
 SCHEDULES = ("petra", "gpipe", "1f1b", "backprop", "dfa")
 MAX_WINDOW = 1_000_000_000

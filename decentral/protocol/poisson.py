@@ -15,8 +15,6 @@ import numpy as np
 
 from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
 from decentral.cluster.edge_links import EdgeLinks
-from decentral.engine.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
-from decentral.engine.trace import Replica, Trace, joined
 from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest
 from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
@@ -27,6 +25,8 @@ from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.topology.rates import optimal_rates_within
+from decentral.trace.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
+from decentral.trace.trace import Replica, Trace, joined
 
 
 @dataclass(frozen=True)

@@ -11,12 +11,12 @@ import numpy as np
 
 from decentral import files
 from decentral.cluster.cluster import Cluster
-from decentral.engine.import_trace import read_log
-from decentral.engine.ops import COPY, GRADIENT_START, PULL, RESET, SEND
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
 from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtTime
 from decentral.topology import Topology
+from decentral.trace.import_trace import read_log
+from decentral.trace.ops import COPY, GRADIENT_START, PULL, RESET, SEND
+from decentral.trace.trace import Trace
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Recorded:
 
     Args:
         path: The file to replay. It can be the file ``trace_NAME.npz`` of a run folder, in which case its first seed is used. It
-            can also be a log that :func:`decentral.engine.import_trace.import_trace` can read. Such a log is a CSV or npz file
+            can also be a log that :func:`decentral.trace.import_trace.import_trace` can read. Such a log is a CSV or npz file
             with the columns time, op, worker, peer and id, or the output of the PyTorch profiler.
     """
 

@@ -11,7 +11,6 @@ from functools import cache, partial
 from typing import Any, ClassVar
 
 from decentral.cluster import Cluster, Links, Purpose
-from decentral.engine.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_flag, check_number, suggest
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import COORDINATOR, Context
@@ -20,6 +19,7 @@ from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulate
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 
 COUNTS = ("poisson", "fixed")
 PAIRINGS = ("fair", "greedy", "released")

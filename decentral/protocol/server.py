@@ -12,13 +12,13 @@ import numpy as np
 from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.links import TableLinks
 from decentral.cluster.transport import LinkTable
-from decentral.engine.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, Op
 from decentral.errors import Conflict, InvalidInput, Needs, RunFailed, check_integer
 from decentral.protocol.base import Environment
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.simulator import Simulator
 from decentral.protocol.synchronous.collectives import GLOBAL_MODEL_NEEDS
+from decentral.trace.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, Op
 
 
 class GradientWorker(Node):

@@ -28,8 +28,15 @@ from decentral.cluster.compute import LONGEST_NS, check_surprise
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.saturation import LockstepMonitor, SaturationMonitor
 from decentral.cluster.transport import Link
-from decentral.engine.groups import NO_GROUPS, Groups
-from decentral.engine.ops import (
+from decentral.errors import ProtocolError
+from decentral.protocol.base import Environment
+from decentral.protocol.cluster_protocol import horizon_of
+from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Timer
+from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
+from decentral.protocol.optical_queue import optical_queues
+from decentral.protocol.recovery import StateDownloads
+from decentral.trace.groups import NO_GROUPS, Groups
+from decentral.trace.ops import (
     ABANDON,
     COPY,
     EXCHANGE_START,
@@ -44,14 +51,7 @@ from decentral.engine.ops import (
     STEP,
     Op,
 )
-from decentral.engine.trace import Trace
-from decentral.errors import ProtocolError
-from decentral.protocol.base import Environment
-from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Timer
-from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
-from decentral.protocol.optical_queue import optical_queues
-from decentral.protocol.recovery import StateDownloads
+from decentral.trace.trace import Trace
 
 # The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap
 # never compares two callbacks.

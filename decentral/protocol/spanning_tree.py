@@ -16,13 +16,13 @@ import scipy  # loads its parts when they are first used
 from decentral.cluster import Cluster
 from decentral.cluster.bounds import batch_times, link_seconds
 from decentral.cluster.transport import Link, LinkTable
-from decentral.engine.ops import HOP, STEP, WORK, Op
 from decentral.errors import Conflict, Needs, check_flag, check_integer
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.synchronous.collectives import GLOBAL_MODEL_NEEDS
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import HOP, STEP, WORK, Op
 
 MOST_GRADIENTS = 2**28
 """The limit on workers times batch size, which bounds the memory of the partial sums."""

@@ -11,10 +11,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from decentral.cluster.durations import ComputeTimes
-from decentral.engine.ops import Op
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node
 from decentral.protocol.simulator import SimulatedContext
+from decentral.trace.ops import Op
 
 
 @dataclass(frozen=True, eq=False)

@@ -18,8 +18,8 @@ from decentral import files
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
 from decentral.analysis.tables import comparison_table
-from decentral.engine.metrics import require_direction, require_recorded
 from decentral.errors import InvalidInput, MissingExtra, NotHeld
+from decentral.metrics import require_direction, require_recorded
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.model import FinalModels
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
     from decentral.analysis.optical_units import OpticalUnitUsage
     from decentral.cost.step.worker import Performance
-    from decentral.engine.trace import Trace
     from decentral.plotting.figure import ShownFigure
+    from decentral.trace.trace import Trace
 
 
 class Evaluation(NamedTuple):
@@ -840,7 +840,7 @@ class RunFolder:
 
     def trace(self, algorithm: str) -> Trace | None:
         """Return the events on which an algorithm ran, or None if they were not kept."""
-        from decentral.engine.trace import Trace
+        from decentral.trace.trace import Trace
 
         self.require_current()
         file = self.path / f"trace_{self.manifest.get('trace', {}).get(algorithm, algorithm)}.npz"

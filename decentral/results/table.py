@@ -12,8 +12,8 @@ import numpy as np
 
 from decentral.analysis.statistics import AXES, final_metrics, paired, time_to_target
 from decentral.analysis.tables import COLUMNS, Column, column_of, comparison_table, format_value
-from decentral.engine.metrics import DECIDING, better_direction, require_direction
 from decentral.errors import InvalidInput, printable, suggest
+from decentral.metrics import DECIDING, better_direction, require_direction
 from decentral.results.folder import SAVED
 from decentral.results.result import Result
 

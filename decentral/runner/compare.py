@@ -16,6 +16,7 @@ from decentral.algorithm.base import as_algorithm, method_name
 from decentral.cluster import Cluster
 from decentral.config.overrides import addressed, flat
 from decentral.errors import InvalidInput, InvalidInputs
+from decentral.executor.devices import Devices, as_devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
 from decentral.protocol.base import as_stop
@@ -26,7 +27,6 @@ from decentral.runner.run import Destination, run_spec
 from decentral.simulation.driver import as_callbacks
 from decentral.simulation.record import Record
 from decentral.simulation.setup import check_seeds
-from decentral.simulation.sharding import Devices, as_devices
 from decentral.simulation.tables import (
     as_cluster,
     as_problem,

@@ -19,15 +19,15 @@ import numpy as np
 
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.config.grid import Point, on_edge, points
-from decentral.engine.batching import BatchShapes
 from decentral.errors import GridEdgeWarning, RunFailed, RunWarning
+from decentral.executor.batched.executor import BatchedExecutor
+from decentral.executor.batched.schedule import BatchShapes
 from decentral.results import folder as folders
 from decentral.results.writer import RunWriter
 from decentral.runner.search import BATCH_SIZE, INITIAL_TRIALS, Index, initial_points, next_batch
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import NoGradients, with_events
-from decentral.simulation.executors.batched import BatchedExecutor
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.spec.build import Shared, build_setups, with_measurement

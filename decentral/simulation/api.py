@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
-from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput
+from decentral.executor.devices import Devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.results.result import Callback, Result, without_large_state
@@ -22,9 +22,9 @@ from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import (
     flows,
 )
-from decentral.simulation.sharding import Devices
 from decentral.simulation.simulation import Simulation
 from decentral.topology import Topology
+from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
     import networkx as nx

@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 import jax
 import numpy as np
 
-from decentral.engine.batching import BatchShapes
-from decentral.engine.trace import merge
+from decentral.executor.batched.schedule import BatchShapes
 from decentral.simulation.initial_state import step_weights
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
+from decentral.trace.trace import merge
 
 Key = TypeVar("Key", bound=Hashable)
 

@@ -14,9 +14,9 @@ from decentral.algorithm import DADAO, Algorithm
 from decentral.algorithm.base import innermost
 from decentral.cluster import Cluster, Faults
 from decentral.errors import RunFailed
+from decentral.executor.devices import fetched
 from decentral.protocol import Environment
 from decentral.results.result import Result
-from decentral.simulation.sharding import fetched
 
 GROWTH = 1e3
 """The factor by which an error must grow for its run to count as diverged."""

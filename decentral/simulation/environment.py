@@ -21,7 +21,6 @@ from decentral.cluster.compute import DeviceTime, MeasuredTime
 from decentral.cost.step.machine import MEMORY_FRACTION
 from decentral.cost.step.optical import RandomProjection
 from decentral.cost.step.optimizers import OptimizerCost
-from decentral.engine.ops import StageShape
 from decentral.errors import Conflict
 from decentral.optical.feedback import PRECISION, as_feedback
 from decentral.optimizer.base import bound_to
@@ -49,6 +48,7 @@ from decentral.simulation.shapes import (
     wire_bytes,
 )
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import StageShape
 
 
 def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | None:

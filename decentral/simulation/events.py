@@ -12,10 +12,6 @@ from typing import Any
 import numpy as np
 
 from decentral.algorithm import Algorithm
-from decentral.engine import stream as windows
-from decentral.engine.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, OFFER, Op
-from decentral.engine.stream import Stream
-from decentral.engine.trace import Replica, Trace, merge
 from decentral.errors import Conflict, RunWarning, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
 from decentral.protocol.observer import ObserverRequired
@@ -32,6 +28,10 @@ from decentral.simulation.poor_mixing import mixing_warning
 from decentral.simulation.setup import Setup, hyperparameters, resolve_all
 from decentral.topology import Topology
 from decentral.topology.nodes import naming
+from decentral.trace import stream as windows
+from decentral.trace.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, OFFER, Op
+from decentral.trace.stream import Stream
+from decentral.trace.trace import Replica, Trace, merge
 
 MANY = 10
 """The expected number of gradients per worker at or above which a run without any gradient is an error."""

@@ -16,12 +16,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.engine.stream import Marks, Stream
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, RestartWarning
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
+from decentral.trace.stream import Marks, Stream
+from decentral.trace.trace import Trace
 
 MOST_NEW_RECORDS = 10
 """The maximum number of evaluation points that extending a run adds, as a multiple of ``Record.count``."""

@@ -18,15 +18,14 @@ from decentral.algorithm.compression import with_layouts
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
+from decentral.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.cluster import Purpose, uniforms
 from decentral.data.conversion import as_array
-from decentral.engine.arrays import check_storable, unwrap_keys, wrap_keys
-from decentral.engine.edge_weights import EdgeWeights
-from decentral.engine.execute import BLOCKS, KEPT_PROGRAMS, ExecutionContext, Program
-from decentral.engine.instructions import Draw, worker_keys
-from decentral.engine.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput
+from decentral.executor.devices import compiled
+from decentral.executor.edge_weights import EdgeWeights
+from decentral.executor.instructions import Draw, worker_keys
+from decentral.executor.program import BLOCKS, KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.optical.feedback import as_feedback, check_feedback
 from decentral.optimizer.base import bound_to
 from decentral.optimizer.noise import own_noise
@@ -34,7 +33,8 @@ from decentral.problem import Problem
 from decentral.protocol import Environment
 from decentral.simulation.pipelines import pipeline_length
 from decentral.simulation.shapes import Shapes, check_trains_model, shapes_of
-from decentral.simulation.sharding import compiled
+from decentral.trace.ops import AVERAGE, COLLECT, REQUEST, SYNC, Op, feedback_ops, pipeline_ops
+from decentral.trace.trace import Trace
 
 
 @dataclass(frozen=True)

@@ -9,13 +9,13 @@ import jax
 
 from decentral.algorithm import Algorithm
 from decentral.cluster.compute import MOST_EVENTS
-from decentral.engine.stream import window_events
 from decentral.errors import Conflict, check_integer
 from decentral.host_memory import available_bytes, release_unused_memory
 from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Recorded, Stop, StopAtTime
 from decentral.simulation.record import Record
 from decentral.simulation.shapes import size_of
+from decentral.trace.stream import window_events
 
 BYTES_PER_EVENT = 200
 """The bytes of trace and execution plan per event with up to four operands, and per gradient in an all-reduce."""

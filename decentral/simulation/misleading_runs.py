@@ -8,10 +8,10 @@ import numpy as np
 from decentral.algorithm import A2CiD2, Gossip
 from decentral.algorithm.base import innermost
 from decentral.algorithm.compression import is_coarse
-from decentral.engine import ops
-from decentral.engine.stream import Stream
-from decentral.engine.trace import Trace
 from decentral.simulation.setup import Setup
+from decentral.trace import ops
+from decentral.trace.stream import Stream
+from decentral.trace.trace import Trace
 
 _DELIVERIES = (
     *(ops.EXCHANGE, ops.EXCHANGE_COMMIT, ops.RECEIVE, ops.AVERAGE, ops.GATHER, ops.MIX),

@@ -12,15 +12,15 @@ import optax.contrib
 
 from decentral.algorithm import Algorithm, DiLoCo
 from decentral.algorithm.base import innermost
-from decentral.engine.ops import RECEIVE, SEND
-from decentral.engine.stream import Stream
-from decentral.engine.trace import Trace
 from decentral.model.base import Model
 from decentral.optimizer.base import Optimizer
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
 from decentral.problem import Problem
 from decentral.simulation.shapes import model_state_rule
+from decentral.trace.ops import RECEIVE, SEND
+from decentral.trace.stream import Stream
+from decentral.trace.trace import Trace
 
 _LEAST_PACE = 0.75
 """The share of their normal pace below which running statistics count as lagging."""

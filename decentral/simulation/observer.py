@@ -13,19 +13,19 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.engine.kernel import shapes_like
-from decentral.engine.ops import RESET
-from decentral.engine.sequential.executor import EventInterpreter, scalars
-from decentral.engine.sequential.runner import Routine
-from decentral.engine.sequential.store import Buffer, Element
-from decentral.engine.trace import Replica, Trace
 from decentral.errors import Conflict, ProtocolError
+from decentral.executor.sequential.executor import SequentialExecutor
+from decentral.executor.sequential.interpreter import EventInterpreter, scalars
+from decentral.executor.sequential.runner import Routine
+from decentral.executor.sequential.store import Buffer, Element
+from decentral.jaxpr.kernel import shapes_like
 from decentral.protocol import Context, Node, NodeProtocol, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.observer import EndOfEvents
-from decentral.simulation.executors.sequential import SequentialExecutor
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
+from decentral.trace.ops import RESET
+from decentral.trace.trace import Replica, Trace
 
 MOST_VARIANTS = 16
 """The number of times that one function may be compiled for different captured values or argument shapes."""

@@ -18,12 +18,9 @@ from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.cost.step.worker import performance
-from decentral.engine.batching import assign_slots
-from decentral.engine.metrics import DECIDING, require_direction
-from decentral.engine.ops import EXCHANGE, FETCH
-from decentral.engine.stream import Stream, count_events
-from decentral.engine.trace import Trace
 from decentral.errors import DivergenceWarning, RunWarning
+from decentral.executor.batched.schedule import assign_slots
+from decentral.metrics import DECIDING, require_direction
 from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
@@ -38,6 +35,9 @@ from decentral.simulation.model_warnings import model_warnings
 from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, hyperparameters
 from decentral.simulation.simulation import Simulation
+from decentral.trace.ops import EXCHANGE, FETCH
+from decentral.trace.stream import Stream, count_events
+from decentral.trace.trace import Trace
 
 LEAST_IMPROVEMENT = 0.25
 """The share of the best method's improvement below which a method does not set the default target."""

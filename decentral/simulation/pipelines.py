@@ -7,14 +7,14 @@ from typing import Any
 
 from decentral.algorithm import Algorithm, StageAlgorithm
 from decentral.algorithm.base import name_in_messages
-from decentral.engine.stream import Stream
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, RunWarning
 from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
 from decentral.problem.pipelining import pipeline_lengths, required_stages
 from decentral.protocol import Environment, Pipeline, Protocol
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.stream import Stream
+from decentral.trace.trace import Trace
 
 
 def arranged_for(

@@ -18,11 +18,11 @@ from scipy.sparse.csgraph import connected_components
 from scipy.special import xlogy
 
 from decentral.cluster.transport import LinkTable
-from decentral.engine.ops import EXCHANGE, MIX
-from decentral.engine.stream import Stream
-from decentral.engine.trace import Trace
 from decentral.protocol import Environment, Poisson, Recorded, Rounds
 from decentral.topology import Topology, spectra
+from decentral.trace.ops import EXCHANGE, MIX
+from decentral.trace.stream import Stream
+from decentral.trace.trace import Trace
 
 SHORTFALL = 10.0
 """The ratio of the realized to the assumed chi_1 from which a run is reported."""

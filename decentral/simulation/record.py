@@ -9,11 +9,11 @@ import numpy as np
 
 from decentral.cluster.compute import MOST_EVENTS
 from decentral.config.kinds import as_tuples
-from decentral.engine.metrics import require_direction, require_recorded
-from decentral.engine.stream import Marks, Stream
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
+from decentral.metrics import require_direction, require_recorded
 from decentral.problem import Problem
+from decentral.trace.stream import Marks, Stream
+from decentral.trace.trace import Trace
 
 SPACINGS = ("linear", "log")
 

@@ -18,11 +18,11 @@ from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
 from decentral.algorithm.base import as_algorithm, method_name
 from decentral.algorithm.choco import for_unequal_starts
 from decentral.cluster import Cluster
-from decentral.engine.batching import BatchShapes
-from decentral.engine.kernel import shapes_like
-from decentral.engine.stream import Stream
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+from decentral.executor.batched.schedule import BatchShapes
+from decentral.executor.choice import choose_executor
+from decentral.executor.devices import Devices, as_devices
+from decentral.jaxpr.kernel import shapes_like
 from decentral.optical.feedback import Feedback
 from decentral.optical.maps import Direction, Features
 from decentral.optical.newma import DETECTORS, Newma
@@ -31,12 +31,10 @@ from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.base import as_stop
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.environment import environment_of, with_gradient_time
-from decentral.simulation.executors.choice import choose_executor
 from decentral.simulation.initial_state import each, resolved, starts_differ
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.pipelines import arranged_for, arranged_for_trace, warn_of_separate_pipelines
 from decentral.simulation.record import Record
-from decentral.simulation.sharding import Devices, as_devices
 from decentral.simulation.tables import (
     ALL_PROBLEMS,
     ALL_TOPOLOGIES,
@@ -53,6 +51,8 @@ from decentral.simulation.tables import (
 from decentral.simulation.unused_settings import warn_of_unused
 from decentral.simulation.worker_scales import check_rescalable
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.stream import Stream
+from decentral.trace.trace import Trace
 
 CONSTANTS = ("assumed", "realized")
 

@@ -14,11 +14,11 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import ServerAlgorithm
-from decentral.engine import instructions
-from decentral.engine.instructions import Actor, Local, Pair
-from decentral.engine.model_state import ModelStateRule, WithModelState, with_start
-from decentral.engine.pipeline import StagePass, WithLoss, for_problem, read_batches, stage_banks
 from decentral.errors import Conflict
+from decentral.executor import instructions
+from decentral.executor.instructions import Actor, Local, Pair
+from decentral.model.pipeline import StagePass, WithLoss, for_problem, read_batches, stage_banks
+from decentral.model.state import ModelStateRule, WithModelState, with_start
 from decentral.problem import Problem
 
 

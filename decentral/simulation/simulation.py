@@ -15,19 +15,16 @@ import numpy as np
 from jax.sharding import Mesh
 
 from decentral.cache import unload_excess_programs
-from decentral.engine.batching import persistent_banks
-from decentral.engine.execute import BLOCKS, EVERYWHERE, ExecutionContext, Program
-from decentral.engine.instructions import FromWorker, Pair
-from decentral.engine.membership import Membership
-from decentral.engine.ops import LEAVE, SERVER, SYNC, Op
-from decentral.engine.stream import Stream, Window
-from decentral.engine.trace import ColumnHash, Trace
 from decentral.errors import Conflict
+from decentral.executor.base import Executor, RunLayout
+from decentral.executor.batched.executor import BatchedExecutor
+from decentral.executor.batched.schedule import persistent_banks
+from decentral.executor.devices import as_devices, mesh_of, on_host, placed
+from decentral.executor.instructions import FromWorker, Pair
+from decentral.executor.program import BLOCKS, EVERYWHERE, ExecutionContext, Program
+from decentral.executor.sequential.executor import SequentialExecutor
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
-from decentral.simulation.executors.base import Executor, RunLayout
-from decentral.simulation.executors.batched import BatchedExecutor
-from decentral.simulation.executors.sequential import SequentialExecutor
 from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.initial_state import (
     Start,
@@ -43,8 +40,11 @@ from decentral.simulation.initial_state import (
 )
 from decentral.simulation.setup import Setup, check_workers
 from decentral.simulation.shapes import model_state_rule, size_of, slot_shapes
-from decentral.simulation.sharding import as_devices, mesh_of, on_host, placed
 from decentral.simulation.worker_scales import worker_scales
+from decentral.trace.membership import Membership
+from decentral.trace.ops import LEAVE, SERVER, SYNC, Op
+from decentral.trace.stream import Stream, Window
+from decentral.trace.trace import ColumnHash, Trace
 
 _SCORES = ("train_", "validation_", "batch_")
 """The prefixes of metrics that may be NaN or infinite in a run that has not diverged, except for ``validation_loss``."""

@@ -19,14 +19,14 @@ import optax
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.averaging import accumulators_of
 from decentral.algorithm.base import WithOptimizer, innermost
-from decentral.engine.execute import Program
-from decentral.engine.kernel import Kernel
-from decentral.engine.ops import AVERAGE, PUSH
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict
+from decentral.executor.program import Program
+from decentral.jaxpr.kernel import Kernel
 from decentral.problem import Problem
 from decentral.protocol import Environment, Mailbox, Protocol
 from decentral.simulation.initial_state import worker_weights
+from decentral.trace.ops import AVERAGE, PUSH
+from decentral.trace.trace import Trace
 
 _LARGE_GRADIENT = 1e6
 """The size of a gradient's entries that exceeds any useful clipping threshold."""

@@ -14,7 +14,6 @@ import numpy as np
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import OPTIMIZERS
 from decentral.cluster import MeasuredTime
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
 from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
@@ -30,6 +29,7 @@ from decentral.spec.objects import ObjectSpec
 from decentral.spec.spec import Spec
 from decentral.spec.tune import deciding
 from decentral.topology import DirectedTopology, Topology, named
+from decentral.trace.trace import Trace
 
 
 def step_size_origins(spec: Spec, setups: Sequence[Setup]) -> dict[str, str]:

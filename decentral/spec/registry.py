@@ -10,9 +10,9 @@ from decentral.algorithm.base import NAMED_METHODS
 from decentral.cluster.cluster import CLUSTERS
 from decentral.config.plugins import NAMED, registered, remember
 from decentral.errors import Conflict, check_choice
+from decentral.executor.devices import DEVICES
 from decentral.optimizer import optimizers
 from decentral.protocol import PROTOCOLS, STOPS
-from decentral.simulation.sharding import DEVICES
 from decentral.simulation.tables import ALL_PROBLEMS, ALL_TOPOLOGIES, RECORDS
 from decentral.spec.tune import Tune
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from decentral.config.overrides import addressed, flat
-from decentral.engine.metrics import DECIDING, require_direction, require_recorded
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+from decentral.metrics import DECIDING, require_direction, require_recorded
 
 if TYPE_CHECKING:
     from decentral.simulation.record import Record

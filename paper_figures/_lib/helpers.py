@@ -10,14 +10,14 @@ from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import time_to_target
 from decentral.cluster import Cluster
-from decentral.engine.ops import StageShape
-from decentral.engine.trace import Trace
 from decentral.plotting.canvas import curve
 from decentral.plotting.metrics import AXES
 from decentral.plotting.style import INK, styles
 from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, StepCosts, Stop
 from decentral.results.result import RunFolder
 from decentral.topology import named
+from decentral.trace.ops import StageShape
+from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -7,7 +7,7 @@ import numpy as np
 
 import decentral
 from decentral.algorithm import PETRA
-from decentral.engine.pipeline import in_order
+from decentral.model.pipeline import in_order
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, PURPLE, RED, YELLOW
 from decentral.problem import ModelProblem, mlp

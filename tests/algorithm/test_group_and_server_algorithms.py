@@ -28,12 +28,12 @@ from decentral.algorithm import (
     SparseLoCo,
 )
 from decentral.cluster import Cluster, Faults, Links
-from decentral.engine.groups import Groups
 from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem, Quadratic
 from decentral.protocol import Mailbox, Rendezvous, Requirements, Rounds
 from decentral.topology import named
 from decentral.topology.directed import named_directed
+from decentral.trace.groups import Groups
 from tests.helpers.errors import raises_invalid, warns_with
 
 

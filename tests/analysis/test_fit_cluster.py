@@ -10,7 +10,7 @@ import decentral
 from decentral import topology
 from decentral.analysis.fit_cluster import write_cluster
 from decentral.cli.main import main
-from decentral.engine.import_trace import import_trace
+from decentral.trace.import_trace import import_trace
 from tests.helpers.paths import DATA
 
 OLD = {"step": "Operator", "op": "Operator", "launch": "Runtime", "kernel": "Kernel", "copy": "Memcpy"}

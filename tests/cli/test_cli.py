@@ -23,10 +23,10 @@ from matplotlib.figure import Figure
 from decentral.cli import doctor
 from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
-from decentral.engine.trace import Trace
 from decentral.results.folder import provenance
 from decentral.runner import run as running
 from decentral.topology import TOPOLOGIES, named
+from decentral.trace.trace import Trace
 
 SPEC = {
     "name": "tiny",

@@ -152,18 +152,18 @@ def test_an_interrupted_run_is_left_for_resuming_only_to_the_same_code(root, mon
 @pytest.mark.parametrize(
     ("changed", "matters"),
     [
-        ("decentral/engine/step.py", True),
+        ("decentral/executor/step.py", True),
         ("decentral/optimizer/data/weights.npz", True),
         ("decentral/new.py", True),
         ("topologies/cluster.toml", True),
-        ("decentral/engine/__pycache__/step.pyc", False),
+        ("decentral/executor/__pycache__/step.pyc", False),
         ("decentral/page/style.css", False),
         ("decentral/testing.py", False),
         ("docs/index.md", False),
     ],
 )
 def test_the_code_hash_covers_sources_and_data(tmp_path, changed, matters):
-    same = dict.fromkeys(["decentral/engine/step.py", "decentral/optimizer/data/weights.npz"], "before")
+    same = dict.fromkeys(["decentral/executor/step.py", "decentral/optimizer/data/weights.npz"], "before")
     for checkout, files in {"first": same, "second": same | {changed: "after"}}.items():
         for name, text in files.items():
             (tmp_path / checkout / name).parent.mkdir(parents=True, exist_ok=True)

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from decentral.cluster import Cluster
-from decentral.engine.groups import Groups
-from decentral.engine.trace import Trace
+from decentral.trace.groups import Groups
+from decentral.trace.trace import Trace
 
 
 def mostly_slow(cases: Iterable, fast: Container) -> list:

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from decentral.engine.groups import Groups
-from decentral.engine.trace import Trace
+from decentral.trace.groups import Groups
+from decentral.trace.trace import Trace
 
 
 def trace_of(*events, n=3, horizon_s=None, groups=None, seed=0):

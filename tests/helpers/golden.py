@@ -74,7 +74,6 @@ from decentral.algorithm import (
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks, optical_units_from
 from decentral.cluster.compute import Constant, LogNormal, Markov
 from decentral.cost.step.optical import RandomProjection
-from decentral.engine.ops import StageShape
 from decentral.problem import Quadratic
 from decentral.protocol import (
     AllReduce,
@@ -97,6 +96,7 @@ from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named, named_directed
+from decentral.trace.ops import StageShape
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.paths import DATA
 

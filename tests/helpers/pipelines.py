@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from decentral.engine.ops import StageShape
+from decentral.trace.ops import StageShape
 
 
 def shapes(stages):

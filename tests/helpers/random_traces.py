@@ -3,9 +3,9 @@
 import numpy as np
 from hypothesis import strategies as st
 
-from decentral.engine.groups import Groups
-from decentral.engine.ops import OPS
-from decentral.engine.trace import Trace
+from decentral.trace.groups import Groups
+from decentral.trace.ops import OPS
+from decentral.trace.trace import Trace
 
 N = 4
 ANSWERED = (

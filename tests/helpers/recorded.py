@@ -16,8 +16,8 @@ import numpy as np
 
 import decentral
 from decentral.algorithm import ADOMState
-from decentral.engine.groups import Groups
 from decentral.problem import Quadratic, least_squares_from_arrays, logistic_from_arrays
+from decentral.trace.groups import Groups
 
 FIELDS = {  # name in the npz -> field of the state
     "x": "x", "xt": "x_tilde",

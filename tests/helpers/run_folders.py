@@ -5,9 +5,9 @@ import tomli_w
 
 from decentral import topology
 from decentral.analysis.statistics import AXES, final_metrics, time_to_target, time_to_target_summary
-from decentral.engine.trace import merge
 from decentral.protocol import Environment, Poisson, StopAtTime
 from decentral.results.folder import write_arrays, write_json
+from decentral.trace.trace import merge
 
 
 def trace_of(n=6, seeds=(0, 1, 2), horizon_s=20.0):

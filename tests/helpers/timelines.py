@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal
-from decentral.engine.batching import make_plan
+from decentral.executor.batched.schedule import make_plan
 from decentral.protocol.base import Requirements, StepCosts, StopAtTime
 from decentral.topology import Topology, named
 

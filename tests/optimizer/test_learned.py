@@ -11,7 +11,6 @@ import pytest
 from safetensors.numpy import save_file
 
 from decentral import Gossip, Trace, problem, replay
-from decentral.engine.trace import merge
 from decentral.optimizer import learned as optimizer
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.optimizer.learned import learned, time_features
@@ -26,6 +25,7 @@ from decentral.optimizer.meta_parameters import (
 )
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
+from decentral.trace.trace import merge
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 

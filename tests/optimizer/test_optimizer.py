@@ -14,7 +14,6 @@ import pytest
 
 from decentral import A2CiD2, Gossip, Record, Trace, problem, replay, simulate
 from decentral.algorithm import DiLoCo
-from decentral.engine.trace import merge
 from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
 from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.catalog import CONTRIBUTED
@@ -22,6 +21,7 @@ from decentral.problem import moe
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
 from decentral.topology import named
+from decentral.trace.trace import merge
 from tests.helpers.errors import raises_invalid
 
 GOYAL = {"kind": "goyal", "warmup_steps": 10, "factor": 4.0, "milestones": [20, 35], "decay": 0.1}

@@ -13,8 +13,8 @@ import decentral
 from decentral import analysis, plotting, problem, topology
 from decentral.apps.report.timeline import timeline_view
 from decentral.cluster import read_cluster
-from decentral.engine.metrics import better_direction
 from decentral.errors import MissingExtra
+from decentral.metrics import better_direction
 from tests.helpers.errors import raises_invalid, raises_with
 
 PNG = b"\x89PNG\r\n\x1a\n"

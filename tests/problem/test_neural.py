@@ -19,11 +19,11 @@ from jax.flatten_util import ravel_pytree
 import decentral
 from decentral import A2CiD2, Gossip, Record
 from decentral.data.sampling import batch_rows, shuffled
-from decentral.engine.trace import merge
 from decentral.model.zoo import layers
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_sample_loss, gradient_noise, heterogeneity, stack_shards
 from decentral.runner.run import run
+from decentral.trace.trace import merge
 from tests.helpers.errors import raises_invalid
 
 KEY = jax.random.key(0)

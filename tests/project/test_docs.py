@@ -12,9 +12,9 @@ import pytest
 
 from decentral.algorithm.base import NAMED_METHODS
 from decentral.cli.main import main
-from decentral.engine.instructions import INSTRUCTIONS
-from decentral.engine.ops import OPS
+from decentral.executor.instructions import INSTRUCTIONS
 from decentral.spec.registry import REGISTRIES
+from decentral.trace.ops import OPS
 from tests.helpers.frameworks import skip_if_it_imports_an_absent_framework
 from tests.helpers.optional_apps import skip_if_it_uses_an_absent_app
 from tests.helpers.pages import (

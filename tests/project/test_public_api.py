@@ -135,7 +135,7 @@ def test_private_names_are_recognized():
 import decentral
 from decentral import Setup
 from decentral.cluster.compute import Gamma
-from decentral.engine.ops import Op
+from decentral.trace.ops import Op
 decentral.cluster.LogNormal(decentral.cluster.links.JITTERS, decentral.Trace.load)
 """
     private = {"Setup", "cluster.compute.Gamma", "cluster.links", "cluster.links.JITTERS"}

@@ -12,8 +12,8 @@ from scipy.special import ndtri
 from decentral.analysis.activity import utilization
 from decentral.cluster import Cluster, Faults, Links, TableLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Normal
-from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
+from decentral.executor.batched.schedule import make_plan
 from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.protocol.synchronous.all_reduce import AllReduce, shares
 from decentral.topology import named

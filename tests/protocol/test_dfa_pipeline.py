@@ -12,12 +12,12 @@ from decentral.analysis.activity import bytes_per_link, staleness, trace_table, 
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import LogNormal
 from decentral.cost.step.pipeline import bubble_s, dfa_times
-from decentral.engine.batching import make_plan
-from decentral.engine.ops import feedback_ops, pipeline_ops
-from decentral.engine.trace import Trace, merge
+from decentral.executor.batched.schedule import make_plan
 from decentral.plotting import gantt_figure
 from decentral.protocol import Pipeline, Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.topology import named
+from decentral.trace.ops import feedback_ops, pipeline_ops
+from decentral.trace.trace import Trace, merge
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 

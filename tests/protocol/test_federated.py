@@ -27,15 +27,15 @@ from decentral import (
 from decentral.algorithm import Ringleader
 from decentral.analysis.activity import Outcome, activity, bytes_per_link, staleness
 from decentral.cluster.compute import LogNormal
-from decentral.engine.batching import make_plan
-from decentral.engine.import_trace import export_csv, import_trace
-from decentral.engine.trace import merge
+from decentral.executor.batched.schedule import make_plan
 from decentral.problem import Quadratic
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named
+from decentral.trace.import_trace import export_csv, import_trace
+from decentral.trace.trace import merge
 from tests.helpers.errors import raises_invalid
 
 N = 5

@@ -6,9 +6,9 @@ import pytest
 import decentral
 from decentral import Cluster, Faults, Federated, Links, Rounds, StopAtGradients, StopAtTime
 from decentral.cluster.compute import LogNormal
-from decentral.engine.trace import joined
 from decentral.protocol import Recorded, Requirements, StepCosts, cluster_protocol
 from decentral.topology import named
+from decentral.trace.trace import joined
 
 SLOW = Cluster(compute=LogNormal(1.0, 0.5), links=Links(latency_s=0.3))
 

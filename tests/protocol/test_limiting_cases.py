@@ -268,7 +268,7 @@ def test_where_a_run_is_cut_into_chunks_does_not_matter(protocol, algorithm, mon
 
     whole = final(run())
     for events in (1, 7, 20):
-        monkeypatch.setattr("decentral.simulation.executors.batched.CHUNK_EVENTS", events)
+        monkeypatch.setattr("decentral.executor.batched.executor.CHUNK_EVENTS", events)
         np.testing.assert_allclose(final(run()), whole, rtol=1e-12)
     trace = run().trace
     eager = decentral.replay(trace, task, algorithm, executor="sequential")

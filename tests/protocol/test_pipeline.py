@@ -13,8 +13,6 @@ from decentral.analysis.activity import bytes_per_link, staleness, trace_table, 
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import LogNormal
 from decentral.cost.step.pipeline import bubble_s
-from decentral.engine.ops import StageShape
-from decentral.engine.trace import Trace, merge
 from decentral.plotting import gantt_figure
 from decentral.protocol import (
     PROTOCOLS,
@@ -26,6 +24,8 @@ from decentral.protocol import (
     StopAtTime,
 )
 from decentral.topology import DirectedTopology, Topology, named
+from decentral.trace.ops import StageShape
+from decentral.trace.trace import Trace, merge
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 

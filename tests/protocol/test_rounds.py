@@ -31,8 +31,8 @@ from decentral import (
 from decentral.algorithm import ALGORITHMS
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import Constant, LogNormal, RecordedTimes
-from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
+from decentral.executor.batched.schedule import make_plan
 from decentral.problem import Quadratic
 from decentral.protocol import (
     Environment,

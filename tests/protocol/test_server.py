@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from decentral.analysis.activity import bytes_per_link, utilization
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal, RecordedTimes
-from decentral.engine.batching import make_plan
 from decentral.errors import RunFailed
+from decentral.executor.batched.schedule import make_plan
 from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.rendezvous import Rendezvous

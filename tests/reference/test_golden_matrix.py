@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from decentral.algorithm import ALGORITHMS
-from decentral.engine import stream
 from decentral.simulation.driver import run_to_end
+from decentral.trace import stream
 from tests.helpers import golden
 from tests.helpers.cases import mostly_slow
 

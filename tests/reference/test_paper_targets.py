@@ -12,9 +12,9 @@ import pytest
 import decentral
 from decentral import DADAO, A2CiD2, Environment, Gossip, Poisson, Record, StopAtTime
 from decentral.algorithm.moments import second_moment_decay, stationary_consensus
-from decentral.engine.trace import merge
 from decentral.problem import Quadratic, quadratic
 from decentral.topology import named
+from decentral.trace.trace import merge
 from paper_figures.a2cid2 import table_chi
 from paper_figures.dadao import table_communications, theorem_rate
 from tests.helpers.errors import raises_invalid

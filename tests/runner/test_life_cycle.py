@@ -345,7 +345,7 @@ def test_an_extension_warns_that_it_keeps_realized_step_sizes(tmp_path):
 
 @pytest.mark.slow
 def test_a_streamed_run_is_extended(monkeypatch):
-    monkeypatch.setattr("decentral.engine.stream.WINDOW_EVENTS", 256)
+    monkeypatch.setattr("decentral.trace.stream.WINDOW_EVENTS", 256)
     arguments, record = (QUADRATIC, RING, decentral.A2CiD2(SGD)), Record(count=4, trace=False)
     shorter = decentral.simulate(*arguments, stop=200.0, record=record)
     assert_extends(

@@ -23,7 +23,6 @@ import tomli_w
 from matplotlib.figure import Figure
 
 import decentral
-from decentral.engine.trace import Trace
 from decentral.errors import (
     DivergenceWarning,
     Interrupted,
@@ -42,6 +41,7 @@ from decentral.simulation.simulation import Simulation
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec
 from decentral.testing import AlgorithmCheckFailed
+from decentral.trace.trace import Trace
 from tests.helpers.errors import mentions, raises_invalid, raises_with
 
 RECORDS = 9

@@ -21,8 +21,6 @@ from decentral.cluster.compute import RecordedTimes
 from decentral.config.grid import read_points
 from decentral.config.overrides import read_tables
 from decentral.data.builtin import libsvm
-from decentral.engine.import_trace import import_trace
-from decentral.engine.trace import Trace
 from decentral.errors import InvalidInput, RunFailed
 from decentral.optimizer.meta_parameters import load_meta_parameters
 from decentral.protocol import Recorded
@@ -30,6 +28,8 @@ from decentral.results import folder as folders
 from decentral.runner import resume as resuming
 from decentral.runner import run as running
 from decentral.spec.spec import load_spec
+from decentral.trace.import_trace import import_trace
+from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 from tests.helpers.run_folders import make_run
 

@@ -9,7 +9,7 @@ import numpy as np
 import decentral
 from decentral import Cluster, Faults, InvalidInput, Links, Record, problem
 from decentral.cluster.compute import Exponential
-from decentral.engine.execute import executor
+from decentral.executor.program import executor
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.setup import replay_setup

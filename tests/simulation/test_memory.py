@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from decentral import ADPSGD, Cluster, Links, Record, problem, replay, simulate, topology
-from decentral.engine import stream
 from decentral.protocol import Mailbox
 from decentral.simulation import memory
+from decentral.trace import stream
 from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is saturated")

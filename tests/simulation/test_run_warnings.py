@@ -18,10 +18,10 @@ from decentral.apps.leaderboard.run import leaderboard
 from decentral.apps.report.document import report
 from decentral.cli.main import main
 from decentral.cluster.compute import LogNormal
-from decentral.engine import stream
 from decentral.errors import DivergenceWarning
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
+from decentral.trace import stream
 from paper_figures._lib.runs import Experiment
 from tests.helpers.errors import mentions, raises_with
 

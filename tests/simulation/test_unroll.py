@@ -11,7 +11,6 @@ import decentral
 from decentral import Cluster, Faults, Links, Poisson, Record, StopAtGradients
 from decentral.apps.meta_training.tasks import trace_task
 from decentral.cluster.compute import LogNormal
-from decentral.engine.trace import merge
 from decentral.optimizer.meta_parameters import load_meta_parameters
 from decentral.problem import from_sample_loss, quadratic
 from decentral.simulation.driver import run_to_end
@@ -20,6 +19,7 @@ from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Unroll
 from decentral.topology import named
+from decentral.trace.trace import merge
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 

@@ -33,9 +33,6 @@ from decentral.apps.live.wire import Wire, new_key
 from decentral.cluster import Cluster
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
-from decentral.engine.groups import Groups
-from decentral.engine.ops import AVERAGE, Op
-from decentral.engine.trace import Trace, merge
 from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, check_number
 from decentral.host_memory import available_bytes
 from decentral.problem import Problem
@@ -62,6 +59,9 @@ from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows, model_state_rule
 from decentral.simulation.simulation import Simulation
 from decentral.topology import Topology
+from decentral.trace.groups import Groups
+from decentral.trace.ops import AVERAGE, Op
+from decentral.trace.trace import Trace, merge
 
 PROCESS_BYTES = 400e6
 """The assumed memory use, in bytes, of one worker process with JAX and a small problem."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from decentral.engine.trace import Trace
+from decentral.trace.trace import Trace
 
 State = tuple[int, int]
 """An event and the node whose state it wrote. Workers are nodes ``0 ... n - 1``, and the server is node ``n``."""

@@ -17,11 +17,11 @@ from decentral.apps.live.log import GONE, path_of, read_lines, seal
 from decentral.apps.live.process import BEAT_S, SILENT_S, Disconnected, Over, Peer, Process
 from decentral.apps.live.watchdog import Watchdog
 from decentral.apps.live.wire import Wire
-from decentral.engine.ops import JOIN, LEAVE
 from decentral.errors import RunFailed
 from decentral.protocol import StopAtTime
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import raise_in_node
+from decentral.trace.ops import JOIN, LEAVE
 
 LIVES = 3
 """The maximum number of times that a worker's process is started, including the first start."""

@@ -21,10 +21,10 @@ from decentral.apps.live.job import Tensors
 from decentral.apps.live.kernels import DECODE
 from decentral.apps.live.log import APPLIED
 from decentral.apps.live.rounds import PairwiseExchanges, RoundsWorker, Row
-from decentral.engine.ops import MIX
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.exchange import ExchangeCoordinator
 from decentral.protocol.synchronous.mixing import Mixing, random_pairs
+from decentral.trace.ops import MIX
 
 
 class GossipWorker(Host, RoundsWorker):

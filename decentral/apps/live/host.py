@@ -17,9 +17,9 @@ from decentral.apps.live.process import Process
 from decentral.apps.live.worker import Holder, Worker
 from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.transport import Link
-from decentral.engine.ops import EVALUATE, OFFER, PULL, RESET, SEND, STEP, Op
 from decentral.errors import ProtocolError
 from decentral.protocol.context import Context, Message, Slot, plain_copy
+from decentral.trace.ops import EVALUATE, OFFER, PULL, RESET, SEND, STEP, Op
 
 _CONTAINERS: dict[str, Callable] = {"tuple": tuple, "list": list, "set": set, "dict": dict}
 _CANNOT_OBSERVE = (

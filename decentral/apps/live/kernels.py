@@ -18,14 +18,14 @@ import jax
 import numpy as np
 
 from decentral.apps.live.job import Code, Function, Part, Tensors
-from decentral.engine.arrays import as_inexact, as_stored, unwrap_keys, wrap_keys
-from decentral.engine.execute import ExecutionContext, Program
-from decentral.engine.instructions import INSTRUCTIONS, Actor, apply_live_gradient, step, summand
-from decentral.engine.kernel import Kernel
-from decentral.engine.model_state import as_summand, state_leaves
-from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
+from decentral.arrays import as_inexact, as_stored, unwrap_keys, wrap_keys
 from decentral.errors import Conflict
+from decentral.executor.instructions import INSTRUCTIONS, Actor, apply_live_gradient, step, summand
+from decentral.executor.program import ExecutionContext, Program
+from decentral.jaxpr.kernel import Kernel
+from decentral.model.state import as_summand, state_leaves
 from decentral.runner.packing import pack, unpack
+from decentral.trace.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
 
 _DECODED = Operand("decoded", writes=False)
 DECODE = Op(

@@ -19,10 +19,10 @@ import numpy as np
 
 from decentral.apps.live.completeness import required_states
 from decentral.apps.live.job import Job, Tensors
-from decentral.engine.groups import Groups
-from decentral.engine.ops import COPY, MATCH, MIX, OFFER, OPS, Op
-from decentral.engine.trace import Trace
 from decentral.protocol import AllReduce, StopAtTime
+from decentral.trace.groups import Groups
+from decentral.trace.ops import COPY, MATCH, MIX, OFFER, OPS, Op
+from decentral.trace.trace import Trace
 
 Line = dict[str, Any]
 """One log entry.

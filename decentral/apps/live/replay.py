@@ -12,9 +12,9 @@ from typing import NamedTuple
 from decentral.apps.live.job import Code, Tensors
 from decentral.apps.live.kernels import APPLY_MEAN, COMBINE, DECODE, Kernels, parts_of, weighted_sum
 from decentral.apps.live.log import Kept, checksums
-from decentral.engine.ops import EVALUATE, GRADIENT_COMMIT, MIX, PULL, RESET, SEND, Op
-from decentral.engine.sequential.clock import EventClock
-from decentral.engine.trace import Trace
+from decentral.executor.sequential.clock import EventClock
+from decentral.trace.ops import EVALUATE, GRADIENT_COMMIT, MIX, PULL, RESET, SEND, Op
+from decentral.trace.trace import Trace
 
 Elements = dict[tuple[str, int], Tensors]
 """The tensors of each state and buffer, keyed by the name of its state array (such as ``"worker"``) and its index."""

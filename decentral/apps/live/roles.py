@@ -11,12 +11,12 @@ from decentral.apps.live.job import Job, Tensors
 from decentral.apps.live.process import Disconnected
 from decentral.apps.live.wire import Wire, facing
 from decentral.apps.live.worker import Holder
-from decentral.engine import ops
 from decentral.errors import Conflict, InvalidInput
 from decentral.protocol import AllReduce, Environment, Federated, NodeProtocol, Rendezvous, Rounds
 from decentral.protocol.base import kind_of
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import GRADIENT_OPS, raise_in_node
+from decentral.trace import ops
 
 SIMULATED_ONLY = {
     Federated: ("regions", "concurrency"),

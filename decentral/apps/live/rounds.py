@@ -20,7 +20,13 @@ from decentral.apps.live.kernels import APPLY_MEAN, COMBINE, DECODE, total, weig
 from decentral.apps.live.log import APPLIED
 from decentral.apps.live.worker import Worker
 from decentral.cluster.transport import LinkTable
-from decentral.engine.ops import (
+from decentral.errors import RunFailed
+from decentral.protocol import Environment, Node, NodeProtocol
+from decentral.protocol.context import COORDINATOR, Context
+from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
+from decentral.protocol.node import GRADIENT_OPS
+from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
+from decentral.trace.ops import (
     AVERAGE,
     CANCEL,
     EXCHANGE_COMMIT,
@@ -32,12 +38,6 @@ from decentral.engine.ops import (
     WORK,
     Op,
 )
-from decentral.errors import RunFailed
-from decentral.protocol import Environment, Node, NodeProtocol
-from decentral.protocol.context import COORDINATOR, Context
-from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
-from decentral.protocol.node import GRADIENT_OPS
-from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
 
 Row = tuple[list[int], list[float]]
 """The senders and the weights in one row of a mixing matrix."""

@@ -26,7 +26,6 @@ from decentral.apps.live.coordinator import LIVES
 from decentral.apps.live.log import Kept
 from decentral.apps.live.replay import Elements, place_of
 from decentral.apps.live.saved_arrays import saved_difference
-from decentral.engine.trace import Trace
 from decentral.errors import Conflict, InvalidInput, RunFailed
 from decentral.protocol import AllReduce
 from decentral.results import folder as folders
@@ -42,6 +41,7 @@ from decentral.simulation.simulation import Simulation
 from decentral.spec.build import build_setups
 from decentral.spec.hashing import hash_of
 from decentral.spec.spec import load_spec
+from decentral.trace.trace import Trace
 
 FAR = 1e-2
 """The relative distance between the final states of a live run and of its fast replay at which a warning is issued."""

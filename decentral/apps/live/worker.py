@@ -20,9 +20,9 @@ from decentral.apps.live.process import LEASE_S, SILENT_S, Disconnected, Over, P
 from decentral.apps.live.wire import Wire
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.random_streams import four_uniforms
-from decentral.engine.ops import ABANDON, COPY, EVALUATE, FETCH, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.recovery import StateDownloads
+from decentral.trace.ops import ABANDON, COPY, EVALUATE, FETCH, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
 
 PING_S = 2.0
 """The interval in seconds at which a process checks that its messages reach the other workers."""

@@ -12,8 +12,8 @@ import numpy as np
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.cluster import Cluster
-from decentral.engine.instructions import Draw
 from decentral.errors import InvalidInput, check_integer
+from decentral.executor.instructions import Draw
 from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.meta_parameters import MetaParameters
 from decentral.problem import Problem

@@ -18,7 +18,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from decentral.apps.meta_training.pes import by_pair, pes_gradient
 from decentral.apps.meta_training.task import Task
-from decentral.engine.arrays import is_key, unwrap_keys
+from decentral.arrays import is_key, unwrap_keys
 from decentral.errors import InvalidInput, RunFailed, check_integer, check_number
 from decentral.optimizer.meta_parameters import MetaParameters
 

@@ -18,13 +18,13 @@ import numpy as np
 
 from decentral.apps.planner.candidates import Candidate, estimate
 from decentral.apps.planner.question import NOISE, SMALL, Question
-from decentral.engine.batching import BatchPlan
-from decentral.engine.trace import Trace, merge
+from decentral.executor.batched.schedule import BatchPlan
 from decentral.simulation.events import with_events
 from decentral.simulation.record import Record
 from decentral.simulation.setup import make_setup, replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate
+from decentral.trace.trace import Trace, merge
 
 REPLICAS = 6
 """The number of runs (combinations of a learning rate and a seed) that the planner batches into one simulation.

@@ -12,8 +12,8 @@ import numpy as np
 
 from decentral.analysis.activity import Intervals, utilization, without_overlap
 from decentral.apps.report.page import json_floats, packed
-from decentral.engine.trace import Trace
 from decentral.plotting.gantt import Lane, chart_of
+from decentral.trace.trace import Trace
 
 MOST_ROWS = 128
 """The largest number of workers in a timeline. A larger cluster is sampled evenly from the slowest to the fastest worker."""

@@ -12,8 +12,6 @@ import numpy as np
 
 from decentral.cluster import Cluster
 from decentral.cost.step.model import CONSTANTS, reduced_behind
-from decentral.engine.ops import FETCH, STEP, WORK
-from decentral.engine.trace import Trace
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -36,6 +34,8 @@ from decentral.protocol.synchronous.collectives import (
     check_times,
 )
 from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import FETCH, STEP, WORK
+from decentral.trace.trace import Trace
 
 BATCHES = ("equal", "speed")
 

@@ -18,8 +18,6 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import LONGEST_NS, check_surprise, duration_ns
 from decentral.cluster.faults import Faults, Partitions
-from decentral.engine.ops import COPY, FETCH, GRADIENT_START, REQUEST, SERVE, Op
-from decentral.engine.trace import Trace
 from decentral.errors import RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
@@ -27,6 +25,8 @@ from decentral.protocol.observer import EndOfEvents
 from decentral.protocol.optical_queue import optical_queues
 from decentral.protocol.recovery import StateDownloads
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, ObservedLog, RoundLog
+from decentral.trace.ops import COPY, FETCH, GRADIENT_START, REQUEST, SERVE, Op
+from decentral.trace.trace import Trace
 
 NEVER = LONGEST_NS + 1
 """A time that is later than every horizon. It also serves as an unlimited number of gradients."""

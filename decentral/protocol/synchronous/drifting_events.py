@@ -22,7 +22,8 @@ import numpy as np
 from decentral.cluster import heaps, max_min
 from decentral.cluster.max_min import Network
 from decentral.compiling import NONE, kernel, record_type, subroutine
-from decentral.engine.ops import (
+from decentral.protocol.synchronous.round_log import COMPUTE, SYNC
+from decentral.trace.ops import (
     ABANDON,
     COPY,
     FETCH,
@@ -33,7 +34,6 @@ from decentral.engine.ops import (
     LEAVE,
     RESET,
 )
-from decentral.protocol.synchronous.round_log import COMPUTE, SYNC
 
 
 class Request(IntEnum):

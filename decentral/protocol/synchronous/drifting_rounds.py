@@ -24,7 +24,6 @@ import numpy as np
 
 from decentral.cluster.compute import LONGEST_NS
 from decentral.compiling import NONE, enlarged
-from decentral.engine.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, MIX, Op
 from decentral.errors import Conflict
 from decentral.protocol.base import RoundIncomplete
 from decentral.protocol.observer import EndOfEvents
@@ -34,6 +33,7 @@ from decentral.protocol.synchronous.drifting_events import Request
 from decentral.protocol.synchronous.drifting_traffic import Traffic, Wiring
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, RoundLog
 from decentral.protocol.synchronous.rounds_run import RoundsRun
+from decentral.trace.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, MIX, Op
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,6 @@ from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.random_streams import uniform_runs
 from decentral.cluster.sharing import NO_RESOURCE, FairSharing
 from decentral.cluster.transport import LinkTable, finish_times_ns
-from decentral.engine.ops import EXCHANGE, MIX
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
 from decentral.protocol.observer import ObserverRequired
@@ -25,6 +24,7 @@ from decentral.protocol.synchronous.collectives import (
 )
 from decentral.protocol.synchronous.round_log import RoundLog
 from decentral.topology import Schedule
+from decentral.trace.ops import EXCHANGE, MIX
 
 _MOST_COMPETING_PAIRS = 50_000
 """The number of pairs of messages that share a NIC above which a warning about slow simulation is issued.

@@ -9,9 +9,6 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.engine.groups import Groups
-from decentral.engine.ops import FETCH, LOAD, REDUCE
-from decentral.engine.trace import Replica, Trace
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer
 from decentral.protocol.base import Environment, Stop, StopAtGradients
 from decentral.protocol.cluster_protocol import ClusterProtocol, Pieces
@@ -24,6 +21,9 @@ from decentral.protocol.synchronous.collectives import (
     Collective,
     check_times,
 )
+from decentral.trace.groups import Groups
+from decentral.trace.ops import FETCH, LOAD, REDUCE
+from decentral.trace.trace import Replica, Trace
 
 
 @dataclass(frozen=True)

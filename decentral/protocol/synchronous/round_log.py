@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from decentral.engine.groups import NO_GROUPS, Groups
-from decentral.engine.ops import Op
-from decentral.engine.trace import Trace
+from decentral.trace.groups import NO_GROUPS, Groups
+from decentral.trace.ops import Op
+from decentral.trace.trace import Trace
 
 COMPUTE, CRASH, RECOVERY, SYNC = range(4)
 """The phases of one instant: gradients finish, workers crash, workers recover, and then the protocol acts.

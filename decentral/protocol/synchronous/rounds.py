@@ -17,7 +17,6 @@ import scipy.sparse as sp
 from decentral.cluster import Cluster
 from decentral.cluster.compute import LONGEST_NS, ComputeModel
 from decentral.cluster.transport import LinkTable
-from decentral.engine.trace import Trace
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -37,6 +36,7 @@ from decentral.protocol.synchronous.drifting_rounds import DriftingRoundsRun
 from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
+from decentral.trace.trace import Trace
 
 ON_GRAPH = ("metropolis", "uniform_neighbors", "laplacian", "push_sum", "matchings", "matcha")
 """The schedules that mix along the topology's edges. The others build their own graphs."""

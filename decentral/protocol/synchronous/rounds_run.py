@@ -9,7 +9,13 @@ import numpy as np
 
 from decentral.cluster import Purpose
 from decentral.cluster.compute import LONGEST_NS
-from decentral.engine.ops import (
+from decentral.protocol.base import Environment, RoundIncomplete
+from decentral.protocol.cluster_protocol import PIECE_EVENTS
+from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier
+from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
+from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
+from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
+from decentral.trace.ops import (
     ABANDON,
     AVERAGE,
     COPY,
@@ -25,12 +31,6 @@ from decentral.engine.ops import (
     RESET,
     Op,
 )
-from decentral.protocol.base import Environment, RoundIncomplete
-from decentral.protocol.cluster_protocol import PIECE_EVENTS
-from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier
-from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
-from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
-from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
 
 
 class RoundOptions(NamedTuple):

@@ -29,9 +29,9 @@ from decentral.apps.live.watchdog import Watchdog
 from decentral.cli.main import main
 from decentral.cluster.compute import Constant
 from decentral.config import plugins as imports
-from decentral.engine import ops
-from decentral.engine.groups import Groups
 from decentral.runner.launchers import launcher_from, run_tasks, submit
+from decentral.trace import ops
+from decentral.trace.groups import Groups
 from tests.helpers.errors import raises_invalid
 
 slow = pytest.mark.slow

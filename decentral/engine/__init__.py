@@ -1,1 +1,0 @@
-"""Traces (the timed events of a run), the types of these events, and the executors that compute them."""

@@ -1,0 +1,57 @@
+"""The choice between the batched and the sequential executor."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from decentral.errors import Conflict, check_choice
+from decentral.executor.devices import Devices
+from decentral.problem import Problem
+from decentral.problem.workload import parameters_of
+
+EXECUTORS = ("auto", "batched", "sequential")
+LARGE_PARAMETERS = 2**20
+"""The number of parameters at or above which a model counts as large, so that the sequential executor is preferred.
+
+For such a model, batching saves no time, and stacking the workers' states costs memory.
+"""
+
+
+def choose_executor(requested: str, problems: Sequence[Problem], devices: Devices | None) -> str:
+    """Return the name of the executor that computes a run, which is ``"batched"`` or ``"sequential"``.
+
+    If ``requested`` is ``"auto"``, small models are batched. Large models, and problems that cannot be batched, are computed one
+    event at a time.
+
+    Raises:
+        InvalidInput: The name is unknown, or the batched executor was requested for a run that it cannot execute.
+    """
+    reason = _needs_sequential(problems, devices)
+    if check_choice("executor", requested, EXECUTORS) == "batched" and reason:
+        message = (
+            f"The run cannot be batched, because {reason}. Use 'auto' or 'sequential' instead of 'batched'."
+        )
+        raise Conflict("executor", message, requested)
+    if requested != "auto":
+        return requested
+    problem = problems[0]
+    if problem.workers_per_model > 1:
+        return "sequential" if reason else "batched"
+    is_large = reason or parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
+    return "sequential" if is_large else "batched"
+
+
+def _needs_sequential(problems: Sequence[Problem], devices: Devices | None) -> str:
+    if devices is not None and devices.memory_gib is not None:
+        return "devices.memory_gib keeps states in host memory"
+    distinct = list({id(problem): problem for problem in problems}.values())
+    for problem in distinct:
+        if problem.untraceable_reason:
+            return problem.untraceable_reason
+    # A batch of events runs the first problem's loss and settings on the data of all problems.
+    if len(distinct) > 1 and len({problem.computation_digest for problem in distinct}) > 1:
+        return "the problems of its seeds differ in more than their data and initial parameters"
+    model = problems[0].model
+    if model is not None and model.frozen_parameters >= LARGE_PARAMETERS:
+        return "its frozen parameters are too large to be compiled as constants"
+    return ""

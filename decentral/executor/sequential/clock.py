@@ -1,0 +1,140 @@
+"""The elapsed times and the random-stream counters of events that are executed one at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.executor.batched.schedule import SlotBook, closed_position, persistent_banks
+from decentral.trace.trace import Trace
+
+
+class GroupEvent(NamedTuple):
+    """The inputs of one all-reduce or mixing step for the sequential executor.
+
+    The event computes a weighted sum of gradients or messages. The lists ``sender``, ``receiver``, ``weight`` and ``steps`` have
+    one entry per term of that sum. A replica is the set of workers of one seed, and workers are numbered within their replica.
+
+    Attributes:
+        replica: The index of the replica in which the event takes place.
+        elapsed: The time since the state of each worker, or of the server, was last written, in the algorithm's time unit.
+        count: The number of earlier events of this type in the replica.
+        slot: The storage position of the older parameters at which the gradients are computed, if the gradients are stale.
+        sender: The worker that contributes each term.
+        receiver: The worker that receives each term, or -1 for none.
+        weight: The weight of each term.
+        steps: In a sum of gradients, the number of gradients that the sender of each term has computed before.
+    """
+
+    replica: int
+    elapsed: np.ndarray
+    count: int
+    slot: int
+    sender: list[int]
+    receiver: list[int]
+    weight: list[float]
+    steps: list[int]
+
+
+class EventClock:
+    """The sequential executor's record of when each state was last written, and how often each event type has used it.
+
+    The times determine how far an algorithm's continuous dynamics advance, and the counts select each event's random draws.
+
+    Args:
+        trace: The first events of the run. :meth:`follow` continues with later ones.
+        unit_s: The length in seconds of the time unit of ``Algorithm.flow``.
+
+    Attributes:
+        operands: The indices of the workers, servers and stored gradients or messages that each event of the current trace
+            involves.
+    """
+
+    def __init__(self, trace: Trace, unit_s: float = 1.0) -> None:
+        self.unit_s, self.book = unit_s, SlotBook()
+        sizes = persistent_banks(trace)
+        self.written_s = {bank: np.zeros(size) for bank, size in sizes.items()}
+        self.seen = {bank: np.zeros((len(trace.ops), size), np.uint32) for bank, size in sizes.items()}
+        self.gradients = np.zeros(trace.total_workers, np.uint32)
+        self.follow(trace)
+
+    def follow(self, trace: Trace) -> None:
+        """Switch this clock to ``trace``, the next chunk of a run whose events are processed in chunks.
+
+        From now on, event indices count from the start of that chunk. The workers' update times and event counts carry over.
+        """
+        self.trace, self.operands = trace, self.book.assign(trace)
+
+    @property
+    def last_write_s(self) -> np.ndarray:
+        """The time in seconds at which the state of each worker, server and pipeline stage was last written, in this order."""
+        return np.concatenate(list(self.written_s.values()))
+
+    def tick(self, event: int) -> tuple[np.ndarray, np.ndarray]:
+        """Advance the clock past one event, and return how long ago and how often the event's participants were used before.
+
+        ``event`` is the index of the event in the current chunk of the trace.
+
+        Returns:
+            Two arrays ``(elapsed, count)`` with one value per participant, such as each worker of an exchange. ``elapsed`` is the
+            time since its last update, in the algorithm's time unit. ``count`` is the number of its earlier events of the same
+            type. Both are 0 for a stored gradient or message.
+        """
+        code, time_s = self.trace.op[event], self.trace.time_s[event]
+        operands = self.trace.ops[code].operands
+        elapsed_s, count = np.zeros(len(operands)), np.zeros(len(operands), np.uint32)
+        clocked = [(k, operand) for k, operand in enumerate(operands) if operand.bank in self.written_s]
+        for k, operand in clocked:
+            element = self.operands[event, k]
+            elapsed_s[k] = time_s - self.written_s[operand.bank][element]
+            count[k] = self.seen[operand.bank][code, element]
+        for k, operand in clocked:
+            element = self.operands[event, k]
+            self.seen[operand.bank][code, element] += 1
+            if operand.writes:
+                self.written_s[operand.bank][element] = time_s
+        return elapsed_s / self.unit_s, count
+
+    def tick_group(self, event: int) -> GroupEvent:
+        """Record that an all-reduce or mixing step takes place, and return its inputs.
+
+        The inputs include the participants, their weights, and the time since each one's state was last written.
+        """
+        trace, code, replica = self.trace, self.trace.op[event], int(self.trace.replica_of_event[event])
+        op, groups, first = trace.ops[code], trace.groups, replica * trace.n_workers
+        table = self.operands[event, len(op.operands) - 1]
+        entries = slice(groups.start[table], groups.start[table + 1])
+        bank, width = ("server", 1) if op.is_reduction else ("worker", trace.n_workers)
+        written_s = self.written_s[bank][replica * width : (replica + 1) * width]
+        elapsed = (trace.time_s[event] - written_s) / self.unit_s
+        written_s[:] = trace.time_s[event]
+        sender, steps = groups.sender[entries].tolist(), []
+        for member in sender if op.is_reduction else ():
+            steps.append(int(self.gradients[first + member]))
+            self.gradients[first + member] += 1
+        count, slot = int(self.seen["worker"][code, first]), int(self.operands[event, closed_position(op)])
+        self.seen["worker"][code, first] += 1
+        receiver, weight = groups.receiver[entries].tolist(), groups.weight[entries].tolist()
+        return GroupEvent(replica, elapsed, count, slot, sender, receiver, weight, steps)
+
+    def _counters(self) -> dict[str, np.ndarray]:
+        counters = {f"clock_written_{bank}": values for bank, values in self.written_s.items()}
+        counters |= {f"clock_seen_{bank}": values for bank, values in self.seen.items()}
+        return counters | {"clock_gradients": self.gradients}
+
+    def arrays(self) -> dict[str, np.ndarray]:
+        """Return copies of the arrays that record when each state was last written and how many events have used it.
+
+        They are keyed by name, to be saved in a checkpoint.
+        """
+        return {name: values.copy() for name, values in self._counters().items()}
+
+    def load(self, arrays: Mapping[str, np.ndarray]) -> None:
+        """Restore, from a checkpoint, when each state was last written and how many events have used it.
+
+        ``arrays`` is a dictionary that the method :meth:`arrays` has returned.
+        """
+        for name, values in self._counters().items():
+            values[...] = arrays[name]

@@ -1,0 +1,296 @@
+"""Execution of JAX functions on the arrays of the sequential executor's :class:`~decentral.executor.sequential.store.Store`.
+
+If a result is an unchanged input, it shares that input's buffer. All other results are computed by one jitted call, which may
+overwrite the inputs that the caller no longer needs. External calls (:mod:`decentral.jaxpr.external`) run before that call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.executor.sequential.store import Buffer, Element, Store, size_in_bytes
+from decentral.jaxpr.external import Cut
+from decentral.jaxpr.kernel import Call, Kernel, mask_of, shapes_like
+
+SMALLEST_DONATED_BYTES = 2**19
+"""The size in bytes of the smallest array that is updated in place (donated to JAX).
+
+For smaller arrays, allocating a new result is faster than copying the input whenever it is shared.
+"""
+
+
+class Routine:
+    """A JAX function, such as the computation of one event, prepared for the executor that runs events one at a time.
+
+    The function is traced once, and cut at its external calls.
+
+    Args:
+        function: A function of pytrees that returns a tuple of pytrees.
+        arguments: The shapes and dtypes of its arguments.
+        consumed: The arguments that the caller gives up, so that their memory can be reused. For example, ``{2: 0, 3: None}``
+            means that result 0 may overwrite argument 2, and that argument 3 is simply released.
+
+    Attributes:
+        expired: For each external call, the intermediate values that are not needed after it, as indices of inputs.
+    """
+
+    def __init__(
+        self, function: Callable, arguments: Sequence[Any], consumed: Mapping[int, int | None]
+    ) -> None:
+        self.kernel = kernel = Kernel(function, *arguments, cut=True)
+        self.results = kernel.result_outputs
+        self.outputs = range(self.results[-1].stop)
+        self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
+        needed = kernel.inputs_of(self.outputs) | kernel.effect_inputs
+        intermediates = [k for cut in kernel.cuts for k in cut.inputs]
+        self.consumed += [k for k in intermediates if needed >> k & 1]
+        self.expired: dict[Cut, list[int]] = {}
+        for cut in reversed(kernel.cuts):
+            last_used = (kernel.inputs_of(cut.arguments) | mask_of(cut.inputs)) & ~needed
+            self.expired[cut] = [k for k in intermediates if last_used >> k & 1]
+            needed |= last_used
+        forwarded = {kernel.forwarded[k] for k in self.outputs if k in kernel.forwarded}
+        self.donors = tuple(
+            (output, donor)
+            for argument, result in consumed.items()
+            if result is not None
+            for output, donor in zip(self.results[result], kernel.argument_inputs[argument], strict=True)
+            if donor not in forwarded and size_in_bytes(kernel.input_shapes[donor]) >= SMALLEST_DONATED_BYTES
+        )
+        self.output_bytes = [size_in_bytes(shape) for shape in kernel.output_shapes]
+        self.computed = kernel.computed(self.outputs)
+
+    def tree(self, result: int, leaves: Sequence[Any]) -> Any:
+        """Rebuild one result of this routine's function as a pytree, from the flat list of its arrays.
+
+        Args:
+            result: The position of the result in the tuple that the traced function returns.
+            leaves: The arrays of that result.
+        """
+        return jax.tree.structure(self.kernel.result_shapes[result]).unflatten(leaves)
+
+
+def supplied_gradient(*arguments: Any) -> Any:
+    """Stand for the function of an external call whose result comes from the ``gradient_for`` of :meth:`Runner.run`.
+
+    Runs with different data share their routines, so a routine cannot hold the function that computes a run's gradients.
+    """
+    raise AssertionError("Only the sequential executor can supply this gradient.")
+
+
+GradientFunction = Callable[[Routine, Cut, list[Buffer]], Element]
+"""A function ``(routine, cut, inputs)`` that computes a :func:`supplied_gradient`. The caller holds the result."""
+
+
+def jit_between_calls(function: Callable) -> Callable:
+    """Compile a function of pytrees like ``jax.jit``, but run its external calls in Python between the compiled parts."""
+    routines: dict[Any, Routine] = {}
+
+    def compiled(*arguments: Any) -> Any:
+        arguments = jax.tree.map(jnp.asarray, arguments)
+        shapes, structure = jax.tree.flatten(shapes_like(arguments))
+        signature = (structure, *shapes)
+        if signature not in routines:
+            routines[signature] = Routine(lambda *values: (function(*values),), shapes_like(arguments), {})
+        store = Store(jax.local_devices()[:1])
+        (result,) = Runner(store).run(routines[signature], [store.adopt(arguments)], 0)
+        return routines[signature].tree(0, store.values(result, 0))
+
+    return compiled
+
+
+class Runner:
+    """The part of the sequential executor that calls compiled functions on the arrays in a :class:`Store`.
+
+    It keeps the reference counts of their inputs and results up to date, so that memory is reused or freed as early as possible.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self._pending: dict[int, Any] = {}
+        self.on_call: Callable[[Kernel, Call, int], Any] | None = None
+
+    def run(
+        self,
+        routine: Routine,
+        arguments: Sequence[Element],
+        device: int,
+        gradient_for: GradientFunction | None = None,
+        known: Mapping[int, Buffer] | None = None,
+    ) -> list[Element]:
+        """Call a compiled function on one device, and keep track of the memory of its arguments and results.
+
+        All arrays are passed as buffers, which are arrays with a reference count. This method releases the arguments that the
+        function is declared to use up (``routine.consumed``).
+
+        Args:
+            routine: The function to call.
+            arguments: One list of buffers per argument, with one buffer per pytree leaf.
+            device: The index of the device.
+            gradient_for: The function that computes the external calls of :func:`supplied_gradient`, if there are any.
+            known: Output arrays that need not be computed again, by their index in the flattened results.
+
+        Returns:
+            One list of buffers per result. The caller must release them later.
+        """
+        store, kernel, inputs = self.store, routine.kernel, list(itertools.chain(*arguments))
+        for cut in kernel.cuts:
+            if cut.callee.function is supplied_gradient:
+                assert gradient_for is not None
+                inputs += self.evaluate(routine, cut.carried, inputs, device)
+                inputs += gradient_for(routine, cut, inputs)
+            else:
+                values = self.evaluate(routine, [*cut.carried, *cut.arguments], inputs, device)
+                inputs += values[: len(cut.carried)]
+                inputs += self.call_external(cut, cut.callee, values[len(cut.carried) :], device)
+            store.release(inputs[k] for k in routine.expired[cut])
+        found = dict(known or {})
+        call = kernel.call(tuple(k for k in routine.computed if k not in found), routine.donors)
+        outputs = [inputs[kernel.forwarded[k]] if k in kernel.forwarded else None for k in routine.outputs]
+        store.hold(filter(None, outputs))
+        # Inputs that are given up without being read are freed before the results are allocated.
+        read = set(call.inputs)
+        store.release(inputs[k] for k in routine.consumed if k not in read)
+        fresh = self._call(routine, call, inputs, device)
+        donated = set(call.inputs[: call.donated])
+        store.release(inputs[k] for k in routine.consumed if k in read and k not in donated)
+        found.update(zip(call.outputs, fresh, strict=True))
+        for k in routine.outputs:
+            if outputs[k] is None:
+                outputs[k] = buffer = found[kernel.first_equal[k]]
+                buffer.holders += 1
+        store.release(fresh)
+        return [outputs[result.start : result.stop] for result in routine.results]  # type: ignore[misc]
+
+    def call_external(
+        self, cut: Cut, function: Callable[[list], list], arguments: Element, device: int
+    ) -> Element:
+        """Compute the result of an external call with a function of flat lists of arrays, and release the arguments."""
+        store = self.store
+        sizes = [size_in_bytes(shape) for shape in cut.callee.result_shapes]
+        store.reserve(device, sum(sizes), arguments)
+        values = store.values(arguments, device)
+        if store.is_dry:
+            results = [None] * len(sizes)
+        else:
+            self.wait(device)
+            with _computing_on(store.devices[device]):
+                results = function(values)
+            self.launched(device, results[int(np.argmin(sizes))])
+        buffers = store.new(results, sizes, device)
+        store.release(arguments)
+        return buffers
+
+    def evaluate(
+        self, routine: Routine, outputs: Sequence[int], inputs: list[Buffer], device: int
+    ) -> Element:
+        """Compute only the given output arrays of a traced function (``routine``), and return their buffers.
+
+        The inputs are neither overwritten nor released. The caller must release the returned buffers later.
+        """
+        kernel = routine.kernel
+        # A side effect may need the result of an external call that has not run yet.
+        call = kernel.call(kernel.computed(outputs), effects=not kernel.cuts)
+        found = dict(zip(call.outputs, self._call(routine, call, inputs, device), strict=True))
+        held = self.store.hold(
+            inputs[kernel.forwarded[k]] if k in kernel.forwarded else found[kernel.first_equal[k]]
+            for k in outputs
+        )
+        self.store.release(found.values())
+        return held
+
+    def run_each(
+        self, routine: Routine, rows: Sequence[Sequence[Element]], devices: Sequence[int]
+    ) -> Iterator[list[Element]]:
+        """Call one compiled function for several workers, and yield the results of each call.
+
+        If an output depends only on inputs that are the same arrays in all calls, it is computed once and shared. In DiLoCo, for
+        example, all workers then share one copy of the global parameters and of the outer momentum.
+
+        Args:
+            routine: The function to call. It must not call :func:`supplied_gradient`.
+            rows: The arguments of each call.
+            devices: The index of the device for each call.
+        """
+        flat = [list(itertools.chain(*row)) for row in rows]
+        private = mask_of(
+            k
+            for k, column in enumerate(zip(*flat, strict=True))
+            if any(one is not column[0] for one in column)
+        )
+        # A side effect that differs between the rows has to run for each of them.
+        may_share = len(rows) > 1 and not routine.kernel.cuts and not routine.kernel.effect_inputs & private
+        common = [k for k in routine.computed if may_share and not routine.kernel.dependencies[k] & private]
+        known = (
+            dict(zip(common, self.evaluate(routine, common, flat[0], devices[0]), strict=True))
+            if common
+            else {}
+        )
+        for row, device in zip(rows, devices, strict=True):
+            yield self.run(routine, row, device, known=known)
+        self.store.release(known.values())
+
+    def _call(self, routine: Routine, call: Call, inputs: list[Buffer], device: int) -> Element:
+        """Execute one compiled function on a device, and return new buffers with its outputs.
+
+        Buffers are reference-counted arrays. If an output reuses the memory of an input, that input's buffer is released here.
+        The caller must release the output buffers later.
+        """
+        if not call.outputs:
+            return []
+        store, arguments = self.store, [inputs[k] for k in call.inputs]
+        sizes = [routine.output_bytes[k] for k in call.outputs]
+        donated, read = arguments[: call.donated], arguments[call.donated :]
+        store.reserve(
+            device, sum(sizes) - sum(each.nbytes for each in donated if not each.is_shared), arguments
+        )
+        self.wait(device)
+        donated = store.exclusive(donated, device)
+        values = store.values(donated + read, device)
+        if self.on_call is not None:
+            self.on_call(routine.kernel, call, device)
+        if store.is_dry:
+            results = [None] * len(sizes)
+        else:
+            results = routine.kernel.executable(call, store.devices[device])(*values)
+            self.launched(device, results[int(np.argmin(sizes))])
+        store.release(donated)
+        return store.new(results, sizes, device)
+
+    def launched(self, device: int, result: Any) -> None:
+        """Remember one result of the latest computation on a device, so that :meth:`wait` can block on it."""
+        self._pending[device] = result
+
+    def wait(self, device: int | None = None) -> None:
+        """Block until queued JAX computations have finished.
+
+        If ``device`` is None, this waits for all devices. If it is the index of a CPU, this waits for that CPU. For the index of
+        any other device, it returns immediately.
+
+        A CPU is treated differently because it allocates the memory of a computation as soon as the computation is queued.
+        Without waiting, a long queue would fill the memory.
+        """
+        if device is None:
+            jax.block_until_ready([each for each in self._pending.values() if not _is_deleted(each)])
+            self._pending.clear()
+        elif self.store.devices[device].platform == "cpu":
+            result = self._pending.pop(device, None)
+            if isinstance(result, jax.Array) and not result.is_deleted():
+                result.block_until_ready()
+
+
+def _computing_on(device: Any) -> contextlib.AbstractContextManager:
+    """Make a device JAX's default, unless it already is, because the setting makes JAX compile its functions again."""
+    default = jax.config.jax_default_device or jax.local_devices()[0]  # pyright: ignore[reportAttributeAccessIssue]
+    return contextlib.nullcontext() if device == default else jax.default_device(device)
+
+
+def _is_deleted(value: Any) -> bool:
+    return isinstance(value, jax.Array) and value.is_deleted()

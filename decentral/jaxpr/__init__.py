@@ -1,0 +1,1 @@
+"""The analysis of traced JAX programs, and calls from them to code that JAX cannot trace."""

@@ -1,0 +1,575 @@
+"""Support for non-trainable model state, such as BatchNorm statistics, with any algorithm.
+
+An algorithm sees only the trainable parameters. :class:`WithModelState` wraps the algorithm so that, in both executors, the
+model's state accompanies every gradient, every message and every point at which a gradient is evaluated.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import warnings
+from collections.abc import Callable
+from functools import cached_property, reduce
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.extend.core import get_opaque_trace_state
+
+from decentral.arrays import unwrap_keys, wrap_keys
+from decentral.errors import Conflict
+from decentral.model.local_parameters import LocalParameters, LocalState, join
+
+MODEL_ORACLE = "model"
+"""The name of the gradient oracle whose input and output are :class:`ModelTensors`, which include non-trainable state."""
+
+
+class ModelTensors(NamedTuple):
+    """A model's parameters or their gradient, together with its non-trainable state, such as BatchNorm statistics.
+
+    A gradient computation takes one such object with parameters, and returns one with the gradient. Because both have the same
+    structure, the gradient can be stored in place of the parameters.
+
+    Attributes:
+        tensors: The trainable parameters, or their gradient.
+        model_state: The non-trainable state. It is the state before the forward pass if ``tensors`` holds parameters, and the
+            state after the forward pass if ``tensors`` holds a gradient.
+        loss: The mini-batch loss if ``tensors`` is a gradient, and 0 otherwise.
+        weight: The total weight if this is a weighted sum of gradients, and 1 otherwise.
+        start: The non-trainable state before the forward pass while the object is stored between two events, and otherwise None.
+    """
+
+    tensors: Any
+    model_state: Any
+    loss: Any
+    weight: Any
+    start: Any = None
+
+    @classmethod
+    def at(cls, params: Any, model_state: Any, dtype: Any) -> ModelTensors:
+        """Bundle parameters and a non-trainable model state into the input of a gradient computation."""
+        return cls(params, model_state, jnp.zeros((), dtype), jnp.ones((), dtype))
+
+
+class BatchLog(NamedTuple):
+    """The mini-batch loss and the gradient norm of a worker's latest update.
+
+    The flag ``is_set`` shows whether these two values have been recorded yet.
+    """
+
+    loss: Any
+    gradient_norm: Any
+    is_set: Any
+
+
+class TrainingState(NamedTuple):
+    """The state of a worker, or of a single global model, that trains a :class:`~decentral.problem.ModelProblem`.
+
+    Attributes:
+        algorithm: The algorithm's own state.
+        model_state: The non-trainable state of the model.
+        log: The loss and the gradient norm of the latest update.
+        synchronized: The averaged arrays of ``model_state`` at the last contact with the server, or None without a server.
+        local: The parameters that stay on the worker, or None if all are shared.
+    """
+
+    algorithm: Any
+    model_state: Any
+    log: BatchLog
+    synchronized: list | None = None
+    local: LocalState | None = None
+
+
+class Progress(NamedTuple):
+    """What a node's forward passes have done to its non-trainable state, which it reports to its server.
+
+    Attributes:
+        change: The change of the averaged arrays since the last contact with the server.
+        counters: The current values of the integer and boolean arrays.
+    """
+
+    change: list
+    counters: list
+
+
+class AggregatorState(NamedTuple):
+    """The state of a server that aggregates the models of workers.
+
+    Attributes:
+        algorithm: The algorithm's own state.
+        model_state: The non-trainable state of the model.
+        collected: The sum of the workers' non-trainable model states that have arrived since the last reply.
+        change: The sum of the changes that those workers have reported.
+        count: The number of those states.
+        synchronized: The averaged arrays of ``model_state`` at the last contact with the parent server.
+    """
+
+    algorithm: Any
+    model_state: Any
+    collected: list
+    change: list
+    count: Any
+    synchronized: list
+
+
+class StateMessage(NamedTuple):
+    """An algorithm's message (``payload``), together with the sender's non-trainable model state.
+
+    ``model_state`` lists the floating-point arrays of that state, such as BatchNorm statistics. It is empty if the run does not
+    average them. Only a message to a server has a ``progress``.
+    """
+
+    payload: Any
+    model_state: list
+    progress: Progress | None = None
+
+
+class StateReply(NamedTuple):
+    """A server's reply (``payload``), together with the server's non-trainable model state, such as BatchNorm statistics.
+
+    The worker that receives the reply replaces its own non-trainable state with the server's.
+    """
+
+    payload: Any
+    model_state: list
+
+
+class StateSum(NamedTuple):
+    """The weighted sum of messages in an all-reduce or a mixing step, for a model with non-trainable state.
+
+    Attributes:
+        payload: The weighted sum of the algorithm's messages.
+        model_state: The weighted sum of the senders' non-trainable states, such as BatchNorm statistics.
+        weight: The sum of the weights, which need not be 1 (as in push-sum). The receiver divides ``model_state`` by it.
+    """
+
+    payload: Any
+    model_state: list
+    weight: Any
+
+
+class ModelStateRule(NamedTuple):
+    """The rule by which workers share a model's non-trainable state, such as BatchNorm statistics.
+
+    Attributes:
+        is_averaged: Whether the model state is sent with every message and averaged on arrival.
+        senders: The number of nodes that send messages to one server. The forward passes of each count ``1 / senders`` there.
+        local_parameters: The parameters that are never sent, or None if there are none.
+        local_state: The indices of the leaves of the model state that are never sent, although the others are averaged.
+        is_live: Whether the events come from real processes, whose forward passes cannot see messages that arrive meanwhile.
+    """
+
+    is_averaged: bool
+    senders: int = 1
+    local_parameters: LocalParameters | None = None
+    local_state: tuple[int, ...] = ()
+    is_live: bool = False
+
+    def shares(self, index: int) -> bool:
+        """Return whether a leaf of the model state may leave its worker."""
+        return self.is_averaged and index not in self.local_state
+
+
+@dataclasses.dataclass(frozen=True)
+class WithModelState:
+    """A wrapper that lets any algorithm carry and average a model's non-trainable state, such as BatchNorm statistics.
+
+    It has the same methods as an ``Algorithm``.
+
+    The model state is averaged in a way that depends on the communication:
+
+    * An all-reduce or a mixing step gives each worker the weighted mean of the model states.
+    * A message from one worker to another moves the receiver's model state half-way to the sender's, if the edge has weight 1.
+    * A server adds ``1 / senders`` of the change that the sender's forward passes have made, and keeps the largest counters.
+    * A server's reply replaces the worker's model state.
+
+    The changes that a worker has made while it waited for a reply are kept. Every result is clipped to the range of the states
+    that it combines, so a running variance cannot become negative.
+
+    The wrapper also trains the local parameters, which it hides from the algorithm.
+
+    Attributes:
+        algorithm: The algorithm, whose optimizers are bound to the whole model.
+        rule: The rule that determines whether and how fast the model state is averaged.
+        initial: The model state at the start of the run.
+    """
+
+    algorithm: Any
+    rule: ModelStateRule
+    initial: Any
+    oracle = MODEL_ORACLE
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.algorithm, name)
+
+    @cached_property
+    def inner(self) -> Any:
+        """The algorithm as it acts on the shared parameters."""
+        split = self.rule.local_parameters
+        return self.algorithm if split is None else split.restrict(self.algorithm)
+
+    def shared(self, params: Any) -> Any:
+        """Return the parameters, or their gradient, without the local ones."""
+        split = self.rule.local_parameters
+        return params if split is None else split.shared(params)
+
+    def _local(self, params: Any) -> Any:
+        assert self.rule.local_parameters is not None
+        return self.rule.local_parameters.local(params)
+
+    def _local_optimizer(self, algorithm_state: Any) -> Any:
+        return self.algorithm.local_optimizer(algorithm_state).for_part(self._local)
+
+    def sent_state(self, model_state: Any) -> list:
+        """Return the arrays of a model's non-trainable state that are attached to each message and averaged."""
+        return list(self._shared_leaves(model_state, _is_floating).values())
+
+    def _counters(self, model_state: Any) -> list:
+        return list(self._shared_leaves(model_state, _is_counter).values())
+
+    def _shared_leaves(self, model_state: Any, is_selected: Callable) -> dict[int, Any]:
+        leaves = enumerate(jax.tree.leaves(model_state))
+        return {index: leaf for index, leaf in leaves if self.rule.shares(index) and is_selected(leaf)}
+
+    def _with_leaves(self, model_state: Any, is_selected: Callable, values: list) -> Any:
+        leaves, structure = jax.tree.flatten(model_state)
+        for index, value in zip(self._shared_leaves(model_state, is_selected), values, strict=True):
+            leaves[index] = value
+        return structure.unflatten(leaves)
+
+    def with_update_weight(self, weight):  # noqa: D102
+        return dataclasses.replace(self, algorithm=self.algorithm.with_update_weight(weight))
+
+    def init(self, params, key):  # noqa: D102
+        zero = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
+        algorithm = self.inner.init(self.shared(params), key)
+        state = TrainingState(algorithm, self.initial, BatchLog(zero, zero, jnp.asarray(False)))
+        if hasattr(self.algorithm, "serve"):
+            state = state._replace(synchronized=self.sent_state(self.initial))
+        if self.rule.local_parameters is None:
+            return state
+        local = self._local(params)
+        optimizer = self._local_optimizer(algorithm)
+        optimizer_state = optimizer.transformation().init(local)
+        if optimizer.eval_params(local, optimizer_state) is not local:
+            message = (
+                "Local parameters do not support schedule-free, lookahead or SAM. Use another optimizer."
+            )
+            raise Conflict("problem.local", message)
+        return state._replace(local=LocalState(local, optimizer_state))
+
+    def init_server(self, params, key):  # noqa: D102
+        averaged = self.sent_state(self.initial)
+        zeros = jax.tree.map(jnp.zeros_like, averaged)
+        count = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
+        algorithm = self.inner.init_server(self.shared(params), key)
+        return AggregatorState(algorithm, self.initial, zeros, zeros, count, averaged)
+
+    def flow(self, state, dt):  # noqa: D102
+        return state._replace(algorithm=self.inner.flow(state.algorithm, dt))
+
+    def query_point(self, state):  # noqa: D102
+        return self.point_at(self.inner.query_point(state.algorithm), state)
+
+    def point_at(self, params: Any, state: TrainingState) -> ModelTensors:
+        """Complete the shared parameters to the input of a worker's gradient computation."""
+        if self.rule.local_parameters is not None and state.local is not None:
+            params = join(params, state.local.params)
+        return ModelTensors.at(params, state.model_state, jax.tree.leaves(params)[0].dtype)
+
+    def update(self, state, gradient, key):  # noqa: D102
+        tensors = gradient.tensors
+        if state.local is not None:
+            optimizer = self._local_optimizer(state.algorithm)
+            if optimizer.arguments.get("clip") is not None:  # The norm is that of both parts together.
+                clip = optax.clip_by_global_norm(optimizer.arguments["clip"])
+                tensors, _ = clip.update(tensors, optax.EmptyState())
+            stepped = optimizer.descend(state.local.params, self._local(tensors), state.local.optimizer)
+            state = state._replace(local=LocalState(*stepped))
+        return _trained(state, self.inner.update(state.algorithm, self.shared(tensors), key), gradient)
+
+    def reduce(self, state, gradient, count, key):  # noqa: D102
+        return _trained(state, self.inner.reduce(state.algorithm, gradient.tensors, count, key), gradient)
+
+    def message(self, state, local, key):  # noqa: D102
+        oracle = _ParameterOracle(self, local, state)
+        payload, algorithm = self.inner.message(state.algorithm, oracle, key)
+        state = oracle.state._replace(algorithm=algorithm)
+        sent = self.sent_state(state.model_state)
+        if state.synchronized is None:
+            return StateMessage(payload, sent), state
+        change = jax.tree.map(jnp.subtract, sent, state.synchronized)
+        progress = Progress(change, self._counters(state.model_state))
+        return StateMessage(payload, sent, progress), state._replace(synchronized=sent)
+
+    def decode(self, message):  # noqa: D102
+        return message._replace(payload=self.inner.decode(message.payload))
+
+    def receive(self, state, message, mine, weight):  # noqa: D102
+        def merged(current, theirs, sent):
+            if isinstance(message, StateSum):
+                return theirs / jnp.where(message.weight == 0, 1, message.weight)
+            rate = weight / 2 if isinstance(message, StateMessage) else 1
+            mixed = (1 - rate) * sent + rate * theirs
+            return _within(mixed + (current - sent), current, theirs, sent)
+
+        averaged = jax.tree.map(
+            merged, self.sent_state(state.model_state), message.model_state, mine.model_state
+        )
+        if isinstance(message, StateReply):
+            state = state._replace(synchronized=message.model_state)
+        return state._replace(
+            algorithm=self.inner.receive(state.algorithm, message.payload, mine.payload, weight),
+            model_state=self._with_leaves(state.model_state, _is_floating, averaged),
+        )
+
+    def serve(self, server, message, key):  # noqa: D102
+        algorithm, reply = self.inner.serve(server.algorithm, message.payload, key)
+        return self._replied(self._collected(server, message), algorithm, reply)
+
+    def collect(self, server, message, key):  # noqa: D102
+        algorithm = self.inner.collect(server.algorithm, message.payload, key)
+        return self._collected(server, message)._replace(algorithm=algorithm)
+
+    def respond(self, server, message):  # noqa: D102
+        return self._replied(server, *self.inner.respond(server.algorithm, message.payload))
+
+    def without_pending(self, server):  # noqa: D102
+        return _emptied(server)._replace(algorithm=self.inner.without_pending(server.algorithm))
+
+    def _collected(self, server: AggregatorState, message: StateMessage) -> AggregatorState:
+        assert message.progress is not None
+        counters = jax.tree.map(
+            _latest,
+            self._counters(server.model_state),
+            message.progress.counters,
+            self._counters(self.initial),
+        )
+        return server._replace(
+            model_state=self._with_leaves(server.model_state, _is_counter, counters),
+            collected=jax.tree.map(jnp.add, server.collected, message.model_state),
+            change=jax.tree.map(jnp.add, server.change, message.progress.change),
+            count=server.count + 1,
+        )
+
+    def _replied(
+        self, server: AggregatorState, algorithm: Any, reply: Any
+    ) -> tuple[AggregatorState, StateReply]:
+        def advanced(current, total, change):
+            mean = total / jnp.maximum(server.count, 1)
+            return _within(current + change / jnp.maximum(server.count, self.rule.senders), current, mean)
+
+        averaged = jax.tree.map(
+            advanced, self.sent_state(server.model_state), server.collected, server.change
+        )
+        model_state = self._with_leaves(server.model_state, _is_floating, averaged)
+        server = _emptied(server)._replace(algorithm=algorithm, model_state=model_state)
+        return server, StateReply(reply, averaged)
+
+    def with_own_arrays(self, copied: TrainingState, own: TrainingState) -> TrainingState:
+        """Return a neighbor's state with the local parameters and statistics of the worker that copies it."""
+        leaves, structure = jax.tree.flatten(own.model_state)
+        for index, leaf in enumerate(jax.tree.leaves(copied.model_state)):
+            if self.rule.shares(index):
+                leaves[index] = leaf
+        return copied._replace(model_state=structure.unflatten(leaves), local=own.local)
+
+    def eval_params(self, state):  # noqa: D102
+        params = self.inner.eval_params(state.algorithm)
+        if self.rule.local_parameters is None:
+            return params
+        return join(params, self._local_optimizer(state.algorithm).eval_params(*state.local))
+
+    def messages_sent(self, state):  # noqa: D102
+        return self.inner.messages_sent(state.algorithm)
+
+    def metrics(self, state):  # noqa: D102
+        return self.inner.metrics(state.algorithm)
+
+
+jax.tree_util.register_dataclass(WithModelState, ["algorithm", "initial"], ["rule"])
+
+
+class _ParameterOracle:
+    """The gradient oracle of ``Algorithm.message``, which takes plain parameters and advances the statistics in ``state``."""
+
+    def __init__(self, algorithm: WithModelState, local: Any, state: TrainingState) -> None:
+        self.worker = local.worker
+        self.state = state
+        self._algorithm = algorithm
+        self._local = local
+        self._trace = get_opaque_trace_state()
+
+    def gradient(self, params):
+        gradient = self._local.gradient(self._algorithm.point_at(params, self.state))
+        if get_opaque_trace_state() == self._trace:
+            self.state = self.state._replace(model_state=gradient.model_state)
+        elif jax.tree.leaves(gradient.model_state):
+            warnings.warn(
+                "local.gradient is called inside lax.cond, lax.scan, vmap or jit, so its forward pass does not advance the "
+                "model's running statistics. Move the call to the top level of the method message.",
+                stacklevel=2,
+            )
+        return self._algorithm.shared(gradient.tensors)
+
+
+def _emptied(server: AggregatorState) -> AggregatorState:
+    zeros = jax.tree.map(jnp.zeros_like, server.collected)
+    return server._replace(collected=zeros, change=zeros, count=jnp.zeros_like(server.count))
+
+
+def _within(value: jax.Array, *bounds: jax.Array) -> jax.Array:
+    """Clip each entry to the range of the given arrays, because delayed changes can overshoot."""
+    return jnp.clip(value, reduce(jnp.minimum, bounds), reduce(jnp.maximum, bounds))
+
+
+def _latest(current: jax.Array, arrived: jax.Array, start: jax.Array) -> jax.Array:
+    """Return the counter or flag that has moved on from ``start``, or the larger one if both have."""
+    return jnp.select([current == start, arrived == start], [arrived, current], jnp.maximum(current, arrived))
+
+
+def _trained(state: TrainingState, algorithm: Any, gradient: ModelTensors) -> TrainingState:
+    """Build a worker's new state from the algorithm's updated state and the by-products of the gradient computation.
+
+    The by-products are the model's new non-trainable state, the mini-batch loss and the norm of the gradient.
+    """
+    # The weight is 0 in the padding of a batch of events.
+    weight = jnp.where(gradient.weight == 0, 1, gradient.weight)
+    model_state = jax.tree.map(
+        lambda leaf: leaf / weight if _is_floating(leaf) else leaf, gradient.model_state
+    )
+    # The norm has no derivative at zero, which would spoil the gradient of a whole run.
+    leaves = jax.lax.stop_gradient(jax.tree.leaves(gradient.tensors))
+    norm = jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in leaves))
+    log = BatchLog(gradient.loss / weight, norm, jnp.asarray(True))
+    return state._replace(algorithm=algorithm, model_state=model_state, log=log)
+
+
+def with_start(value: Any, point: Any) -> Any:
+    """Record in a point or a gradient that its forward pass starts from the model state of ``point``."""
+    return value._replace(start=point.model_state) if isinstance(value, ModelTensors) else value
+
+
+def without_start(value: Any) -> Any:
+    """Undo :func:`with_start`."""
+    return value._replace(start=None) if isinstance(value, ModelTensors) else value
+
+
+def state_leaves(gradient: Any) -> slice:
+    """Return the positions of the model state among the leaves of a gradient or a point."""
+    if not isinstance(gradient, ModelTensors):
+        return slice(0, 0)
+    first = len(jax.tree.leaves(gradient.tensors))
+    return slice(first, first + len(jax.tree.leaves(gradient.model_state)))
+
+
+def _rebased(gradient: Any, state: Any, combine: Callable) -> Any:
+    """Merge a gradient's model state into one that has changed since, with ``combine(current, arrived, start)``."""
+    if not isinstance(gradient, ModelTensors):
+        return gradient
+
+    def merged(current, arrived, start):
+        if _is_floating(current):
+            return combine(current, arrived, start)
+        return _latest(current, arrived, start) if _is_counter(current) else arrived
+
+    return gradient._replace(
+        model_state=jax.tree.map(merged, state.model_state, gradient.model_state, gradient.start)
+    )
+
+
+def rebased_on_server(gradient: Any, state: Any, algorithm: Any) -> Any:
+    """Let a stale gradient add its share to the server's statistics, instead of replacing them with older ones."""
+
+    def combine(current, arrived, start):
+        return _within(current + (arrived - start) / algorithm.rule.senders, current, arrived)
+
+    return _rebased(gradient, state, combine)
+
+
+def rebased_on_worker(gradient: Any, state: Any) -> Any:
+    """Add the averaging that took place during a live worker's forward pass to the statistics that the pass returned."""
+
+    def combine(current, arrived, start):
+        total = arrived + (current - start)
+        # Two decreases of a variance must not add up to a change of its sign.
+        overshoots = (current * arrived >= 0) & (total * (current + arrived) <= 0)
+        return jnp.where(overshoots, arrived, total)
+
+    return _rebased(gradient, state, combine)
+
+
+def largest(stacked: jax.Array) -> jax.Array:
+    """Combine the workers' counters, flags or keys, which cannot be averaged, by their maximum over the first axis."""
+    return wrap_keys(unwrap_keys(stacked).max(0), stacked)
+
+
+def accumulated_gradients(
+    oracle: Callable, point: Any, senders: jax.Array, counts: jax.Array, is_real: jax.Array, n_workers: int
+) -> Any:
+    """Stack ``oracle(point, sender, count)`` for all terms of an all-reduce, of which ``is_real`` excludes the padding.
+
+    The forward passes of one worker follow each other, and all of its gradients carry the model state after the last one.
+    """
+    if not isinstance(point, ModelTensors) or not jax.tree.leaves(point.model_state):
+        return jax.vmap(oracle, (None, 0, 0))(point, senders, counts)
+
+    def select(states, index):
+        return jax.tree.map(lambda leaf: leaf[index], states)
+
+    def accumulate(states, term):
+        sender, count, row = term
+        gradient = oracle(point._replace(model_state=select(states, sender)), sender, count)
+        states = jax.tree.map(
+            lambda leaf, new: leaf.at[row].set(new, mode="drop"), states, gradient.model_state
+        )
+        return states, gradient._replace(model_state=None)
+
+    states = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (n_workers, *leaf.shape)), point.model_state)
+    rows = jnp.where(is_real, senders, n_workers)
+    states, gradients = jax.lax.scan(accumulate, states, (senders, counts, rows))
+    return gradients._replace(model_state=select(states, jnp.where(is_real, senders, senders[0])))
+
+
+def with_current_model_state(point: Any, state: Any) -> Any:
+    """Combine parameters that were saved earlier (``point``) with the non-trainable model state that the worker has now.
+
+    This is used for a stale gradient, which is computed at old parameters. Its forward pass updates non-trainable state such as
+    BatchNorm statistics. Starting from the old statistics would undo any averaging since the parameters were saved.
+    """
+    return (
+        point._replace(model_state=state.model_state, start=None)
+        if isinstance(point, ModelTensors)
+        else point
+    )
+
+
+def as_summand(message: Any, dtype: Any) -> Any:
+    """Prepare a worker's message for the weighted sum of an all-reduce or a mixing step.
+
+    Non-trainable model state, such as BatchNorm statistics, must be averaged even if the weights do not add up to 1. A message
+    that carries such state therefore gets an extra field with the value 1. After the summation, this field holds the total
+    weight, by which the receiver divides the state. Other messages are returned unchanged.
+    """
+    if not isinstance(message, StateMessage):
+        return message
+    return StateSum(message.payload, message.model_state, jnp.ones((), dtype))
+
+
+def scaled(gradient: Any, factor: jax.Array) -> Any:
+    """Multiply a gradient by a factor.
+
+    If the gradient is bundled with a loss and with non-trainable model state, those are not scaled.
+    """
+    if isinstance(gradient, ModelTensors):
+        return gradient._replace(tensors=scaled(gradient.tensors, factor))
+    return jax.tree.map(lambda leaf: leaf * factor.astype(leaf.dtype), gradient)
+
+
+def _is_counter(leaf: Any) -> bool:
+    return jnp.issubdtype(leaf.dtype, jnp.integer) or leaf.dtype == bool
+
+
+def _is_floating(leaf: Any) -> bool:
+    return jnp.issubdtype(leaf.dtype, jnp.floating)

@@ -1,0 +1,996 @@
+"""The trace of a run, which is the table of its events in order of time. This module does not import JAX.
+
+An *event* is a tuple (time, op, operands). The op is the type of the event, and the operands are the workers, servers and
+buffer slots that it involves; see :mod:`decentral.trace.ops`. Simultaneous events keep the order in which they were generated.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import math
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from decentral import files
+from decentral.errors import Conflict, InvalidInput, InvalidInputs, check_integer, check_number, suggest
+from decentral.topology.base import Topology
+from decentral.trace.groups import GROUP_COLUMNS, NO_GROUPS, Groups
+from decentral.trace.ops import EXCHANGE, MIX, Op, op_of, read_op
+
+FORMAT_VERSION = 2
+MOST_IDLE = 2**22
+"""The largest number of workers without any event that a trace file may declare."""
+
+
+@dataclass(frozen=True)
+class Replica:
+    """The seed, end time and worker names of one replica.
+
+    A trace can hold several independent runs of the same workers, usually one per seed. Each of them is a replica.
+
+    Attributes:
+        seed: The seed of the replica's random draws, or None for an imported trace.
+        horizon_s: The end time in seconds, at or after the last event. If a run stops after a number of gradients, each seed
+            has its own end time.
+        labels: The user's names of workers 0, 1, ..., or an empty tuple if the workers are just numbered. They are used in charts
+            and messages, and do not enter the trace hash.
+        unit_s: The length in seconds of the time unit of ``Algorithm.flow`` (the continuous dynamics between events), or None if
+            it is unknown. It does not enter the trace hash.
+    """
+
+    seed: int | None = None
+    horizon_s: float = 0.0
+    labels: tuple[str, ...] = ()
+    unit_s: float | None = None
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Trace:
+    """The events of a run (gradients, exchanges, messages and so on), stored as NumPy columns in order of time.
+
+    A trace records when each event happened and which workers took part, but no parameter values. You get one from
+    ``result.trace``, from a protocol, from :meth:`from_arrays` or from :meth:`load`, and can run an algorithm on it with
+    :func:`decentral.replay`.
+
+    One trace can hold several independent runs, usually one per seed. Each of these runs is called a *replica*, and has its own
+    workers. The events of all replicas are interleaved in order of time, and simultaneous events keep their order. If the
+    replicas end at different times, each event's time is taken as a fraction of its replica's end time (:attr:`progress`) for
+    this sorting.
+
+    Attributes:
+        time_s: The time of each event in seconds, float64 of shape ``(events,)``. It does not decrease within a replica.
+        op: The type of each event as an index into ``ops``, uint8 of shape ``(events,)``.
+        operands: The participants of each event, int32 of shape ``(events, max participants)``. An entry is the index of a worker
+            or a server, or the ID of a gradient or a message. Unused entries are -1.
+        ops: The event types that ``op`` refers to.
+        n_workers: The number of workers in one replica. Replica r has the workers ``r * n_workers ... (r + 1) * n_workers - 1``.
+        replicas: The seed and the end time of each replica.
+        groups: The lists of the workers that take part in each all-reduce and each mixing step (round of synchronous gossip),
+            with their weights.
+        duration_s: The duration in seconds of the computation, transfer or all-reduce that ends with each event, float64 of
+            shape ``(events,)``, or None if all events are instantaneous. Durations are used for charts and summaries. They do not
+            affect the training results and do not enter the hash.
+        banks: The number of servers, and of pipeline stages of each type, in one replica. Each entry is a pair ``(name, size)``.
+            For example, ``("server", 3)`` means that replica 0 has the servers 0 to 2, replica 1 has the servers 3 to 5, and so
+            on. The entry for servers can be omitted if there is only one.
+        lag_s: How many seconds after its actual time each event is recorded, float64 of shape ``(events,)``, or None if no event
+            is recorded late. :class:`~decentral.Rounds` records a round only after all workers have finished the previous one,
+            so the events of a worker that runs ahead have a lag. Like durations, lags are used only for charts and summaries.
+
+    Example:
+        Workers 0 and 2 each compute a gradient, and then workers 0 and 1 exchange messages.
+
+        >>> from decentral import Trace
+        >>> trace = Trace.from_arrays(
+        ...     time_s=[0.3, 0.4, 0.5],
+        ...     op=["gradient", "gradient", "exchange"],
+        ...     operands=[[0, -1], [2, -1], [0, 1]],
+        ...     n_workers=3,
+        ... )
+        >>> trace
+        <Trace: 1 x 3 workers, 0.5 s: 2 gradient, 1 exchange>
+        >>> trace.gradients_of_workers.tolist()
+        [1, 0, 1]
+    """
+
+    time_s: np.ndarray
+    op: np.ndarray
+    operands: np.ndarray
+    ops: tuple[Op, ...]
+    n_workers: int
+    replicas: tuple[Replica, ...] = (Replica(),)
+    groups: Groups = NO_GROUPS
+    duration_s: np.ndarray | None = None
+    banks: tuple[tuple[str, int], ...] = ()
+    lag_s: np.ndarray | None = None
+
+    @cached_property
+    def actual_time_s(self) -> np.ndarray:
+        """The time in seconds at which each event took place, which is ``time_s - lag_s``, shape ``(events,)``."""
+        return self.time_s if self.lag_s is None else self.time_s - self.lag_s
+
+    @property
+    def horizon_s(self) -> float:
+        """The end time of the trace in seconds, which is the latest end time of any replica (seed)."""
+        return max(replica.horizon_s for replica in self.replicas)
+
+    @cached_property
+    def one_horizon(self) -> bool:
+        """Whether all replicas (seeds) end at the same time."""
+        return len({replica.horizon_s for replica in self.replicas}) == 1
+
+    @cached_property
+    def progress(self) -> np.ndarray:
+        """The time of each event as a fraction of the run's duration, float64 of shape ``(events,)``.
+
+        If the trace holds several seeds, each event's time is divided by the end time of its own seed. A trace stores its events
+        in ascending order of this fraction.
+        """
+        horizons = np.array([replica.horizon_s or 1.0 for replica in self.replicas])
+        return self.time_s / horizons[self.replica_of_event]
+
+    @property
+    def has_stages(self) -> bool:
+        """Whether this is a pipeline-parallel trace, in which each worker holds one stage of a model."""
+        return any(name != "server" for name, _ in self.banks)
+
+    @property
+    def persistent(self) -> dict[str, int]:
+        """The number of workers, servers and pipeline stages in one replica (seed), as a dictionary.
+
+        Its keys are ``"worker"``, ``"server"`` and, for each type of pipeline stage, ``"stage:TYPE"``.
+        """
+        return {"worker": self.n_workers, "server": 1} | dict(self.banks)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the workers in charts.
+
+        If the nodes of the communication graph have labels, these labels are the names. Otherwise each worker is named by its
+        index. A trace with several seeds uses the labels of the first seed.
+        """
+        return self.replicas[0].labels or tuple(map(str, range(self.n_workers)))
+
+    @classmethod
+    def from_arrays(
+        cls,
+        time_s,
+        op,
+        operands,
+        *,
+        n_workers: int,
+        ops: Sequence[str | Op] = ("gradient", "exchange"),
+        horizon_s: float | None = None,
+        seed: int | None = None,
+        groups: Groups = NO_GROUPS,
+        duration_s: np.ndarray | None = None,
+        banks: Sequence[tuple[str, int]] = (),
+    ) -> Trace:
+        """Create the trace of a single seed from your own arrays of events, such as a cluster's log or a hand-written test case.
+
+        The times are kept exactly as given.
+
+        Args:
+            time_s: The time of each event in seconds, shape ``(events,)``. Times must be finite, non-negative and non-decreasing.
+            op: The type of each event, shape ``(events,)``, as a name or as an index into ``ops``.
+            operands: The workers that each event involves, with one row per event and one column per worker. If an event needs
+                fewer columns, the rest of its row is ignored. For example, a gradient uses only the first column.
+            n_workers: The number of workers.
+            ops: The event types, as names or :class:`Op` objects, in the order of their indices. By default, 0 is a gradient of
+                worker ``operands[:, 0]``, and 1 is an exchange between workers ``operands[:, 0]`` and ``operands[:, 1]``.
+            horizon_s: The end time of the run in seconds. The default is the time of the last event.
+            seed: The seed of the random draws (mini-batches and noise) of a run on this trace.
+            groups: The workers and weights of each all-reduce and each mixing step (round of synchronous gossip), as a
+                ``decentral.trace.groups.Groups`` object. This argument is needed only if the trace has such events.
+            duration_s: The duration in seconds of the computation or transfer that ends with each event, shape ``(events,)``.
+            banks: The numbers of servers and pipeline stages, as pairs ``(name, number)`` such as ``("server", 3)``. This
+                argument is needed only for a pipeline or for several servers.
+
+        Returns:
+            The validated trace.
+
+        Raises:
+            InvalidInput: An event type is unknown, an operand is out of range, the times decrease, or the columns differ in
+                length.
+
+        Example:
+            >>> from decentral import Trace
+            >>> trace = Trace.from_arrays([0.3, 0.5], [0, 1], [[2, -1], [0, 1]], n_workers=3)
+            >>> trace.counts
+            {'gradient': 1, 'exchange': 1}
+        """
+        check_integer("n_workers", n_workers, 1)
+        table = tuple(op_of(name) for name in ops)
+        time_s = np.ascontiguousarray(time_s, np.float64)
+        if time_s.ndim != 1:
+            raise Conflict(
+                "time_s",
+                f"The event times must be a one-dimensional array, but have the shape {time_s.shape}.",
+            )
+        op = np.asarray(op)
+        if op.dtype.kind in "UO":
+            codes = {entry.name: code for code, entry in enumerate(table)}
+            for name in np.unique(op):
+                if name not in codes:
+                    raise InvalidInput(
+                        "op",
+                        str(name),
+                        "the name of one of the event types that were passed as 'ops'",
+                        suggest(str(name), codes),
+                    )
+            op = np.array([codes[name] for name in op], np.uint8)
+        operands = np.asarray(operands)
+        if operands.ndim == 1:
+            operands = operands[:, None]
+        if not (len(time_s) == len(op) == len(operands)):
+            raise Conflict(
+                "columns",
+                "The arrays time_s, op and operands must have one entry per event, but their lengths are "
+                f"{len(time_s)}, {len(op)} and {len(operands)}.",
+            )
+        if op.size and (op.min() < 0 or op.max() >= len(table)):
+            bad = int(np.flatnonzero((op < 0) | (op >= len(table)))[0])
+            names = [entry.name for entry in table]
+            allowed = f"an index from 0 to {len(table) - 1} into the event types {names}"
+            raise InvalidInput("op", op[bad].item(), allowed, f"This value is in event {bad}.")
+        arity = max((len(entry.operands) for entry in table), default=1)
+        width = operands.shape[1]
+        columns = np.full((len(time_s), arity), -1, np.int32)
+        for code, entry in enumerate(table):
+            rows = op == code
+            if len(entry.operands) > width:
+                if rows.any():
+                    raise Conflict(
+                        "operands",
+                        f"Events of the type {entry.name!r} need {len(entry.operands)} columns of operands, but the array "
+                        f"has the shape {operands.shape}. Add the missing columns, with -1 for events that do not use them.",
+                    )
+                continue
+            columns[rows, : len(entry.operands)] = operands[rows, : len(entry.operands)]
+        last = float(time_s[-1]) if time_s.size else 0.0
+        horizon_s = last if horizon_s is None else float(horizon_s)
+        replicas = (Replica(seed, horizon_s),)
+        trace = cls(
+            *(time_s, op.astype(np.uint8), columns, table, int(n_workers), replicas, groups, duration_s),
+            tuple((str(name), int(elements)) for name, elements in banks),
+        )
+        trace.validate()
+        return trace
+
+    def validate(self) -> None:
+        """Check that the trace's arrays have matching lengths, that its times are in order, and that its indices are valid.
+
+        Raises:
+            InvalidInput: The trace is inconsistent. The message names the first invalid event.
+        """
+        time_s, groups = self.time_s, self.groups
+        for name, column in _event_columns(self).items():
+            if len(column) != len(time_s):
+                raise Conflict(
+                    name,
+                    f"The trace has {len(time_s)} events, but this array has {len(column)} values. Give one value per event.",
+                )
+        arity = max((len(op.operands) for op in self.ops), default=0)
+        if self.operands.shape[1] < arity:
+            raise Conflict(
+                "operands",
+                f"The array operands, which lists the workers and messages of each event, needs {arity} columns for the "
+                f"event types of this trace, but has the shape {self.operands.shape}. Add columns filled with -1.",
+            )
+        check_integer("n_workers", self.n_workers, 1)
+        lengths = {len(getattr(groups, name)) for name, _ in GROUP_COLUMNS[1:]}
+        if groups.start[0] != 0 or lengths != {int(groups.start[-1])} or (groups.sizes < 0).any():
+            raise Conflict(
+                "groups",
+                f"The {len(groups)} tables that list the participants of all-reduces and mixing steps have invalid offsets. "
+                "The array groups.start must begin at 0, "
+                "must not decrease, and must end at the common length of the other columns of groups.",
+            )
+        if not np.isfinite(time_s).all():
+            bad = int(np.flatnonzero(~np.isfinite(time_s))[0])
+            raise InvalidInput(
+                "time_s", float(time_s[bad]), "a finite time in seconds", f"This value is in event {bad}."
+            )
+        if time_s.size and time_s[0] < 0:
+            raise InvalidInput(
+                "time_s", float(time_s[0]), "a time of at least 0 seconds", "This value is in event 0."
+            )
+        backwards = np.flatnonzero(np.diff(time_s if self.one_horizon else self.progress) < 0)
+        if backwards.size:
+            bad = int(backwards[0]) + 1
+            raise Conflict(
+                "time_s",
+                f"Event {bad} occurs at {time_s[bad]} s, before the preceding event at {time_s[bad - 1]} s. "
+                "Sort the events by time.",
+            )
+        for replica in self.replicas:
+            if not 0 <= replica.horizon_s < math.inf:
+                raise InvalidInput("horizon_s", replica.horizon_s, "a finite end time of at least 0 seconds")
+            if replica.unit_s is not None:
+                check_number("unit_s", replica.unit_s, 0, math.inf, above=True)
+        if time_s.size and self.horizon_s < time_s.max():
+            raise InvalidInput(
+                "horizon_s", self.horizon_s, f"an end time at or after the last event ({time_s.max()} s)"
+            )
+        for replica in self.replicas:
+            if len(replica.labels) not in (0, self.n_workers):
+                raise Conflict(
+                    "labels",
+                    f"The trace has {self.n_workers} workers, but {len(replica.labels)} labels. Give one per worker, or none.",
+                )
+        whats = {"worker": "a worker index", "server": "a server index"}
+        tops = {"group": (len(self.groups), "the index of a group table")} | {
+            name: (size * len(self.replicas), whats.get(name, f"an index into {name}"))
+            for name, size in self.persistent.items()
+        }
+        for name, column in (("sender", self.groups.sender), ("receiver", self.groups.receiver)):
+            if column.size and (
+                column.max() >= self.n_workers or column.min() < (0 if name == "sender" else -1)
+            ):
+                bad = int(column.max() if column.max() >= self.n_workers else column.min())
+                raise InvalidInput(f"groups.{name}", bad, f"a worker index from 0 to {self.n_workers - 1}")
+        if self.op.size and self.op.max() >= len(self.ops):
+            bad = int(np.flatnonzero(self.op >= len(self.ops))[0])
+            allowed = f"the index of an event type, from 0 to {len(self.ops) - 1}"
+            raise InvalidInput("op", int(self.op[bad]), allowed, f"This value is in event {bad}.")
+        for code, op in enumerate(self.ops):
+            rows = np.flatnonzero(self.op == code)
+            operands = self.operands[rows]
+            for position, operand in enumerate(op.operands):
+                column = operands[:, position]
+                top, what = tops.get(operand.bank, (np.iinfo(np.int32).max, ""))
+                wrong = np.flatnonzero((column < 0) | (column >= top))
+                if wrong.size:
+                    allowed = f"{what} from 0 to {top - 1}" if what else "an integer of at least 0"
+                    event = int(rows[wrong[0]])
+                    raise InvalidInput(
+                        f"operands of {op.name}",
+                        int(column[wrong[0]]),
+                        allowed,
+                        f"This value is in event {event}.",
+                    )
+                for other in range(position):
+                    same = np.flatnonzero(column == operands[:, other])
+                    if op.operands[other].bank == operand.bank and same.size:
+                        event, element = int(rows[same[0]]), int(column[same[0]])
+                        raise Conflict(
+                            f"operands of {op.name}",
+                            f"Event {event} lists {operand.bank} {element} twice, but the participants of an event must be "
+                            "distinct. Correct this row of the array operands.",
+                        )
+
+    def __len__(self) -> int:
+        return len(self.time_s)
+
+    def __repr__(self) -> str:
+        counts = ", ".join(f"{count} {op}" for op, count in self.counts.items() if count)
+        return f"<Trace: {len(self.replicas)} x {self.n_workers} workers, {self.horizon_s:.6g} s: {counts or 'no events'}>"
+
+    @cached_property
+    def counts(self) -> dict[str, int]:
+        """The number of events of each type, such as ``"gradient"`` or ``"exchange"``, summed over all replicas (seeds)."""
+        numbers = np.bincount(self.op, minlength=len(self.ops))
+        return {op.name: int(number) for op, number in zip(self.ops, numbers, strict=True)}
+
+    @cached_property
+    def gradients_of_events(self) -> np.ndarray:
+        """The number of gradients that each event applies, int64 of shape ``(events,)``."""
+        return self._per_event(lambda op: op.gradients, lambda op: self.groups.sizes * op.is_reduction)
+
+    @cached_property
+    def messages_of_events(self) -> np.ndarray:
+        """The number of messages that each event sends, int64 of shape ``(events,)``.
+
+        The traffic of an all-reduce is expressed in units of one worker's whole message. For example, a ring all-reduce among k
+        workers counts as 2 (k - 1) messages.
+
+        A synchronous update of the global model normally counts as such an all-reduce. If the trace records the transfers for the
+        update as separate events, the messages are counted only at those events.
+        """
+        served = any(op.sends for op in self.ops)
+        return self._per_event(
+            lambda op: op.messages,
+            lambda op: self.groups.messages(op) * (not (served and op.is_reduction)) * max(1, op.messages),
+        )
+
+    def _per_event(self, plain, of_table) -> np.ndarray:
+        values = np.array([plain(op) for op in self.ops], np.int64)[self.op]
+        for code, op in enumerate(self.ops):
+            if op.is_group:
+                rows = self.op == code
+                values[rows] = of_table(op)[self.operands[rows, len(op.operands) - 1]]
+        return values
+
+    @property
+    def applied(self) -> tuple[np.ndarray, np.ndarray]:
+        """All gradients that were applied, as two arrays ``(event, worker)`` with one entry per gradient.
+
+        ``event`` is the index of the event that applied the gradient, and ``worker`` is the worker that computed it.
+        """
+        events, workers = [], []
+        for code, op in enumerate(self.ops):
+            rows = np.flatnonzero(self.op == code) if op.gradients or op.is_reduction else ()
+            if op.gradients:
+                events.append(rows)
+                workers.append(self.operands[rows, 0])
+            elif op.is_reduction:
+                tables = self.operands[rows, len(op.operands) - 1]
+                sizes = self.groups.sizes[tables]
+                # The k-th gradient of an event is the entry start + k of the group columns.
+                place = np.arange(sizes.sum()) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+                events.append(np.repeat(rows, sizes))
+                sender = self.groups.sender[np.repeat(self.groups.start[tables], sizes) + place]
+                workers.append(self.replica_of_event[events[-1]] * self.n_workers + sender)
+        none = [np.zeros(0, np.int64)]
+        return np.concatenate(events or none), np.concatenate(workers or none)
+
+    @cached_property
+    def gradients_of_workers(self) -> np.ndarray:
+        """The number of applied gradients that each worker has computed, int64 of shape ``(total_workers,)``."""
+        return np.bincount(self.applied[1], minlength=self.total_workers)
+
+    def part(self, first: int, last: int | None) -> Trace:
+        """Return a trace that contains only a range of consecutive events of this one.
+
+        Only the events are selected. The seeds, the end time of each seed and the lists of workers in all-reduces and mixing
+        steps (:attr:`groups`) are the same as in the whole trace.
+
+        Args:
+            first: The index of the first event to keep.
+            last: The index after the last event to keep, or None to keep all events from ``first`` on.
+        """
+        return _selected(self, slice(first, last))
+
+    def pieces(self, events: int) -> Iterator[Trace]:
+        """Split the trace into shorter traces of consecutive events.
+
+        Args:
+            events: The largest number of events in one piece.
+
+        Returns:
+            An iterator over the pieces, in order. An empty trace gives one empty piece.
+        """
+        for first in range(0, max(1, len(self)), events):
+            yield self.part(first, first + events)
+
+    def cut(self, events: int) -> Trace:
+        """Return the beginning of a trace that has a single replica (seed).
+
+        Args:
+            events: The number of events to keep.
+
+        Returns:
+            A new trace whose end time is the time of the last event that is kept.
+        """
+        last_s = float(self.time_s[events - 1]) if events else 0.0
+        replicas = (dataclasses.replace(self.replicas[0], horizon_s=last_s),)
+        return dataclasses.replace(self.part(0, events), replicas=replicas)
+
+    def up_to(self, gradients: int, *, completes_round: bool = False) -> tuple[int, Trace]:
+        """Shorten a trace with one replica (seed), so that it ends once a given number of gradients has been applied.
+
+        Args:
+            gradients: The number of gradients to keep. A few more are kept if the last event applies several at once.
+            completes_round: Whether to also keep the communication events that directly follow the last kept gradient.
+
+        Returns:
+            A tuple ``(number of kept gradients, shortened trace)``. A trace with fewer gradients than requested
+            is returned whole.
+        """
+        done = np.cumsum(self.gradients_of_events)
+        last = int(np.searchsorted(done, gradients))
+        if last == len(done):
+            return (int(done[-1]) if last else 0), self
+        return int(done[last]), self.cut(self.end_of_communication(last + 1) if completes_round else last + 1)
+
+    def end_of_communication(self, first: int) -> int:
+        """Find the end of a phase of communication, so that the trace can be cut there without interrupting that phase.
+
+        The phase consists of the communication events from the index ``first`` up to the next event that applies a gradient.
+
+        Args:
+            first: The index of the event at which the phase starts.
+
+        Returns:
+            The index just after the last communication event of the phase, or ``first`` if the phase has no such event.
+        """
+        before_gradient = np.cumsum(self.gradients_of_events[first:]) == 0
+        communicates = np.array([op.communicates for op in self.ops], bool)[self.op[first:]]
+        return first + int(np.flatnonzero(communicates & before_gradient).max(initial=-1)) + 1
+
+    @property
+    def total_workers(self) -> int:
+        """The total number of workers over all replicas (seeds)."""
+        return self.n_workers * len(self.replicas)
+
+    def replica(self, index: int) -> Trace:
+        """Return the events of one replica (seed) as a separate trace.
+
+        Args:
+            index: The position of the replica in :attr:`replicas`, counted from 0.
+
+        Returns:
+            A trace with a single replica, whose workers are numbered from 0.
+        """
+        if len(self.replicas) == 1 and index == 0:
+            return self
+        mine = _selected(self, self.replica_of_event == index)
+        mine = dataclasses.replace(mine, replicas=(self.replicas[index],))
+        return _with_own_tables(_as_replica(mine, -index))
+
+    @cached_property
+    def replica_of_event(self) -> np.ndarray:
+        """The index of the replica (seed) that each event belongs to, an integer array of shape ``(events,)``."""
+        return self.operands[:, 0] // self.n_workers
+
+    @cached_property
+    def hash(self) -> str:
+        """The SHA-256 hash of the events, the event types, the number of workers and the end time, as a hexadecimal string.
+
+        The seed and the durations do not enter the hash.
+        """
+        columns = ColumnHash()
+        columns.add(self)
+        return columns.hexdigest(self, self.horizon_s)
+
+    @property
+    def hashes(self) -> tuple[str, ...]:
+        """One SHA-256 hash per replica (seed), each computed like :attr:`hash` from that replica's events alone."""
+        return tuple(self.replica(index).hash for index in range(len(self.replicas)))
+
+    def realized_rates(self) -> dict[str, float]:
+        """Return the mean rates of gradients, exchanges and messages in this trace, per worker and per simulated second.
+
+        For the rate of each edge, see :meth:`realized_topology`.
+
+        Returns:
+            A dictionary with the keys ``"gradient"`` (applied gradients), ``"exchange"`` (each exchange counts for both of its
+            workers) and ``"message"``.
+        """
+        span = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
+        exchanges = sum(self.counts[op.name] for op in self.ops if op.pattern == EXCHANGE.pattern)
+        return {
+            "gradient": float(self.gradients_of_events.sum() / span),
+            "exchange": float(2 * exchanges / span),
+            "message": float(self.messages_of_events.sum() / span),
+        }
+
+    def workers_at(self, rows: np.ndarray, place: int) -> np.ndarray:
+        """Return one of the participating workers for each of the given events, such as the second worker of each exchange.
+
+        The participants of an event are listed in its row of :attr:`operands`, and ``place`` selects one of them. In
+        pipeline-parallel training, the selected participant may be a pipeline stage. The worker that runs this stage is then
+        returned.
+
+        Args:
+            rows: The indices of the events, which must all have the same type.
+            place: The position in the list of participants. For example, 0 and 1 select the two workers of an exchange.
+
+        Returns:
+            The worker indices, int64 of shape ``(len(rows),)``.
+        """
+        column = self.operands[rows, place].astype(np.int64)
+        bank = self.ops[self.op[rows[0]]].operands[place].bank if len(rows) else "worker"
+        if bank == "worker":
+            return column
+        # Stages of one kind are ordered by pipeline, and operand 1 is the stage that the worker in operand 0 holds.
+        mine = self.operands[rows, :2].astype(np.int64)
+        return mine[:, 0] + (column - mine[:, 1]) * self.n_workers // dict(self.banks)[bank]
+
+    def ends_of_exchanges(self, rows: np.ndarray) -> np.ndarray:
+        """Return the indices of the two workers in each of the given exchanges, int64 of shape ``(len(rows), 2)``.
+
+        Args:
+            rows: The positions of the exchanges in the trace. They must all be events of the same type.
+        """
+        ends = self.ops[self.op[rows[0]]].sends[0][:2] if len(rows) else (0, 1)
+        return np.stack([self.workers_at(rows, place) for place in ends], axis=1)
+
+    @cached_property
+    def pair_counts(self) -> PairCounts:
+        """The number of exchanges between each pair of workers, as a ``PairCounts`` object.
+
+        Its array ``pairs`` lists the pairs, each encoded as the integer ``i << 32 | j`` for workers i < j. Its array ``times``
+        holds the number of exchanges of each pair.
+        """
+        found = PairCounts()
+        found.add(self)
+        return found
+
+    def realized_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
+        """Return the communication graph that was observed in this trace, with the measured exchange rate on each edge.
+
+        Use this graph to compute the Laplacian or the spectral gap of the communication that actually took place. The rate of an
+        edge is its number of exchanges per time unit, where exchanges are counted as follows:
+
+        * An exchange that both workers completed counts as 1.
+        * An exchange that one worker completed and the other canceled counts as 1/2.
+        * In a mixing step (a round of synchronous gossip), each message between the two workers counts as 1/2.
+
+        Args:
+            unit_s: The time unit of the rates, in seconds. With 1, the rates are exchanges per second.
+            replica: The index of the replica (seed).
+
+        Returns:
+            The graph, or None if the workers do not communicate in pairs, or do so too rarely to form a connected graph.
+        """
+        return self.pair_counts.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
+
+    def save(self, path: str | os.PathLike) -> None:
+        """Write the trace to an ``.npz`` file that can be read with NumPy alone. An existing file is replaced atomically.
+
+        Args:
+            path: The file to write.
+        """
+        header = {
+            "version": FORMAT_VERSION,
+            "ops": [op.as_dict() for op in self.ops],
+            "n_workers": self.n_workers,
+            "replicas": [
+                {
+                    key: value
+                    for key, value in asdict(replica).items()
+                    if key in ("seed", "horizon_s") or value
+                }
+                for replica in self.replicas
+            ],
+            "banks": self.banks,
+        }
+        columns = _event_columns(self) | {"header": np.array(json.dumps(header))}
+        if len(self.groups):
+            columns |= {f"group_{name}": getattr(self.groups, name) for name, _ in GROUP_COLUMNS}
+        with files.replacing(path) as file:
+            np.savez(file, **columns)  # type: ignore[arg-type]
+
+    @classmethod
+    def load(cls, path: str | os.PathLike) -> Trace:
+        """Read a trace from an ``.npz`` file that :meth:`save` has written.
+
+        Args:
+            path: The file to read.
+
+        Raises:
+            InvalidInput: The file is missing or damaged, has a newer format, or refers to workers that do not exist.
+        """
+        blame = "trace file", "a trace written by Trace.save"
+        with files.blaming(path, *blame):
+            arrays = files.read_arrays(path, *blame)
+            header = json.loads(str(arrays["header"]))
+            if header["version"] > FORMAT_VERSION:
+                raise Conflict(
+                    "trace file",
+                    f"The file has format {header['version']}, but this version of decentral reads only formats up to "
+                    f"{FORMAT_VERSION}. Upgrade decentral.",
+                )
+            replicas = tuple(
+                Replica(
+                    replica["seed"],
+                    replica["horizon_s"],
+                    tuple(map(str, replica.get("labels", ()))),
+                    replica.get("unit_s"),
+                )
+                for replica in header[
+                    "replicas"
+                ]  # Older files also store a number of tables, which is ignored.
+            )
+            groups = [
+                _column(arrays, f"group_{name}", kind)
+                for name, kind in GROUP_COLUMNS
+                if "group_start" in arrays
+            ]
+            trace = cls(
+                _column(arrays, "time_s", "<f8"),
+                _column(arrays, "op", "<u1"),
+                _column(arrays, "operands", "<i4", axes=2),
+                ops=tuple(map(read_op, header["ops"])),
+                n_workers=header["n_workers"],
+                replicas=replicas,
+                groups=Groups(*groups) if groups else NO_GROUPS,
+                duration_s=_column(arrays, "duration_s", "<f8") if "duration_s" in arrays else None,
+                banks=tuple((str(name), int(size)) for name, size in header.get("banks", ())),
+                lag_s=_column(arrays, "lag_s", "<f8") if "lag_s" in arrays else None,
+            )
+            try:
+                trace.validate()
+                idle = trace.total_workers - trace.operands.size
+                if idle > MOST_IDLE:  # Analyses allocate memory for every worker.
+                    raise InvalidInput(
+                        "n_workers",
+                        trace.n_workers,
+                        f"a number of workers of which at most {MOST_IDLE:,} have no events",
+                        "The file declares far more workers than its events use, so it may be damaged.",
+                    )
+            except InvalidInput as error:
+                raise InvalidInputs(str(path), [str(error)]) from None
+            return trace
+
+
+class PairCounts:
+    """The number of exchanges between each pair of workers, accumulated over consecutive pieces of a trace.
+
+    :meth:`Trace.realized_topology` describes how exchanges are counted.
+
+    Attributes:
+        pairs: The pairs in ascending order, each encoded as ``lower worker << 32 | higher worker``, int64 of shape ``(pairs,)``.
+        times: The number of exchanges of each pair, float64 of shape ``(pairs,)``.
+    """
+
+    def __init__(self) -> None:
+        self.pairs, self.times = np.zeros(0, np.int64), np.zeros(0)
+        # For each exchange message in flight: a key that encodes its replica, bank and slot, and its pair of workers.
+        self._open = np.zeros((2, 0), np.int64)
+
+    def add(self, piece: Trace) -> None:
+        """Add the exchanges in ``piece``, the next range of events of the trace, to the count of each pair of workers."""
+        counted, opened = [(self.pairs, self.times)], [self._open]
+        exchanges = [op for op in piece.ops if op.pattern == EXCHANGE.pattern]
+        slots = {op.operands[sent.slot].bank for op in exchanges for sent in op.sends if sent.slot >= 0}
+        banks = sorted(slots)
+        lost, done = [np.zeros(0, np.int64)], [np.zeros(0, np.int64)]
+        for code, op in enumerate(piece.ops):
+            rows, pair = np.flatnonzero(piece.op == code), np.zeros(0, np.int64)
+            replica = piece.replica_of_event[rows].astype(np.int64)
+            if op in exchanges:
+                ends = np.sort(piece.ends_of_exchanges(rows), axis=1)
+                pair = (ends[:, 0] << 32) + ends[:, 1]
+                counted.append((pair, np.ones(len(pair))))
+            elif op.pattern == MIX.pattern:
+                counted.append(_mixed(piece, rows, replica))
+            for place, operand in enumerate(op.operands):
+                if operand.bank in banks:
+                    number = piece.operands[rows, place]
+                    slot = (replica * len(banks) + banks.index(operand.bank) << 32) + number
+                    if op in exchanges:
+                        opened.append(np.stack([slot, pair]))
+                    elif operand.closes:
+                        (lost if op.discards else done).append(slot)
+        if banks:
+            slot, pair = np.concatenate(opened, axis=1)
+            is_lost, is_done = (np.isin(slot, np.concatenate(closed)) for closed in (lost, done))
+            counted.append((pair[is_lost], np.full(int(is_lost.sum()), -0.5)))
+            self._open = np.stack([slot, pair])[:, ~is_lost & ~is_done]
+        pairs, times = (np.concatenate(column) for column in zip(*counted, strict=True))
+        self.pairs, number = np.unique(pairs, return_inverse=True)
+        self.times = np.bincount(number, times, len(self.pairs))
+
+    def edges(self, n: int, replica: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return the pairs of workers that communicated in one replica (seed) of ``n`` workers, and how often they did.
+
+        Returns:
+            The sorted pairs of worker indices, shape ``(pairs, 2)``, and the number of exchanges of each pair, shape
+            ``(pairs,)``.
+        """
+        first, last = np.searchsorted(self.pairs, np.array([replica, replica + 1]) * n << 32)
+        ends = np.stack([self.pairs[first:last] >> 32, self.pairs[first:last] & (2**32 - 1)], 1) - replica * n
+        return ends, self.times[first:last]
+
+    def topology(self, n: int, replica: int, horizon_s: float, unit_s: float) -> Topology | None:
+        """Return the communication graph of one replica (seed) of ``n`` workers, with the observed exchange rate on each edge.
+
+        The rate of an edge is its number of exchanges, divided by the run's duration ``horizon_s`` and multiplied by the time
+        unit ``unit_s``. Both are in seconds. The result is None if the graph is not connected.
+        """
+        ends, times = self.edges(n, replica)
+        if not len(ends) or not horizon_s:
+            return None
+        try:
+            return Topology("realized", n, ends, times * unit_s / horizon_s)
+        except InvalidInput:
+            return None
+
+
+def _mixed(trace: Trace, rows: np.ndarray, replica: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Count how much each pair of workers communicates in some of a trace's gossip mixing steps.
+
+    Args:
+        trace: The events.
+        rows: The indices of the mixing steps in the trace.
+        replica: The index of the seed to which each of these steps belongs.
+
+    Returns:
+        Two arrays ``(pairs, counts)`` of equal length. A pair of workers i < j is encoded as the integer ``i << 32 | j``. A pair
+        can occur several times, and its counts add up to its number of exchanges. A message in one direction counts as half an
+        exchange.
+    """
+    groups, table = trace.groups, trace.operands[rows, 1]
+    used, times = np.unique(replica * len(groups) + table, return_counts=True)
+    replica, table = np.divmod(used, max(1, len(groups)))
+    sizes = groups.sizes[table]
+    entry = np.arange(sizes.sum()) + np.repeat(groups.start[table] - np.cumsum(sizes) + sizes, sizes)
+    ends = np.sort(np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64), axis=1)
+    ends += np.repeat(replica * trace.n_workers, sizes)[:, None]
+    away = ends[:, 0] != ends[:, 1]
+    return ((ends[:, 0] << 32) + ends[:, 1])[away], np.repeat(times / 2, sizes)[away]
+
+
+class ColumnHash:
+    """A hash of a trace (a run's sequence of events) that is computed chunk by chunk, so that the trace need not fit into memory.
+
+    Call :meth:`add` with each chunk in order, and then :meth:`hexdigest`. The event times, the event types and the participants
+    are hashed separately, so the result does not depend on where the chunks are cut.
+    """
+
+    def __init__(self) -> None:
+        self._digests: dict[str, Any] = {}
+
+    def copy(self) -> ColumnHash:
+        """Return a copy of this running hash, to which further events can be added without changing the original."""
+        other = ColumnHash()
+        other._digests = {name: digest.copy() for name, digest in self._digests.items()}
+        return other
+
+    def add(self, piece: Trace) -> None:
+        """Update the running hash with ``piece``, the next range of consecutive events of the trace."""
+        columns = {
+            "time_s": (piece.time_s, "<f8"),
+            "op": (piece.op, "<u1"),
+            "operands": (piece.operands, "<i4"),
+        }
+        if any(op.is_group for op in piece.ops):
+            # An all-reduce or a mixing step refers to its table of participants by an index. The table is hashed instead of the
+            # index, so that the hash does not depend on how the tables are numbered.
+            tables = _columns(piece, "group")
+            columns["operands"] = np.where(tables, 0, piece.operands), "<i4"
+            columns["groups"] = piece.groups.digests[piece.operands[tables]], "<u8"
+        for name, (column, kind) in columns.items():
+            self._digests.setdefault(name, hashlib.sha256()).update(np.ascontiguousarray(column, kind).data)
+
+    def hexdigest(self, trace: Trace, horizon_s: float) -> str:
+        """Return the hash of all events added so far, as a hexadecimal string.
+
+        The hash also covers the end time ``horizon_s`` and the structure of ``trace``. That structure consists of the event types
+        and the numbers of workers, servers and pipeline stages.
+        """
+        header = {
+            "version": FORMAT_VERSION,
+            "ops": [op.as_dict() for op in trace.ops],
+            "n_workers": trace.n_workers,
+            "horizon_s": float(horizon_s).hex(),
+            "columns": {name: digest.hexdigest() for name, digest in self._digests.items()},
+        } | ({"banks": trace.banks} if trace.banks else {})
+        return hashlib.sha256(json.dumps(header, sort_keys=True).encode()).hexdigest()
+
+
+def merge(traces: Sequence[Trace]) -> Trace:
+    """Combine the traces of independent runs, usually one per seed, into one trace with their events interleaved in time.
+
+    The r-th trace becomes replica r, and its workers are renumbered accordingly. The IDs of gradients and messages are unchanged.
+    """
+    if len(traces) == 1:
+        return traces[0]
+    first = traces[0]
+    for trace in traces:
+        if (trace.n_workers, trace.ops, trace.banks) != (first.n_workers, first.ops, first.banks):
+            one, other = (
+                f"{each.n_workers} workers, the event types {[op.name for op in each.ops]} and the state arrays {each.persistent}"
+                for each in (first, trace)
+            )
+            raise Conflict(
+                "traces",
+                f"Traces can be merged only if they have the same structure, but one has {one}, and another has {other}.",
+            )
+    replicas = tuple(replica for trace in traces for replica in trace.replicas)
+    before = np.cumsum([0, *(len(trace.replicas) for trace in traces)])
+    return in_order(
+        [among(trace, int(index), replicas) for trace, index in zip(traces, before, strict=False)]
+    )
+
+
+def among(trace: Trace, index: int, replicas: tuple[Replica, ...]) -> Trace:
+    """Return a copy of one seed's trace with its workers renumbered, so that it can be merged with the traces of other seeds.
+
+    Args:
+        trace: The events of one seed, with n workers.
+        index: The position of this seed among all seeds. Worker i becomes worker ``index * n + i``.
+        replicas: The descriptions of all seeds of the merged trace, which replace ``trace.replicas`` in the copy.
+    """
+    return dataclasses.replace(_as_replica(trace, index), replicas=replicas)
+
+
+def in_order(parts: Sequence[Trace]) -> Trace:
+    """Merge the traces of several replicas (seeds) into one trace, with the events in order of time.
+
+    The workers are not renumbered here. Call :func:`among` on each trace first, so that the replicas have distinct worker
+    indices.
+    """
+    whole = joined(parts)
+    order = np.argsort(whole.time_s if whole.one_horizon else whole.progress, kind="stable")
+    return _selected(whole, order)
+
+
+def joined(parts: Sequence[Trace]) -> Trace:
+    """Concatenate traces that hold consecutive ranges of one run's events into a single trace.
+
+    Duplicate and unused tables of participants of all-reduces and mixing steps are removed.
+    """
+    grouped = any(op.is_group for op in parts[0].ops)
+    if len(parts) == 1 and not grouped:
+        return parts[0]
+    names = (*_COLUMNS, *(("duration_s",) if all(part.duration_s is not None for part in parts) else ()))
+    columns = {name: np.concatenate([getattr(part, name) for part in parts]) for name in names}
+    if any(part.lag_s is not None for part in parts):
+        lags_s = [np.zeros(len(part)) if part.lag_s is None else part.lag_s for part in parts]
+        columns["lag_s"] = np.concatenate(lags_s)
+    whole = dataclasses.replace(parts[0], **{"duration_s": None} | columns)
+    if not grouped:
+        return whole
+    groups = [part.groups for part in parts]
+    before = np.cumsum([0, *map(len, groups)])
+    starts = np.cumsum([0, *(each.start[-1] for each in groups)])
+    tables = _columns(whole, "group")
+    whole.operands[tables] += np.repeat(before[:-1], [int(_columns(part, "group").sum()) for part in parts])
+    everything = Groups(
+        np.concatenate([[0], *(each.start[1:] + start for each, start in zip(groups, starts, strict=False))]),
+        *(np.concatenate([getattr(each, name) for each in groups]) for name, _ in GROUP_COLUMNS[1:]),
+    )
+    return _with_own_tables(dataclasses.replace(whole, groups=everything))
+
+
+def _with_own_tables(trace: Trace) -> Trace:
+    """Return the trace without the unused and the duplicate entries of ``trace.groups``.
+
+    ``trace.groups`` is a list of tables. Each gives the workers and weights of an all-reduce or a mixing step, and events refer
+    to a table by its index. These indices are renumbered in place, so the trace that was passed in must not be used afterward.
+    """
+    tables = _columns(trace, "group")
+    if not tables.any():
+        return dataclasses.replace(trace, groups=NO_GROUPS)
+    groups, trace.operands[tables] = trace.groups.used(trace.operands[tables])
+    return dataclasses.replace(trace, groups=groups)
+
+
+def _as_replica(trace: Trace, index: int) -> Trace:
+    """Return a copy of a trace whose workers, servers and pipeline stages are renumbered for use in a trace of several seeds.
+
+    ``index`` is the number of seeds that come before this one. With n workers per seed, ``index * n`` is added to every worker
+    index, and likewise for servers and stages.
+    """
+    operands = trace.operands.copy()
+    for bank, size in trace.persistent.items():
+        if index:
+            operands[_columns(trace, bank)] += index * size
+    return dataclasses.replace(trace, operands=operands)
+
+
+_COLUMNS = "time_s", "op", "operands"
+
+
+def _event_columns(trace: Trace) -> dict[str, np.ndarray]:
+    """Return the arrays of a trace that have one entry per event, by name."""
+    columns = {name: getattr(trace, name) for name in (*_COLUMNS, "duration_s", "lag_s")}
+    return {name: column for name, column in columns.items() if column is not None}
+
+
+def _selected(trace: Trace, events: slice | np.ndarray) -> Trace:
+    """Return a trace of the events that a slice, a mask or an array of indices selects."""
+    columns = {name: column[events] for name, column in _event_columns(trace).items()}
+    return dataclasses.replace(trace, **columns)
+
+
+def _columns(trace: Trace, bank: str) -> np.ndarray:
+    """Return a boolean mask that selects all indices of one kind, such as all worker indices, from ``trace.operands``.
+
+    That array has one row per event, with the indices of the workers, servers and messages on which the event acts. The meaning
+    of a column depends on the event type, so a mask is needed. ``bank`` names the kind, such as ``"worker"`` or ``"server"``.
+    """
+    mask = np.zeros(trace.operands.shape, bool)
+    for code, op in enumerate(trace.ops):
+        for position, operand in enumerate(op.operands):
+            if operand.bank == bank:
+                mask[:, position] |= trace.op == code
+    return mask
+
+
+def _column(arrays: Mapping[str, np.ndarray], name: str, kind: str, axes: int = 1) -> np.ndarray:
+    """Return one array of a trace file with the dtype ``kind``, after checking its number of axes."""
+    column = arrays[name]
+    if column.ndim != axes:
+        raise ValueError(f"{name} has shape {column.shape}.")
+    return column.astype(kind, casting="same_kind", copy=False)
