@@ -10,7 +10,7 @@ import abc
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, ClassVar
 
 import jax
@@ -23,6 +23,7 @@ from decentral.executor.devices import fetched
 from decentral.executor.evaluation import AT_ONCE, with_worker_metrics
 from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.executor.sequential.runner import jit_between_calls
+from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
 from decentral.problem.pipelining import example_batch
 from decentral.results.model import FinalModels, average
@@ -99,6 +100,16 @@ class RunLayout:
     def dtype(self) -> np.dtype:
         """The dtype of the parameters."""
         return np.dtype(self.program.problem.dtype)
+
+    @cached_property
+    def parameter_shapes(self) -> Any:
+        """The shapes and dtypes of the parameters of one model."""
+        return shapes_like(jax.eval_shape(self.program.problem.initial, jax.random.key(0)))
+
+    @property
+    def state_shapes(self) -> Any:
+        """The shapes and dtypes of the state of one model."""
+        return self.elements[self.holder]
 
     @property
     def state_banks(self) -> dict[str, int]:
