@@ -11,6 +11,14 @@ import numpy as np
 from decentral.errors import InvalidInput
 
 
+def host_device() -> Any:
+    """Return this process's CPU, or its first accelerator if ``JAX_PLATFORMS`` excludes the CPU."""
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError:
+        return jax.local_devices()[0]
+
+
 def is_key(leaf: Any) -> bool:
     """Return whether an array or a ``jax.ShapeDtypeStruct`` has the dtype of typed JAX random keys."""
     return hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)

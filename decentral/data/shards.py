@@ -12,6 +12,7 @@ import jax
 import jax.core
 import numpy as np
 
+from decentral.arrays import host_device
 from decentral.data.checks import check_workers
 from decentral.data.conversion import (
     as_array,
@@ -90,7 +91,7 @@ class Shard:
         positions = (self.indices.positions.start + rows).astype(np.uint32)
         if self.indices.size <= STORED_PERMUTATION:
             return _permutation(self.indices.seed, self.indices.size)[positions]
-        with jax.default_device(jax.devices("cpu")[0]):
+        with jax.default_device(host_device()):
             return np.asarray(_permuted(self.indices.seed, positions, self.indices.size), np.int64)
 
     def read(self, rows: np.ndarray, seed: int = 0) -> PyTree:
@@ -105,7 +106,7 @@ def _permuted(seed: Any, positions: Any, size: Any) -> jax.Array:
 
 @lru_cache(maxsize=8)
 def _permutation(seed: int, size: int) -> np.ndarray:
-    with jax.core.eval_context(), jax.default_device(jax.devices("cpu")[0]):
+    with jax.core.eval_context(), jax.default_device(host_device()):
         return np.asarray(_permuted(seed, np.arange(size, dtype=np.uint32), size), np.int64)
 
 

@@ -14,6 +14,7 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.arrays import host_device
 from decentral.data.datasets import as_dataset
 from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.data.shards import Shard, make_shards, merged
@@ -550,7 +551,7 @@ class ModelProblem(Problem):
 
     def _read(self, worker: int, stream: jax.Array, step: Any) -> tuple[list[PyTree], jax.Array]:
         # The indices are drawn on the CPU, so that reading data does not wait for an accelerator.
-        stream, size = jax.device_put(stream, jax.devices("cpu")[0]), np.int32(self.shard_sizes[worker])
+        stream, size = jax.device_put(stream, host_device()), np.int32(self.shard_sizes[worker])
         rows, seeds, key = _host_draws(
             self.sampling, self.batch_size, self.accumulate, stream, np.uint32(step), size
         )

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import as_stored
+from decentral.arrays import as_stored, host_device
 from decentral.executor import instructions
 from decentral.executor.instructions import Draw
 from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
@@ -221,7 +221,7 @@ class EventInterpreter:
         if (cut, workers) not in self._sources:
             source = runner.evaluate(routine, cut.argument(1), inputs, device)
             values = [buffer.value for buffer in source]
-            cpu = jax.devices("cpu")[0]
+            cpu = host_device()
             self._sources[cut, workers] = values if store.is_dry else jax.device_put(values, cpu)
             store.release(source)
         count = runner.evaluate(routine, cut.argument(2), inputs, device)
