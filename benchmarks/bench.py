@@ -407,7 +407,7 @@ def synchronous_scan(problem, n: int, steps: int) -> Callable[[], float]:
 def ring(table: Table, quick: bool) -> None:
     """Compare the batched and sequential executors with a NumPy loop and a synchronous scan, for A2CiD2 on a ring."""
     import decentral
-    from decentral.executor.program import executor
+    from decentral.executor.batched.rows import row_loops
     from decentral.simulation.setup import replay_setup
     from decentral.simulation.simulation import Simulation
 
@@ -465,7 +465,7 @@ def ring(table: Table, quick: bool) -> None:
         if n == 64:
             simulation = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
             table.add("n=64: compile time of the run and its evaluation", first_compile, "s")
-            compiled = executor(simulation.program).run_rows._cache_size()
+            compiled = row_loops(simulation.program).run_rows._cache_size()
             table.add("n=64: compilations of the batched loop in all of these runs", compiled, "", at_most=1)
             short, _ = make_trace("ring", n, 30.0, algorithm)
 
@@ -710,7 +710,7 @@ def contention(table: Table, quick: bool) -> None:
 
 def memory_run(name: str, time_s: float) -> dict:
     """Return the size and peak memory of one timeline. Call this in a separate process, because peak memory is per process."""
-    from decentral.executor.batched.schedule import assign_slots
+    from decentral.trace.slots import assign_slots
 
     timeline, _, _ = on_cluster(name, 1024)
     timeline(1.0)
@@ -844,7 +844,7 @@ def network_loop(trace, problem, algorithm, keys) -> Callable[[], tuple[float, n
     import optax
 
     from decentral.data.sampling import batch_rows
-    from decentral.executor.instructions import Draw
+    from decentral.random_keys import Draw
 
     n, decay = trace.n_workers, -2.0 * algorithm.eta
     steps = algorithm.optimizer.transformation()
@@ -1028,7 +1028,7 @@ def beside_scan(
     import jax
 
     import decentral
-    from decentral.executor.instructions import Draw
+    from decentral.random_keys import Draw
     from decentral.simulation.environment import environment_of
     from decentral.simulation.setup import replay_setup
     from decentral.simulation.simulation import Simulation

@@ -14,9 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from decentral.executor.instructions import Draw
 from decentral.model.pipeline import in_order
 from decentral.optimizer.learned import TIMES, factored_axes
+from decentral.random_keys import Draw
 
 
 def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) -> Callable[[Any], Any]:

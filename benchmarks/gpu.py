@@ -95,7 +95,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
 
     import decentral
     from decentral import Environment, StopAtTime, topology
-    from decentral.executor.program import executor
+    from decentral.executor.batched.rows import row_loops
     from decentral.simulation.driver import run_to_end
     from decentral.simulation.setup import replay_setup
     from decentral.simulation.simulation import Simulation
@@ -117,7 +117,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
         run = simulation()
         plan, moved = run.executor.plan, _moved_bytes(run)
         if attempt == 0:
-            compiled = _memory(executor(run.program), run)
+            compiled = _memory(row_loops(run.program), run)
         if profile and attempt == rounds - 1:
             with jax.profiler.trace(profile):
                 result = run_to_end(run)

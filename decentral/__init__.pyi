@@ -95,7 +95,7 @@ from .simulation.api import replay as replay
 from .simulation.api import simulate as simulate
 from .simulation.divergence import Diverged as Diverged
 from .simulation.observer import WorkerView as WorkerView
-from .simulation.record import Record as Record
+from .results.record import Record as Record
 from .spec.registry import register as register
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology

@@ -7,7 +7,10 @@ import ctypes
 import gc
 import math
 import os
+from collections.abc import Mapping
 from pathlib import Path
+
+from decentral.errors import Conflict
 
 
 def available_bytes() -> float:
@@ -84,3 +87,20 @@ def _control_group_bytes() -> float:
             except (OSError, KeyError, ValueError):
                 continue
     return left
+
+
+def require_memory(parts: Mapping[str, float], advice: str) -> float:
+    """Check that the items in ``parts`` (bytes by description) fit into the free memory, and return their total in bytes.
+
+    If they do not fit, the error lists the largest items and ends with ``advice``.
+    """
+    needed, available, gib = sum(parts.values()), available_bytes(), 2**30
+    if needed > available:
+        release_unused_memory()
+        available = available_bytes()
+    if needed > available:
+        largest = sorted(parts.items(), key=lambda part: -part[1])
+        listed = ", ".join(f"{size / gib:,.1f} for {what}" for what, size in largest if size > needed / 100)
+        message = f"The run needs about {needed / gib:,.1f} GiB ({listed}), but only {available / gib:,.1f} GiB are free."
+        raise Conflict("memory", f"{message} {advice}")
+    return needed

@@ -20,8 +20,8 @@ from decentral.metrics import require_direction, require_recorded
 from decentral.problem import Problem
 from decentral.progress import bar
 from decentral.protocol import Protocol, Stop
+from decentral.results.record import Record
 from decentral.simulation.api import prepare
-from decentral.simulation.record import Record
 from decentral.simulation.unroll import Unroll
 from decentral.topology import Topology
 

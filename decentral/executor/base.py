@@ -19,16 +19,18 @@ import numpy as np
 from decentral.algorithm import Algorithm
 from decentral.arrays import wrap_keys
 from decentral.errors import Conflict, InvalidInput
-from decentral.executor.devices import fetched
+from decentral.executor.batched.schedule import BatchShapes
+from decentral.executor.devices import Devices, fetched
 from decentral.executor.evaluation import AT_ONCE, with_worker_metrics
 from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.executor.sequential.runner import jit_between_calls
+from decentral.executor.start import Start
+from decentral.executor.targets import Targets
 from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
 from decentral.problem.pipelining import example_batch
 from decentral.results.model import FinalModels, average
-from decentral.simulation.initial_state import Start, Targets
-from decentral.simulation.setup import Setup
+from decentral.results.record import Record
 from decentral.trace.stream import Window
 from decentral.trace.trace import Trace
 
@@ -49,7 +51,12 @@ class RunLayout:
     ``"worker"`` (a worker's state) and ``"message"`` (a message in flight).
 
     Attributes:
-        setup: The inputs of the run, including its events.
+        trace: The events of the run. If they are generated part by part, this is a ``Stream``, which has the same totals.
+        problems: The problem of each seed.
+        record: The recording options.
+        devices: The user's choice of devices, or None.
+        initial_states: The states that the user gave, or None to create them with the algorithm's ``init``.
+        shapes: The array shapes of an earlier batched run whose compiled code this run may reuse, or None.
         program: The types of events and the problem, which together determine the compiled code.
         context: The arrays that events read, namely the hyperparameters, the random keys and the data.
         targets: The reference values of the metrics, such as the optimum and the held-out samples.
@@ -64,7 +71,12 @@ class RunLayout:
         unit_s: The algorithm's unit of time, in seconds.
     """
 
-    setup: Setup
+    trace: Trace
+    problems: Sequence[Problem]
+    record: Record
+    devices: Devices | None
+    initial_states: Any
+    shapes: BatchShapes | None
     program: Program
     context: ExecutionContext
     targets: Targets
@@ -77,19 +89,6 @@ class RunLayout:
     element_bytes: Mapping[str, int]
     used: frozenset[str]
     unit_s: float
-
-    @property
-    def trace(self) -> Trace:
-        """The events of the run.
-
-        If they are generated part by part, this is a ``Stream``, which provides the same event counts as a ``Trace``.
-        """
-        return self.setup.events  # type: ignore[return-value]
-
-    @property
-    def problems(self) -> Sequence[Problem]:
-        """The optimization problems of the run, one per seed."""
-        return self.setup.problems
 
     @property
     def replicas(self) -> int:
@@ -362,11 +361,11 @@ class Executor(abc.ABC):
         self, problem: Any, workers: int | np.ndarray | None, params: Any, state: Any, device: Any
     ) -> dict[str, Any]:
         is_stacked = isinstance(workers, np.ndarray)
-        if self.layout.setup.devices is not None:
+        if self.layout.devices is not None:
             params = jax.device_put(params, device)
         splits = problem.evaluated_splits(of_workers=workers is not None)
         metrics = problem.evaluator.metrics(params, state, splits, device, is_stacked=is_stacked)
-        if workers is None and self.layout.setup.record.gradient_norm:
+        if workers is None and self.layout.record.gradient_norm:
             metrics["squared_gradient_norm"] = problem.evaluator.squared_gradient_norm(params, state, device)
         return metrics
 

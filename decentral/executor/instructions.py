@@ -7,9 +7,7 @@ methods.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from enum import IntEnum
-from functools import partial
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -25,43 +23,9 @@ from decentral.model.state import (
     with_start,
     without_start,
 )
+from decentral.random_keys import Draw
 
 __all__ = ["INSTRUCTIONS"]
-
-
-class Draw(IntEnum):
-    """An enumeration of the purposes for which events draw random numbers, such as gradients and messages.
-
-    Each purpose has its own random stream, which is derived from the member's integer value. Renumbering the members would
-    therefore change the results of runs.
-    """
-
-    INITIAL_POINT = 0
-    GRADIENT = 1
-    UPDATE = 2
-    MESSAGE = 3
-    INITIAL_STATE = 4
-    FEEDBACK = 5
-    META_LOSS = 7
-    SERVED = 8
-    MESSAGE_GRADIENT = 9
-    UNSENT_MESSAGE = 10
-    RELAYED_MESSAGE = 11
-    STAGE_MESSAGE = 12
-    INITIAL_SERVER_STATE = 13
-    OPTIMIZER_NOISE = 14
-
-
-@partial(jax.jit, static_argnums=1)
-def worker_keys(roots: Sequence[jax.Array], n: int) -> jax.Array:
-    """Derive a JAX random key for every worker from the root key of its replica (seed).
-
-    Each replica has ``n`` workers, so the result has the shape ``(len(roots) * n,)``.
-    """
-    # Folding in 1 separates the workers' keys from the draws that all workers share.
-    own = jax.vmap(jax.random.fold_in, (0, None))(jnp.stack(roots), 1)
-    of_workers = jax.vmap(jax.random.fold_in, (None, 0))
-    return jax.vmap(of_workers, (0, None))(own, jnp.arange(n)).reshape(-1)
 
 
 class Actor(NamedTuple):

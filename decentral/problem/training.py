@@ -20,7 +20,6 @@ from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.data.stacked import stack_padded
 from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
-from decentral.executor.instructions import Draw, worker_keys
 from decentral.jaxpr.external import external_call
 from decentral.jaxpr.kernel import QUICK_COMPILATION
 from decentral.model.base import Model, array_digest
@@ -45,6 +44,7 @@ from decentral.problem.evaluation import (
 )
 from decentral.problem.pipelining import pipeline_lengths, pipeline_stages
 from decentral.pytrees import PyTree
+from decentral.random_keys import Draw, worker_keys
 
 MODEL_STATES = ("average", "local")
 TRAINING_EVAL_SAMPLES = 1024

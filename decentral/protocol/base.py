@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from numbers import Real
@@ -31,6 +31,7 @@ from decentral.protocol.observer import Observer
 from decentral.protocol.service import Service
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.trace.ops import StageShape
+from decentral.trace.stream import Source
 from decentral.trace.trace import Replica, Trace
 
 COMMUNICATION_PATTERNS = {
@@ -734,23 +735,6 @@ class Protocol(TypingProtocol):
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of simulated events per gradient, from which the memory of a run is estimated."""
-        ...
-
-
-class Source(TypingProtocol):
-    """The interface of objects that generate the trace of one seed in consecutive parts, so that it need not fit in memory.
-
-    A source can be read any number of times. A protocol provides one through a method ``stream(environment, stop, seed)``, and
-    the parts together equal the trace that its method ``timeline`` returns. A :class:`~decentral.Trace` is also a source.
-    """
-
-    @property
-    def horizon_s(self) -> float:
-        """The simulated time in seconds at which the run ends."""
-        ...
-
-    def pieces(self, events: int) -> Iterator[Trace]:
-        """Yield the trace in consecutive parts of about ``events`` events each. At least one part is yielded."""
         ...
 
 

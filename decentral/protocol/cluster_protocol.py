@@ -172,7 +172,7 @@ class Pieces:
 
     The events are yielded in consecutive chunks, called pieces, so a long run need not fit in memory. Memory use then grows only
     with the workers' outages (16 bytes each) and with queued messages. The class implements
-    :class:`~decentral.protocol.base.Source`.
+    :class:`~decentral.trace.stream.Source`.
 
     Args:
         run: A function ``run(end time in seconds, events per piece)`` that simulates the run and yields the pieces.

@@ -388,7 +388,7 @@ class _Ticks:
     """A generator of the trace of the Poisson protocol without a cluster, where gradients and exchanges take no time.
 
     Every event is a tick of a Poisson clock. The events are yielded in consecutive parts, as
-    :class:`decentral.protocol.base.Source` specifies.
+    :class:`decentral.trace.stream.Source` specifies.
     """
 
     protocol: Poisson

@@ -22,10 +22,10 @@ from decentral.protocol import AnyStop, Protocol
 from decentral.protocol.base import as_stop
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison
+from decentral.results.record import Record
 from decentral.results.result import Callback
 from decentral.runner.run import Destination, run_spec
 from decentral.simulation.driver import as_callbacks
-from decentral.simulation.record import Record
 from decentral.simulation.setup import check_seeds
 from decentral.simulation.tables import (
     as_cluster,

@@ -20,6 +20,7 @@ from decentral.cost.step.stragglers import SlowestReplica
 from decentral.cost.step.worker import worker_step
 from decentral.cost.workload.models import ProjectionSize, StageWorkload, Transformer, Workload
 from decentral.errors import Conflict, InvalidInput
+from decentral.executor.memory import size_of
 from decentral.optical.feedback import as_feedback
 from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
@@ -27,7 +28,7 @@ from decentral.problem.pipelining import required_stages
 from decentral.problem.workload import computed_samples, projection_of, stage_workloads, workload_of
 from decentral.protocol import Environment, Pipeline, Protocol, StepCosts
 from decentral.protocol.service import Service
-from decentral.simulation.shapes import bytes_per_parameter, shapes_of, size_of, state_vectors
+from decentral.simulation.shapes import bytes_per_parameter, shapes_of, state_vectors
 
 STATE_BYTES = 4
 """The size of one value of an algorithm's state, which is float32."""

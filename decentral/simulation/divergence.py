@@ -14,7 +14,6 @@ from decentral.algorithm import DADAO, Algorithm
 from decentral.algorithm.base import innermost
 from decentral.cluster import Cluster, Faults
 from decentral.errors import RunFailed
-from decentral.executor.devices import fetched
 from decentral.protocol import Environment
 from decentral.results.result import Result
 
@@ -184,13 +183,3 @@ def error_metrics(metrics: Mapping[str, np.ndarray]) -> list[str]:
         else ["loss", "loss_workers", "validation_loss"]
     )
     return [name for name in names if name in metrics]
-
-
-def magnitude(states) -> np.ndarray:
-    """Return the largest absolute value in each model's state, as an array of shape ``(models,)``.
-
-    The entry of a model is infinite if its state contains a NaN or an infinity.
-    """
-    leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if np.issubdtype(leaf.dtype, np.inexact)]
-    largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in leaves]
-    return np.nan_to_num(np.max(largest, axis=0), nan=math.inf, posinf=math.inf)

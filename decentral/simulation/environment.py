@@ -22,6 +22,7 @@ from decentral.cost.step.machine import MEMORY_FRACTION
 from decentral.cost.step.optical import RandomProjection
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.errors import Conflict
+from decentral.executor.memory import size_of
 from decentral.optical.feedback import PRECISION, as_feedback
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem, quadratic
@@ -43,7 +44,6 @@ from decentral.simulation.shapes import (
     activation_bytes,
     check_trains_model,
     shapes_of,
-    size_of,
     slot_shapes,
     wire_bytes,
 )

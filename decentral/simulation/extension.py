@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.errors import Conflict, RestartWarning
-from decentral.simulation.record import Record
+from decentral.results.record import Record
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.trace.stream import Marks, Stream

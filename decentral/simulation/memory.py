@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
 import jax
@@ -10,11 +9,11 @@ import jax
 from decentral.algorithm import Algorithm
 from decentral.cluster.compute import MOST_EVENTS
 from decentral.errors import Conflict, check_integer
-from decentral.host_memory import available_bytes, release_unused_memory
+from decentral.executor.memory import COPIES, size_of
+from decentral.host_memory import require_memory
 from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Recorded, Stop, StopAtTime
-from decentral.simulation.record import Record
-from decentral.simulation.shapes import size_of
+from decentral.results.record import Record
 from decentral.trace.stream import window_events
 
 BYTES_PER_EVENT = 200
@@ -23,8 +22,6 @@ BYTES_PER_RECORD = 4000
 """The measured bytes of one record's metrics and their names. Each worker's last update time is counted separately."""
 BYTES_PER_WORKER = 700
 """The bytes per worker that are needed to build a graph, measured with networkx on a ring."""
-COPIES = 3
-"""The number of copies to allow for each stored array: the array itself, a temporary of a step or record, and a checkpoint."""
 
 
 class Size(NamedTuple):
@@ -131,45 +128,3 @@ def check_memory(
         )
         raise Conflict("stop", message)
     return Size(events, needed + unchecked)
-
-
-def check_banks(
-    states: Mapping[str, int], slots: Mapping[str, int], element_bytes: Mapping[str, int]
-) -> None:
-    """Check before allocation that a run's states, pending gradients and messages in flight fit into memory.
-
-    Args:
-        states: The number of states of each kind, keyed by names such as ``"worker"`` and ``"server"``.
-        slots: The peak number of gradients, messages or activations in flight, for each kind of buffer.
-        element_bytes: The size in bytes of one state or buffer of each kind.
-
-    Raises:
-        InvalidInput: The machine has too little free memory.
-    """
-    labels = {bank: f"{count:,} {bank} states" for bank, count in states.items()}
-    labels |= {bank: f"{count:,} {bank} buffers in flight" for bank, count in slots.items()}
-    parts = {
-        labels[bank]: COPIES * count * element_bytes[bank] for bank, count in {**states, **slots}.items()
-    }
-    advice = (
-        "Use fewer workers or seeds, or smaller parameters. If messages pile up on slow links, send fewer of them, "
-        "raise the bandwidth or stop earlier."
-    )
-    require_memory(parts, advice)
-
-
-def require_memory(parts: Mapping[str, float], advice: str) -> float:
-    """Check that the items in ``parts`` (bytes by description) fit into the free memory, and return their total in bytes.
-
-    If they do not fit, the error lists the largest items and ends with ``advice``.
-    """
-    needed, available, gib = sum(parts.values()), available_bytes(), 2**30
-    if needed > available:
-        release_unused_memory()
-        available = available_bytes()
-    if needed > available:
-        largest = sorted(parts.items(), key=lambda part: -part[1])
-        listed = ", ".join(f"{size / gib:,.1f} for {what}" for what, size in largest if size > needed / 100)
-        message = f"The run needs about {needed / gib:,.1f} GiB ({listed}), but only {available / gib:,.1f} GiB are free."
-        raise Conflict("memory", f"{message} {advice}")
-    return needed

@@ -21,7 +21,7 @@ from decentral.executor.sequential.store import Buffer, Element
 from decentral.jaxpr.kernel import shapes_like
 from decentral.protocol import Context, Node, NodeProtocol, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.observer import EndOfEvents
-from decentral.simulation.record import Record
+from decentral.results.record import Record
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.trace.ops import RESET

@@ -19,11 +19,11 @@ from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.cost.step.worker import performance
 from decentral.errors import DivergenceWarning, RunWarning
-from decentral.executor.batched.schedule import assign_slots
 from decentral.metrics import DECIDING, require_direction
 from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
+from decentral.results.record import Record
 from decentral.results.result import Info, Result, Session
 from decentral.simulation.device_costs import optimizer_costs
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
@@ -32,10 +32,10 @@ from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
 from decentral.simulation.initial_state import unequal_samples
 from decentral.simulation.model_warnings import model_warnings
-from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, hyperparameters
 from decentral.simulation.simulation import Simulation
 from decentral.trace.ops import EXCHANGE, FETCH
+from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Stream, count_events
 from decentral.trace.trace import Trace
 

@@ -22,6 +22,7 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.executor.batched.schedule import BatchShapes
 from decentral.executor.choice import choose_executor
 from decentral.executor.devices import Devices, as_devices
+from decentral.executor.start import starts_differ
 from decentral.jaxpr.kernel import shapes_like
 from decentral.optical.feedback import Feedback
 from decentral.optical.maps import Direction, Features
@@ -29,12 +30,12 @@ from decentral.optical.newma import DETECTORS, Newma
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.base import as_stop
+from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.environment import environment_of, with_gradient_time
-from decentral.simulation.initial_state import each, resolved, starts_differ
+from decentral.simulation.initial_state import each, resolved
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.pipelines import arranged_for, arranged_for_trace, warn_of_separate_pipelines
-from decentral.simulation.record import Record
 from decentral.simulation.tables import (
     ALL_PROBLEMS,
     ALL_TOPOLOGIES,

@@ -17,7 +17,8 @@ from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
 from decentral.executor import instructions
 from decentral.executor.instructions import Actor, Local, Pair
-from decentral.model.pipeline import StagePass, WithLoss, for_problem, read_batches, stage_banks
+from decentral.executor.memory import size_of
+from decentral.model.pipeline import StagePass, for_problem, read_batches, stage_banks
 from decentral.model.state import ModelStateRule, WithModelState, with_start
 from decentral.problem import Problem
 
@@ -273,9 +274,3 @@ def activation_bytes(problem: Problem, elements: dict[str, Any]) -> tuple[tuple[
     return tuple(
         (size_of(elements[f"token:{name}"]), size_of(elements.get(f"cotoken:{name}"))) for name in shapes
     )
-
-
-def size_of(tree: Any) -> int:
-    """Return the total size in bytes of a tree of arrays or shapes."""
-    tree = tree.message if isinstance(tree, WithLoss) else tree
-    return int(sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree)))

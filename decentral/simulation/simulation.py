@@ -18,31 +18,30 @@ from decentral.cache import unload_excess_programs
 from decentral.errors import Conflict
 from decentral.executor.base import Executor, RunLayout
 from decentral.executor.batched.executor import BatchedExecutor
-from decentral.executor.batched.schedule import persistent_banks
 from decentral.executor.devices import as_devices, mesh_of, on_host, placed
 from decentral.executor.instructions import FromWorker, Pair
-from decentral.executor.program import BLOCKS, EVERYWHERE, ExecutionContext, Program
+from decentral.executor.memory import size_of
+from decentral.executor.program import BLOCKS, EVERYWHERE, ExecutionContext, Program, stack_algorithms
 from decentral.executor.sequential.executor import SequentialExecutor
+from decentral.executor.start import Start, initial_model_states
+from decentral.executor.targets import targets_of
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
 from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.initial_state import (
-    Start,
     checked_shapes,
     feedback_keys,
-    initial_model_states,
     relative_rates,
-    stack_algorithms,
     step_weights,
-    targets_of,
     with_objective_weights,
     worker_weights,
 )
 from decentral.simulation.setup import Setup, check_workers
-from decentral.simulation.shapes import model_state_rule, size_of, slot_shapes
+from decentral.simulation.shapes import model_state_rule, slot_shapes
 from decentral.simulation.worker_scales import worker_scales
 from decentral.trace.membership import Membership
 from decentral.trace.ops import LEAVE, SERVER, SYNC, Op
+from decentral.trace.slots import persistent_banks
 from decentral.trace.stream import Stream, Window
 from decentral.trace.trace import ColumnHash, Trace
 
@@ -197,9 +196,25 @@ class Simulation:
         )
         self.targets = placed(targets, self.mesh, EVERYWHERE)
         return RunLayout(
-            self.setup, self.program, self.context, self.targets, self.start, self.holder, self.served, self.models,
-            self.per_problem, self.elements, self.element_bytes, frozenset(used), self.unit_s,
-        )  # fmt: skip
+            trace=trace,
+            problems=self.problems,
+            record=self.record,
+            devices=as_devices(self.setup.devices),
+            initial_states=self.setup.states,
+            shapes=self.setup.shapes,
+            program=self.program,
+            context=self.context,
+            targets=self.targets,
+            start=self.start,
+            holder=self.holder,
+            served=self.served,
+            models=self.models,
+            per_problem=self.per_problem,
+            elements=self.elements,
+            element_bytes=self.element_bytes,
+            unit_s=self.unit_s,
+            used=frozenset(used),
+        )
 
     def _begin(self) -> None:
         """Move to the start of the run: compute when metrics are recorded, and plan the first window of events.

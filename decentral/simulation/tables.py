@@ -23,7 +23,7 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_keys
 from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
-from decentral.simulation.record import Record
+from decentral.results.record import Record
 from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named_directed
 
 Table = Mapping[str, Any]

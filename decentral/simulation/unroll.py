@@ -1,7 +1,7 @@
 """A run as a pure function of its hyperparameters, to which ``jax.grad`` and ``jax.vmap`` can be applied.
 
 The events are stored as arrays in chunks of equal shape. They are executed by the same functions as in the batched executor,
-:func:`decentral.executor.program.row_step` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
+:func:`decentral.executor.batched.rows.row_step` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
 place. A *row* is a batch of independent events, and a *section* is a sequence of rows followed by group operations such as an
 all-reduce.
 """
@@ -19,10 +19,11 @@ from jax import lax
 
 from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
+from decentral.executor.batched.rows import Banks, group_step, row_step, scan_rows
 from decentral.executor.evaluation import held, measures, state_recorder, with_worker_metrics
-from decentral.executor.program import Banks, ExecutionContext, group_step, row_step, scan_rows
+from decentral.executor.program import ExecutionContext
+from decentral.executor.targets import Targets
 from decentral.metrics import require_recorded
-from decentral.simulation.initial_state import Targets
 from decentral.simulation.simulation import Simulation
 
 

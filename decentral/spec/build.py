@@ -15,14 +15,15 @@ from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import OPTIMIZERS
 from decentral.cluster import MeasuredTime
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, attempt
+from decentral.executor.memory import size_of
+from decentral.host_memory import require_memory
 from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts, Stop
+from decentral.results.record import Record
 from decentral.results.writer import NOT_RUNNABLE
-from decentral.simulation.memory import check_memory, require_memory
-from decentral.simulation.record import Record
+from decentral.simulation.memory import check_memory
 from decentral.simulation.setup import Setup, hyperparameters, make_setup, replay_setup
-from decentral.simulation.shapes import size_of
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unused_settings import warn_of_unused
 from decentral.spec.objects import ObjectSpec

@@ -44,7 +44,7 @@ from decentral.executor.devices import Devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
 from decentral.results.folder import check_name
-from decentral.simulation.record import Record
+from decentral.results.record import Record
 from decentral.simulation.tables import as_cluster, as_problem, as_topology, protocol_for
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.tune import Tune

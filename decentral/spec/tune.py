@@ -12,7 +12,7 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.metrics import DECIDING, require_direction, require_recorded
 
 if TYPE_CHECKING:
-    from decentral.simulation.record import Record
+    from decentral.results.record import Record
 
 MOST_TRIALS = 1000
 """The largest number of trials of one algorithm."""

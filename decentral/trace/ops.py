@@ -542,3 +542,17 @@ def op_of(name: str | Op) -> Op:
     if name not in OPS:
         raise InvalidInput("ops", name, "the name of a built-in event type", suggest(str(name), OPS))
     return OPS[name]
+
+
+def group_position(op: Op) -> int:
+    """Return which operand of an all-reduce or mixing step is the table of its participants."""
+    return next(k for k, operand in enumerate(op.operands) if operand.bank == "group")
+
+
+def closed_position(op: Op) -> int:
+    """Return which argument of an event is the stored gradient or message that the event uses up.
+
+    For example, an event that applies a stored gradient has the arguments (worker, gradient), so the result is 1. ``op`` is the
+    type of the event. If that type uses up nothing, the result is 0.
+    """
+    return next((k for k, operand in enumerate(op.operands) if operand.closes), 0)

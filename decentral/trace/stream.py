@@ -14,14 +14,19 @@ import dataclasses
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple
+from typing import Protocol as TypingProtocol
 
 import numpy as np
 
-from decentral.executor.batched.schedule import SlotBook, group_entries, sampled_events
-from decentral.protocol.base import Source
 from decentral.topology.base import Topology
-from decentral.trace.ops import EXCHANGE
+from decentral.trace.ops import EXCHANGE, group_position
+from decentral.trace.slots import (
+    SlotBook,
+)
 from decentral.trace.trace import ColumnHash, PairCounts, Replica, Trace, among, in_order, joined
+
+SAMPLED_EVENTS = 2**17
+"""The number of initial events from which the parallelism of a trace is estimated. At least eight per worker are used."""
 
 WINDOW_EVENTS = 2**20
 """The default limit on the number of events that are batched together, which take about 200 MB with their schedule.
@@ -336,3 +341,38 @@ def count_events(
     return found | {
         "samples": summed(replica, replicas, used), "sent_samples": summed(replica, replicas, sent)
     }  # fmt: skip
+
+
+def group_entries(trace: Trace) -> dict[str, int]:
+    """Return, for each type of all-reduce or mixing step in a trace, the largest number of terms in one such event.
+
+    A term is one weighted gradient or message. The executor pads all events of a type to this size.
+    """
+    largest = {}
+    for code, op in enumerate(trace.ops):
+        if op.is_group and trace.counts[op.name]:
+            used = np.unique(trace.operands[trace.op == code, group_position(op)])
+            largest[op.name] = int(trace.groups.sizes[used].max())
+    return largest
+
+
+def sampled_events(total_workers: int) -> int:
+    """Return how many events from the start of a trace are examined to choose the size of the batches of events."""
+    return max(SAMPLED_EVENTS, 8 * total_workers)
+
+
+class Source(TypingProtocol):
+    """The interface of objects that generate the trace of one seed in consecutive parts, so that it need not fit in memory.
+
+    A source can be read any number of times. A protocol provides one through a method ``stream(environment, stop, seed)``, and
+    the parts together equal the trace that its method ``timeline`` returns. A :class:`~decentral.Trace` is also a source.
+    """
+
+    @property
+    def horizon_s(self) -> float:
+        """The simulated time in seconds at which the run ends."""
+        ...
+
+    def pieces(self, events: int) -> Iterator[Trace]:
+        """Yield the trace in consecutive parts of about ``events`` events each. At least one part is yielded."""
+        ...

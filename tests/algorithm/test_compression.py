@@ -9,10 +9,11 @@ from decentral import Record, StopAtGradients, Trace, replay, simulate
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
 from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
 from decentral.errors import DivergenceWarning
+from decentral.executor.memory import size_of
 from decentral.optical import NotCalibrated
 from decentral.problem import Quadratic
 from decentral.protocol import Rounds
-from decentral.simulation.shapes import shapes_of, size_of
+from decentral.simulation.shapes import shapes_of
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid, raises_with
 

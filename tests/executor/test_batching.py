@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.executor.batched.schedule import assign_slots, choose_widths, make_plan
+from decentral.executor.batched.schedule import choose_widths, make_plan
 from decentral.trace.ops import EXCHANGE, GRADIENT, Op, Operand
+from decentral.trace.slots import assign_slots
 from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 

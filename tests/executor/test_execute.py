@@ -31,8 +31,8 @@ from decentral import (
     StopAtTime,
 )
 from decentral.cluster.compute import Exponential
+from decentral.executor.batched.rows import row_loops, scan_rows
 from decentral.executor.batched.schedule import make_plan
-from decentral.executor.program import executor, scan_rows
 from decentral.problem import Quadratic, quadratic
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
@@ -217,11 +217,11 @@ def test_compiled_once_per_shape(small_chunks):
         assert len(chunks) > 5
         assert len(set(chunks)) > 1, "the last chunk of a segment is shorter"
         run_to_end(simulation)
-    assert executor(simulation.program).run_rows._cache_size() == 1
+    assert row_loops(simulation.program).run_rows._cache_size() == 1
     other = dataclasses.replace(algorithm, optimizer=MOMENTUM | {"learning_rate": 0.01})
     simulation = Simulation(replay_setup(trace, problem, other, environment=clocks(algorithm), record=record))
     run_to_end(simulation)
-    assert executor(simulation.program).run_rows._cache_size() == 1, "another step size is no other program"
+    assert row_loops(simulation.program).run_rows._cache_size() == 1, "another step size is no other program"
 
 
 def test_chunks_do_not_matter(small_chunks, monkeypatch):
@@ -451,7 +451,7 @@ def test_a_row_copies_no_bank(protocol, algorithm, d):
             trace, problem, algorithm, environment=environment, record=Record(count=1, evaluate=False)
         )
     )
-    rows, compiled = run.executor.plan.rows(0, 0, run.executor.capacity, run.dtype), executor(run.program)
+    rows, compiled = run.executor.plan.rows(0, 0, run.executor.capacity, run.dtype), row_loops(run.program)
     if run.program.active_groups():
         groups = run.executor.plan.group_rows(0, 0, run.executor.group_capacity, run.dtype)
         ends = np.zeros(run.executor.group_capacity, np.int32)

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from decentral.cluster.transport import LinkTable
-from decentral.simulation.shapes import shapes_of, size_of
+from decentral.executor.memory import size_of
+from decentral.simulation.shapes import shapes_of
 from paper_figures.methods import regime_map
 
 

@@ -15,9 +15,10 @@ from decentral import Cluster, Federated, Links, Problem, Record, Rounds, StopAt
 from decentral.algorithm import COMPRESSORS, GASLoC, NoLoCo
 from decentral.algorithm.compression import decompress
 from decentral.cost import price
+from decentral.executor.memory import size_of
 from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
 from decentral.optimizer.catalog import CONTRIBUTED
-from decentral.simulation.shapes import bytes_per_parameter, size_of
+from decentral.simulation.shapes import bytes_per_parameter
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 

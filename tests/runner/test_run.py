@@ -36,7 +36,6 @@ from decentral.runner.checkpoints import Checkpoints
 from decentral.runner.output import manifest_events
 from decentral.runner.resume import resume
 from decentral.runner.run import checked_setups, run
-from decentral.simulation import memory
 from decentral.simulation.simulation import Simulation
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec
@@ -708,7 +707,7 @@ def test_what_does_not_fit_into_memory_is_rejected_with_numbers_before_it_is_bui
             run(tables(**changes), out=tmp_path / "run")
         assert words in str(caught.value)
     assert time.perf_counter() - began < 20
-    monkeypatch.setattr(memory, "available_bytes", lambda: 500e3)
+    monkeypatch.setattr("decentral.host_memory.available_bytes", lambda: 500e3)
     with raises_invalid("memory", "0.0", 8):
         run(tables(problem={"kind": "quadratic", "d": 1000, "structure": "scalar"}), out=tmp_path / "run")
     assert not list(tmp_path.iterdir())

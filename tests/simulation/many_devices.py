@@ -9,7 +9,7 @@ import numpy as np
 import decentral
 from decentral import Cluster, Faults, InvalidInput, Links, Record, problem
 from decentral.cluster.compute import Exponential
-from decentral.executor.program import executor
+from decentral.executor.batched.rows import row_loops
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.setup import replay_setup
@@ -101,7 +101,7 @@ def memory(devices, n=4096):
         for shard in array.addressable_shards:
             live[shard.device] += shard.data.nbytes
     rows = run.executor.plan.rows(0, 0, run.executor.capacity, run.dtype)
-    loop = executor(run.program).run_rows.lower(run.executor.banks, rows, 0, 0, run.context)
+    loop = row_loops(run.program).run_rows.lower(run.executor.banks, rows, 0, 0, run.context)
     elapsed = np.zeros(n, run.dtype)
     record = jax.jit(run.executor.recorder).lower(run.executor.banks, elapsed, run.context, run.targets)
     added = [lowered.compile().memory_analysis() for lowered in (loop, record)]

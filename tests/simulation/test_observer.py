@@ -346,7 +346,7 @@ def test_states_that_outgrow_the_memory_while_they_are_observed_are_rejected(mon
         node.ctx.observe(lambda worker: worker.drift)
         assert available_bytes() > 0
 
-    monkeypatch.setattr("decentral.simulation.memory.available_bytes", available_bytes)
+    monkeypatch.setattr("decentral.host_memory.available_bytes", available_bytes)
     monkeypatch.setattr("decentral.executor.sequential.memory.NEGLIGIBLE_BYTES", 0)
     algorithm = Gossip({"kind": "adam", "learning_rate": 0.1})
     with raises_invalid("memory"):

@@ -18,7 +18,7 @@ from decentral.config.overrides import find_spec, packaged, parse_override, read
 from decentral.errors import InvalidInput, InvalidInputs
 from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS
-from decentral.simulation.record import Record
+from decentral.results.record import Record
 from decentral.spec.spec import Spec, load_spec, validate
 from decentral.topology import TOPOLOGIES
 from tests.helpers.errors import raises_invalid

@@ -34,10 +34,10 @@ from decentral.protocol import (
 )
 from decentral.protocol.service import Service
 from decentral.protocol.synchronous import base as synchronous
+from decentral.results.record import Record
 from decentral.runner.resume import resume
 from decentral.runner.run import run
 from decentral.simulation.memory import check_memory
-from decentral.simulation.record import Record
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate
 from decentral.trace import stream as streams

@@ -48,13 +48,13 @@ from decentral.protocol import (
     StopAtTime,
 )
 from decentral.results import folder as folders
+from decentral.results.record import Record
 from decentral.results.result import Result
 from decentral.runner.launchers import Launcher, launcher_from, submit
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import require_gradients
 from decentral.simulation.initial_state import with_objective_weights, worker_weights
 from decentral.simulation.outcome import with_target
-from decentral.simulation.record import Record
 from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows, model_state_rule
 from decentral.simulation.simulation import Simulation

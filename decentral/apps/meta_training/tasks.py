@@ -13,15 +13,15 @@ import numpy as np
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, check_integer
-from decentral.executor.instructions import Draw
 from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.meta_parameters import MetaParameters
 from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.protocol.base import AnyStop
 from decentral.pytrees import pytree, static
+from decentral.random_keys import Draw
+from decentral.results.record import Record
 from decentral.simulation.events import with_events
-from decentral.simulation.record import Record
 from decentral.simulation.setup import user_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Chunk, Moment, Unroll

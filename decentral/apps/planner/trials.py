@@ -19,8 +19,8 @@ import numpy as np
 from decentral.apps.planner.candidates import Candidate, estimate
 from decentral.apps.planner.question import NOISE, SMALL, Question
 from decentral.executor.batched.schedule import BatchPlan
+from decentral.results.record import Record
 from decentral.simulation.events import with_events
-from decentral.simulation.record import Record
 from decentral.simulation.setup import make_setup, replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate

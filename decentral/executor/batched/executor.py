@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, cast
@@ -21,6 +22,7 @@ from decentral.executor.base import (
     other_states,
     stored_array,
 )
+from decentral.executor.batched.rows import Banks, row_loops
 from decentral.executor.batched.schedule import (
     ROW_BYTES,
     BatchPlan,
@@ -31,14 +33,13 @@ from decentral.executor.batched.schedule import (
 )
 from decentral.executor.devices import compiled, fetched, placed
 from decentral.executor.evaluation import held, recorder, state_recorder
-from decentral.executor.program import BLOCKS, EVERYWHERE, Banks, executor
+from decentral.executor.memory import check_banks
+from decentral.executor.program import BLOCKS, EVERYWHERE, stack_algorithms
+from decentral.executor.start import checked_states
 from decentral.jaxpr.kernel import shapes_like
 from decentral.model.pipeline import for_problem, stage_banks
 from decentral.model.state import WithModelState
 from decentral.results.model import FinalModels
-from decentral.simulation.divergence import magnitude
-from decentral.simulation.initial_state import checked_states, stack_algorithms
-from decentral.simulation.memory import check_banks
 from decentral.trace.ops import RESET
 from decentral.trace.stream import Stream, Window
 from decentral.trace.trace import Trace
@@ -71,7 +72,7 @@ class BatchedExecutor(Executor):
     def __init__(self, layout: RunLayout) -> None:
         super().__init__(layout)
         self.program, self.context, self.mesh = layout.program, layout.context, layout.program.mesh
-        self._stream = layout.setup.events if isinstance(layout.setup.events, Stream) else None
+        self._stream = layout.trace if isinstance(layout.trace, Stream) else None
         # The problems of a batched run differ only in their data and initial parameters.
         evaluators = [problem.evaluator for problem in layout.problems if problem.evaluator is not None]
         for evaluator in evaluators[1:]:
@@ -82,7 +83,7 @@ class BatchedExecutor(Executor):
         if is_first:
             # An extended run batches its events as an uninterrupted one does, because the widths affect the rounding.
             horizons_s = np.array([replica.horizon_s for replica in layout.trace.replicas])
-            marks = layout.setup.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
+            marks = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
             barriers = marks.before(layout.trace if stream is None else stream.sample, 0)
             self._widths = self._carry = None
             if stream is not None:
@@ -131,7 +132,7 @@ class BatchedExecutor(Executor):
         If the earlier run had other types of events, its shapes do not fit, and an empty ``BatchShapes()`` is returned. The
         result is None if this run does not take part in the reuse of compiled code at all.
         """
-        shapes, trace = self.layout.setup.shapes, self.layout.trace
+        shapes, trace = self.layout.shapes, self.layout.trace
         # Code is reused only on request, and never by a run that generates its events part by part.
         if shapes is None or self._stream is not None:
             return None
@@ -185,8 +186,8 @@ class BatchedExecutor(Executor):
         layout, mesh = self.layout, self.mesh
         check_banks(layout.state_banks, self.slots, layout.element_bytes)
         states = self._first_states()
-        if layout.setup.states is not None:
-            states = wrap_keys(placed(checked_states(layout.setup.states, states), mesh, BLOCKS), states)
+        if layout.initial_states is not None:
+            states = wrap_keys(placed(checked_states(layout.initial_states, states), mesh, BLOCKS), states)
         if RESET.name in self.program.occurs:
             self.context = self.context._replace(start=states["worker"] if layout.served else states)
         # Algorithms may put one array in two fields, but donated buffers must be distinct.
@@ -199,7 +200,7 @@ class BatchedExecutor(Executor):
             self.layout.start.states_at,
             self.layout.start.starting_points,
         )
-        if self.mesh is None or self.layout.setup.initial is not None:
+        if self.mesh is None or self.layout.start.initial is not None:
             return start(placed(points(roots), self.mesh, BLOCKS), self.context)
         # No device ever holds all states.
         begin = compiled(lambda roots, context: start(points(roots), context), self.mesh, BLOCKS)
@@ -231,7 +232,7 @@ class BatchedExecutor(Executor):
         jax.block_until_ready(self.banks)
 
     def _launch(self, first: int, last: int, section: int, end: int) -> None:
-        plan, dtype, program = self.plan, self.layout.dtype, executor(self.program)
+        plan, dtype, program = self.plan, self.layout.dtype, row_loops(self.program)
         rows = plan.rows(first, last, self.capacity, dtype)
         if not self.program.active_groups():
             self.banks = program.run_rows(self.banks, rows, 0, last - first, self.context)
@@ -253,7 +254,7 @@ class BatchedExecutor(Executor):
         If the problem wraps a user's model (``ModelProblem``), the function computes only the metrics that need no data, such as
         the consensus distance. It then also returns parameters, on which the caller evaluates the loss.
         """
-        layout, record = self.layout, self.layout.setup.record
+        layout, record = self.layout, self.layout.record
         arguments = self.program, layout.holder, layout.per_problem, record.evaluate
         is_model = self.program.model_state is not None
         function = state_recorder(*arguments) if is_model else recorder(*arguments, record.gradient_norm)
@@ -366,3 +367,13 @@ def _final_models(
 @jax.jit
 def _parameters(algorithm: Algorithm, states: Any, elapsed: jax.Array) -> Any:
     return jax.vmap(lambda state, rest: algorithm.eval_params(algorithm.flow(state, rest)))(states, elapsed)
+
+
+def magnitude(states) -> np.ndarray:
+    """Return the largest absolute value in each model's state, as an array of shape ``(models,)``.
+
+    The entry of a model is infinite if its state contains a NaN or an infinity.
+    """
+    leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if np.issubdtype(leaf.dtype, np.inexact)]
+    largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in leaves]
+    return np.nan_to_num(np.max(largest, axis=0), nan=math.inf, posinf=math.inf)

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.executor.batched.schedule import SlotBook, closed_position, persistent_banks
+from decentral.trace.ops import closed_position
+from decentral.trace.slots import SlotBook, persistent_banks
 from decentral.trace.trace import Trace
 
 

@@ -16,13 +16,12 @@ from decentral.executor.base import (
     RunLayout,
     cut_into_pieces,
 )
-from decentral.executor.batched.schedule import assign_slots
-from decentral.executor.devices import as_devices
 from decentral.executor.sequential.checkpoint import checkpoint_arrays, load_checkpoint
 from decentral.executor.sequential.initial import start_interpreter
 from decentral.executor.sequential.memory import MemoryCheck
 from decentral.executor.sequential.records import Recorder
 from decentral.results.model import FinalModels
+from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Window
 from decentral.trace.trace import Trace
 
@@ -42,7 +41,7 @@ class SequentialExecutor(Executor):
 
     def __init__(self, layout: RunLayout) -> None:
         super().__init__(layout)
-        self._limits = as_devices(layout.setup.devices)
+        self._limits = layout.devices
         self.devices = jax.devices()[:1] if self._limits is None else self._limits.chosen()
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102

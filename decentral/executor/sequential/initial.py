@@ -16,9 +16,9 @@ from decentral.executor.base import (
 from decentral.executor.sequential.clock import EventClock
 from decentral.executor.sequential.interpreter import START, EventInterpreter, scalars
 from decentral.executor.sequential.store import Element, Place, Store
+from decentral.executor.start import checked_states, initial_state, server_key
 from decentral.model.pipeline import stage_banks
 from decentral.problem import Problem
-from decentral.simulation.initial_state import checked_states, initial_state, server_key
 from decentral.trace.ops import RESET
 from decentral.trace.trace import Trace
 
@@ -55,7 +55,7 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
             for k, state in enumerate(states):
                 store.put(("server", replica * count + k), state)
         store.release(buffer for point in points for buffer in point)
-    if layout.setup.states is not None:
+    if layout.initial_states is not None:
         _put_given_states(layout, store)
     for worker in range(trace.total_workers) if RESET.name in layout.program.occurs else ():
         store.put((START, worker), store.hold(store.elements["worker", worker]))
@@ -122,7 +122,7 @@ def _put_given_states(layout: RunLayout, store: Store) -> None:
         )
         for bank, count in banks.items()
     }
-    given = checked_states(layout.setup.states, like if layout.served else like[layout.holder])
+    given = checked_states(layout.initial_states, like if layout.served else like[layout.holder])
     for bank, count in banks.items():
         for k in range(count):
             own = jax.tree.map(lambda leaf, k=k: np.array(leaf[k]), given[bank] if layout.served else given)

@@ -20,7 +20,6 @@ import numpy as np
 
 from decentral.arrays import as_stored, host_device
 from decentral.executor import instructions
-from decentral.executor.instructions import Draw
 from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.executor.sequential.clock import EventClock, GroupEvent
 from decentral.executor.sequential.runner import Routine, Runner, supplied_gradient
@@ -28,6 +27,7 @@ from decentral.executor.sequential.store import HOST, Buffer, Element, Place, St
 from decentral.jaxpr.external import Cut, external_call
 from decentral.jaxpr.kernel import shapes_like
 from decentral.model.state import largest, state_leaves, without_start
+from decentral.random_keys import Draw
 from decentral.trace.ops import AVERAGE, RESET, Op
 
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]

@@ -10,14 +10,14 @@ from decentral.errors import Conflict
 from decentral.executor.base import (
     RunLayout,
 )
-from decentral.executor.batched.schedule import assign_slots
 from decentral.executor.devices import Devices, free_device_bytes
+from decentral.executor.memory import COPIES, size_of
 from decentral.executor.sequential.initial import start_interpreter
 from decentral.executor.sequential.records import Recorder
 from decentral.executor.sequential.store import Store
+from decentral.host_memory import require_memory
 from decentral.jaxpr.kernel import Call, Kernel
-from decentral.simulation.memory import COPIES, require_memory
-from decentral.simulation.shapes import size_of
+from decentral.trace.slots import assign_slots
 from decentral.trace.trace import Trace
 
 DRY_RUN_EVENTS = 2000

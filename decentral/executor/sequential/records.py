@@ -27,9 +27,9 @@ from decentral.executor.sequential.initial import stage_places
 from decentral.executor.sequential.interpreter import EventInterpreter, scalars
 from decentral.executor.sequential.statistics import Moments, magnitude
 from decentral.executor.sequential.store import Buffer, Element, Store
+from decentral.executor.targets import Targets
 from decentral.model.pipeline import pipeline_state
 from decentral.results.model import FinalModels
-from decentral.simulation.initial_state import Targets
 
 
 class Recorder:
@@ -98,7 +98,7 @@ class Recorder:
     def measure(
         self, elapsed: np.ndarray, members: np.ndarray | None, model_metrics: Callable
     ) -> dict[str, np.ndarray]:
-        layout, record, summaries = self.layout, self.layout.setup.record, []
+        layout, record, summaries = self.layout, self.layout.record, []
         targets = layout.targets.among(layout.among_models(members))
 
         def models(replica: int) -> Iterator[tuple[int | None, Any]]:
@@ -143,9 +143,7 @@ class Recorder:
         stored, flowed = Moments(structure, self.devices[0]), Moments(structure, self.devices[0])
         sources = [[routine.kernel.first_equal[k] for k in routine.results[part]] for part in (0, 1)]
         stored = flowed if sources[0] == sources[1] else stored
-        evaluated = (
-            set(np.asarray(targets.recorded)[replica].tolist()) if layout.setup.record.evaluate else set()
-        )
+        evaluated = set(np.asarray(targets.recorded)[replica].tolist()) if layout.record.evaluate else set()
         reported = []
         for worker in range(layout.models):
             model = replica * layout.models + worker
@@ -169,7 +167,7 @@ class Recorder:
         sent, own = jax.tree.map(lambda *values: np.array([values], np.float64), *reported)
         metrics = {name: values[0] for name, values in algorithm_metrics(sent, own, members[None]).items()}
         summaries.append(distance_metrics(stored, flowed, optimum, weighted) | metrics)
-        if layout.setup.record.evaluate:
+        if layout.record.evaluate:
             yield None, flowed.mean
 
     def _losses(self, found: Sequence[dict[int | None, Any]], targets: Targets) -> dict[str, np.ndarray]:
@@ -193,7 +191,7 @@ class Recorder:
         means = _stack([parameters[None] for parameters in found])
         is_up = None if targets.members is None else np.take_along_axis(targets.members, targets.recorded, 1)
         models = Models(means, _stack(recorded), is_up)
-        problem, norm = layout.program.problem, layout.setup.record.gradient_norm
+        problem, norm = layout.program.problem, layout.record.gradient_norm
         metrics = loss_recorder(problem, layout.per_problem, norm)(
             models, context.shards, targets.validation, targets.optimal_value
         ).as_dict()
