@@ -14,6 +14,7 @@ import numpy as np
 
 from decentral.arrays import unwrap_keys
 from decentral.errors import InvalidInput
+from decentral.jaxpr.packing import Packed
 from decentral.model.flops import Operations
 from decentral.model.layouts import Layout, Observation, leaf_names
 from decentral.model.stages import Stages
@@ -87,6 +88,26 @@ class Model(abc.ABC):
         Returns:
             The loss as a scalar of :attr:`dtype`, the gradient as a pytree like ``params``, and the new state.
         """
+
+    def packed_gradient(
+        self, params: Packed, state: Packed, batches: Sequence[PyTree], key: jax.Array, device: Any
+    ) -> tuple[Any, Packed, Packed]:
+        """Compute :meth:`gradient` for tensors in flat buffers, which is how the sequential executor stores them.
+
+        The default copies the tensors out of the buffers and back. Override it to avoid that cost per tensor.
+
+        Args:
+            params: The buffers of the trainable parameters, on ``device``.
+            state: The buffers of the non-trainable state, on ``device``.
+            batches: The micro-batches, each a pytree of NumPy arrays.
+            key: The JAX random key of this gradient.
+            device: The JAX device on which to compute.
+
+        Returns:
+            The loss, the gradient packed like ``params``, and the new state packed like ``state``.
+        """
+        loss, gradient, new_state = self.gradient(params.unpack(), state.unpack(), batches, key, device)
+        return loss, params.with_tensors(gradient), state.with_tensors(new_state)
 
     @abc.abstractmethod
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:

@@ -22,6 +22,7 @@ from decentral.data.stacked import stack_padded
 from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
 from decentral.jaxpr.external import external_call
 from decentral.jaxpr.kernel import QUICK_COMPILATION
+from decentral.jaxpr.packing import Packed
 from decentral.model.base import Model, array_digest
 from decentral.model.flops import Operations
 from decentral.model.jax_adapter import JaxModel
@@ -603,6 +604,7 @@ class ModelProblem(Problem):
 
         Args:
             point: A ``ModelTensors`` tuple with the worker's parameters and non-trainable state, such as BatchNorm statistics.
+                If both are ``Packed``, so is the result.
             worker: The index of the worker.
             stream: The worker's JAX random key, which is the same for all its gradients.
             step: The number of gradients that the worker has computed before.
@@ -613,7 +615,8 @@ class ModelProblem(Problem):
         """
         batches, key = self._read(worker, stream, step)
         key = jax.device_put(key, device)
-        loss, gradient, state = self.model.gradient(point.tensors, point.model_state, batches, key, device)
+        compute = self.model.packed_gradient if isinstance(point.tensors, Packed) else self.model.gradient
+        loss, gradient, state = compute(point.tensors, point.model_state, batches, key, device)
         return ModelTensors(gradient, state, loss, np.ones((), self.dtype))
 
     @cached_property

@@ -26,6 +26,7 @@ from decentral.executor.sequential.runner import Routine, Runner, supplied_gradi
 from decentral.executor.sequential.store import HOST, Buffer, Element, Place, Store
 from decentral.jaxpr.external import Cut, external_call
 from decentral.jaxpr.kernel import shapes_like
+from decentral.jaxpr.packing import Packing
 from decentral.model.state import largest, state_leaves, without_start
 from decentral.random_keys import Draw
 from decentral.trace.ops import AVERAGE, RESET, Op
@@ -88,6 +89,10 @@ class EventInterpreter:
     def device_of(self, worker: int) -> int:
         """Return the index of the device that computes for a worker. Each device gets an equal range of consecutive workers."""
         return worker * len(self.store.devices) // self._total_workers
+
+    def packing(self, shapes: Any) -> Packing:
+        """Return how the store's buffers hold a pytree of the given shapes."""
+        return Packing.of(shapes)
 
     def routine(
         self,

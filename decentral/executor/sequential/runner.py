@@ -45,6 +45,7 @@ class Routine:
         self, function: Callable, arguments: Sequence[Any], consumed: Mapping[int, int | None]
     ) -> None:
         self.kernel = kernel = Kernel(function, *arguments, cut=True)
+        self.result_shapes = kernel.result_shapes
         self.results = kernel.result_outputs
         self.outputs = range(self.results[-1].stop)
         self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
