@@ -1143,7 +1143,7 @@ result = d.simulate({problem}, ring, gossip, {rest})
 assert 0.95e6 < len(result.trace) / {millions} < 1.05e6, len(result.trace)
 """
 COMMANDS = {
-    "decentral run stragglers": (["-m", "decentral.cli", "run", "stragglers"], 0.5, 0.5),
+    "decentral run stragglers": (["-m", "decentral", "run", "stragglers"], 0.5, 0.5),
     "a million events on digits, rendezvous": (
         ["-c", SIMULATE.format(
             problem="d.problem.digits(64, partition='iid', batch_size=8, dtype='float32')",

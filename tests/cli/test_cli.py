@@ -352,7 +352,7 @@ def test_a_reader_that_has_gone_is_no_error():
     os.close(read)
     with os.fdopen(write, "w") as gone:
         done = subprocess.run(
-            [sys.executable, "-m", "decentral.cli", "topology", "ring", "--n", "8"],
+            [sys.executable, "-m", "decentral", "topology", "ring", "--n", "8"],
             stdout=gone, stderr=subprocess.PIPE, text=True, timeout=60, env=buffered,
         )  # fmt: skip
     assert (done.returncode, done.stderr) == (0, "")

@@ -80,7 +80,7 @@ def shell(folder: Path, *words: str) -> subprocess.CompletedProcess:
     """Run the command in a subprocess whose working directory is ``folder``."""
     root = str(ROOT)
     return subprocess.run(
-        [sys.executable, "-P", "-m", "decentral.cli", *words],
+        [sys.executable, "-P", "-m", "decentral", *words],
         cwd=folder, env={**os.environ, "PYTHONPATH": root}, capture_output=True, text=True,
     )  # fmt: skip
 

@@ -96,7 +96,7 @@ def test_registered_model_is_tuned_and_extended_from_a_shell(tmp_path):
     (tmp_path / "spec.toml").write_text(SPEC + "tune = { seeds = 1, algorithm.lr = [0.001, 0.1, 2.0] }")
     np.save(tmp_path / "x.npy", np.random.default_rng(0).normal(size=(64, 3)))
     for command in ("run spec.toml --out run", "resume run --stop 8"):
-        words = [sys.executable, "-m", "decentral.cli", *command.split(), "--import", "my_models"]
+        words = [sys.executable, "-m", "decentral", *command.split(), "--import", "my_models"]
         done = subprocess.run(
             words,
             cwd=tmp_path,

@@ -213,7 +213,7 @@ def test_a_shell_gives_the_same_and_draws(whole, tmp_path):
     """The folder is a relative path, and the spec leaves the precision unset (float64)."""
     (tmp_path / "tiny.toml").write_text(tomli_w.dumps(tables()))
     environment = {key: value for key, value in os.environ.items() if key != "JAX_ENABLE_X64"}
-    command = [sys.executable, "-m", "decentral.cli", "run", "tiny.toml", "--out", "here/run"]
+    command = [sys.executable, "-m", "decentral", "run", "tiny.toml", "--out", "here/run"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, env=environment)
     assert done.returncode == 0, done.stderr
     assert "run folder  here/run\n" in done.stdout

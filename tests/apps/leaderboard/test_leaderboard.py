@@ -47,7 +47,7 @@ def test_a_registered_method_adds_a_row_and_nothing_else_runs_again(tmp_path):
     folder = tmp_path / "runs" / "small"
 
     def command(*more):
-        words = [sys.executable, "-m", "decentral.cli", "leaderboard", "--spec", "small.toml", *more]
+        words = [sys.executable, "-m", "decentral", "leaderboard", "--spec", "small.toml", *more]
         subprocess.run(words, cwd=tmp_path, check=True)
         rows = {
             row["algorithm"]: row

@@ -384,7 +384,7 @@ def test_a_clear_end_and_no_process_left(node, deed, text, tmp_path):
 
 @slow
 def test_no_process_outlives_a_killed_coordinator(tmp_path, capsys):
-    text = f"-m decentral.cli live live --set topology.n=2 stop.time_s=300 --out {tmp_path}"
+    text = f"-m decentral live live --set topology.n=2 stop.time_s=300 --out {tmp_path}"
     with subprocess.Popen([sys.executable, *text.split()], stderr=subprocess.DEVNULL) as command:
         try:
             children = [process_of(node, tmp_path) for node in range(2)]

@@ -1,4 +1,4 @@
-"""Entry point of ``python -m decentral.cli``."""
+"""Entry point of ``python -m decentral``."""
 
 import sys
 

@@ -1,0 +1,53 @@
+"""The network addresses at which the ranks reach each other."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Sequence
+
+from decentral.errors import Conflict, InvalidInput
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of the coordinator's address."""
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) < 2**16:
+        raise InvalidInput("JAX_COORDINATOR_ADDRESS", address, "an address of the form HOST:PORT")
+    return host.strip("[]"), int(port)
+
+
+def join_address(host: str, port: int) -> str:
+    """Return ``host:port``, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def interface_toward(host: str) -> str:
+    """Return the IP address of the interface through which this machine reaches a host, preferring IPv4."""
+    try:
+        family, kind, _, _, address = min(socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM))
+        with socket.socket(family, kind) as probe:
+            probe.connect(address)  # This looks up the route, and sends nothing.
+            return probe.getsockname()[0]
+    except OSError as error:
+        message = (
+            f"This machine cannot reach {host} ({error}). Set this environment variable to HOST:PORT on all ranks, with "
+            "an address of rank 0's machine that all machines can reach."
+        )
+        raise Conflict("JAX_COORDINATOR_ADDRESS", message) from None
+
+
+def reachable_interface(own: str, of_ranks: Sequence[str]) -> str:
+    """Return an IP address at which all ranks reach this one, given each rank's interface toward the coordinator."""
+    # On the coordinator's machine, its name often resolves to a loopback address, which other machines cannot use.
+    external = [address for address in of_ranks if not ipaddress.ip_address(address).is_loopback]
+    if external and own not in external:
+        return interface_toward(external[0])
+    return own
+
+
+def free_port(interface: str, port: int = 0) -> int:
+    """Return ``port``, or any free port if it is 0. An ``OSError`` means that the port is in use."""
+    family = socket.AF_INET6 if ":" in interface else socket.AF_INET
+    with socket.create_server((interface, port), family=family) as server:
+        return server.getsockname()[1]
