@@ -1,9 +1,8 @@
-"""Measure large runs: streamed events, workers sharded over devices, and the constants of large graphs.
+"""Measure large runs: streamed events and the constants of large graphs.
 
     python benchmarks/large.py stream 1e5 1e7        peak memory against the number of events, with Poisson clocks
     python benchmarks/large.py rendezvous 1e5 1e7    peak memory with the rendezvous protocol on a cluster
     python benchmarks/large.py rounds 1e5 1e7        peak memory with D-PSGD's rounds on a cluster
-    python benchmarks/large.py devices 1 4           events per second on this number of virtual CPU devices
     python benchmarks/large.py constants ring grid   seconds to compute chi_1 and chi_2 [--n 100000]
 
 Each measurement runs in a separate process, so that it has its own peak memory. The values in docs/many_runs.md come from this
@@ -14,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import subprocess
 import sys
 import time
@@ -75,23 +73,6 @@ def _streamed(time_s: float, algorithm=None, **arguments) -> dict:
     return {"events": result.info["events"], "peak_mib": round(peak_mib()), "seconds": seconds} | wall_s
 
 
-def devices(count: str, n: int) -> dict:
-    """Measure the events per second of A2CiD2 on a ring of 4,096 workers with d = 20, sharded over ``count`` devices."""
-    import decentral
-    from decentral import problem, topology
-
-    result = decentral.simulate(
-        problem.quadratic(n=4096, d=20, dtype="float32", noise=0.1),
-        topology.named("ring", n=4096),
-        decentral.A2CiD2(optimizer={"kind": "sgd", "learning_rate": 0.01}),
-        stop=100.0,
-        record=decentral.Record(count=1, evaluate=False),
-        devices=int(count),
-    )
-    events = result.info["events"]
-    return {"devices": int(count), "events": events, "events_per_s": round(events / result.wall_s["run"])}
-
-
 def constants(kind: str, n: int) -> dict:
     """Measure the time and memory needed to compute chi_1 and chi_2 of a named graph."""
     from decentral.topology import named
@@ -111,7 +92,6 @@ MEASURED = {
     "stream": stream,
     "rendezvous": rendezvous,
     "rounds": rounds,
-    "devices": devices,
     "constants": constants,
 }
 
@@ -129,10 +109,8 @@ def main() -> None:
         print(json.dumps(MEASURED[options.what](options.cases[0], options.n)))
         return
     for case in options.cases:
-        forced = f"--xla_force_host_platform_device_count={case}" if options.what == "devices" else ""
-        flags = f"{os.environ.get('XLA_FLAGS', '')} {forced}".strip()
         command = [sys.executable, __file__, options.what, case, "--n", str(options.n), "--here"]
-        subprocess.run(command, check=True, env={**os.environ, "XLA_FLAGS": flags})
+        subprocess.run(command, check=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Conversions of the arrays that the engine stores: states, gradients and messages."""
+"""Conversions of the arrays that executors store: states, gradients and messages."""
 
 from __future__ import annotations
 

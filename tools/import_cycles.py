@@ -1,7 +1,6 @@
 """An import-linter contract that forbids import cycles between files.
 
-The built-in contract ``acyclic_siblings`` compares whole subpackages. It would reject ``protocol`` and ``engine``, which use
-different files of each other, and it does not see cycles through an ``__init__.py``.
+The built-in contract ``acyclic_siblings`` compares whole subpackages. It does not see cycles through an ``__init__.py``.
 """
 
 from __future__ import annotations

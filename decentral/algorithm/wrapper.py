@@ -63,7 +63,7 @@ class Wrapper(Algorithm):
             )
         feedback = as_feedback(inner.feedback) if self.feedback is None else self.feedback
         if feedback is not None:
-            # The engine reads the wrapper's feedback, and the inner algorithm determines the oracle, so the two must agree.
+            # The executor reads the wrapper's feedback, and the inner algorithm determines the oracle, so the two must agree.
             object.__setattr__(self, "inner", dataclasses.replace(inner, feedback=feedback))
             object.__setattr__(self, "feedback", feedback)
 

@@ -44,6 +44,8 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
 def _needs_sequential(problems: Sequence[Problem], devices: Devices | None) -> str:
     if devices is not None and devices.memory_gib is not None:
         return "devices.memory_gib keeps states in host memory"
+    if devices is not None and (devices.count or len(devices.chosen())) > 1:
+        return "it uses several devices"
     distinct = list({id(problem): problem for problem in problems}.values())
     for problem in distinct:
         if problem.untraceable_reason:

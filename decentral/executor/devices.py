@@ -1,22 +1,19 @@
-"""The choice of JAX devices for a run, and the sharding of its arrays over them."""
+"""The choice of JAX devices for a run, and their free memory."""
 
 from __future__ import annotations
 
-import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Integral
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from decentral.arrays import unwrap_keys, wrap_keys
+from decentral.arrays import unwrap_keys
 from decentral.config.kinds import made
-from decentral.errors import Conflict, InvalidInput, check_integer, check_number
+from decentral.errors import InvalidInput, check_integer, check_number
 
 FORCE = "To split a CPU into N devices, set XLA_FLAGS=--xla_force_host_platform_device_count=N."
 
@@ -26,7 +23,8 @@ class Devices:
     """The real JAX devices, such as GPUs, that compute a simulation.
 
     The simulated workers are divided into blocks of consecutive workers, and each device computes one block. The number of
-    devices affects the metrics only through rounding, because it changes the order in which sums are added.
+    devices affects the metrics only through rounding, because it changes the order in which sums are added. Several devices need
+    the sequential executor, which suits large models. Small models run much faster on one device, where events are batched.
 
     Args:
         count: The number of devices. By default, all devices in ``jax.devices()`` are used.
@@ -100,50 +98,6 @@ def free_device_bytes(chosen: Sequence[Any], devices: Devices | None) -> float:
     return free if devices is None or devices.memory_gib is None else min(free, devices.memory_gib * 2**30)
 
 
-def mesh_of(devices: Devices | None, workers: int) -> Mesh | None:
-    """Return the JAX mesh over which the workers are sharded, or None for a single device.
-
-    Raises:
-        InvalidInput: JAX has too few devices, or their number does not divide ``workers``, the total over all seeds.
-    """
-    chosen = [] if devices is None else devices.chosen()
-    if len(chosen) < 2:
-        return None
-    if workers % len(chosen):
-        message = (
-            f"The {workers} workers of all seeds cannot be split evenly over {len(chosen)} devices. Set devices.count to a "
-            f"divisor of {workers}."
-        )
-        raise Conflict("devices.count", message, len(chosen))
-    return Mesh(np.array(chosen), ("workers",))
-
-
-def placed(tree: Any, mesh: Mesh | None, spec: PartitionSpec) -> Any:
-    """Return a tree of arrays sharded over a mesh according to ``spec``, or on the default device if the mesh is None."""
-    if mesh is None:
-        return jax.tree.map(jnp.asarray, tree)
-    sharding = NamedSharding(mesh, spec)
-    return wrap_keys(jax.tree.map(lambda leaf: jax.device_put(leaf, sharding), fetched(tree)), tree)
-
-
-def compiled(function: Callable, mesh: Mesh | None, spec: PartitionSpec) -> Callable:
-    """Return ``jax.jit(function)``. If a device mesh is given, the outputs are sharded over it according to ``spec``."""
-    return jax.jit(function) if mesh is None else jax.jit(function, out_shardings=NamedSharding(mesh, spec))
-
-
 def fetched(tree: Any) -> Any:
     """Copy a tree of device arrays to NumPy arrays. Random keys become their uint32 data."""
     return jax.tree.map(np.asarray, unwrap_keys(tree))
-
-
-def on_host(problems: Sequence[Any]) -> tuple[Any, ...]:
-    """Return copies of the problems with their data in host memory, so that each device receives only its own shard."""
-    found: dict[int, Any] = {}
-    for problem in problems:
-        if id(problem) not in found:
-            found[id(problem)] = clone = copy.copy(problem)
-            for name in ("_compiled", "_minimizer"):  # These hold the problem that they were made for.
-                vars(clone).pop(name, None)
-            # The data are copied, because on a CPU a view would keep the device buffer alive.
-            object.__setattr__(clone, "shards", jax.tree.map(np.array, problem.shards))
-    return tuple(found[id(problem)] for problem in problems)

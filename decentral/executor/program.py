@@ -10,9 +10,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import lax
-from jax.sharding import Mesh, NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from decentral.algorithm import Algorithm
 from decentral.arrays import as_stored
@@ -27,9 +24,6 @@ from decentral.model.state import (
 )
 from decentral.random_keys import Draw
 from decentral.trace.ops import COPY, Op, Operand
-
-BLOCKS, EVERYWHERE = P("workers"), P()
-"""The two shardings of an array over several devices: split along its first axis, or replicated on every device."""
 
 KEPT_PROGRAMS = 16
 """The number of programs whose compiled functions stay cached in memory, together with the data of their problems."""
@@ -89,8 +83,6 @@ class Program:
         n_workers: The number of workers in one replica.
         persistent: The names of the state arrays that last for the whole run (workers, servers and pipeline stages), as opposed
             to those for gradients and messages in transit.
-        mesh: A device mesh with the single axis ``"workers"``, or None for one device. Each device holds a part of every state
-            array and computes a part of every batch of events.
         model_state: The rule for averaging a model's non-trainable state, such as BatchNorm statistics, or None if the problem is
             not a ``ModelProblem``.
         readers: The problems of all seeds, if they differ and the stages of a model read their data from Python.
@@ -102,7 +94,6 @@ class Program:
     per_replica: bool
     n_workers: int
     persistent: tuple[str, ...] = ("worker", "server")
-    mesh: Mesh | None = None
     model_state: ModelStateRule | None = None
     readers: tuple[Any, ...] = ()
 
@@ -116,20 +107,6 @@ class Program:
         if op.name == COPY.name and self.has_local_parameters:
             return replace(op, operands=(Operand("worker"), op.operands[1]))
         return op
-
-    @property
-    def devices(self) -> int:
-        """The number of devices among which each batch of events is divided."""
-        return 1 if self.mesh is None else self.mesh.size
-
-    def laid(self, tree: Any, spec: P) -> Any:
-        """Return a pytree with its arrays distributed over the run's devices as the ``PartitionSpec`` ``spec`` prescribes.
-
-        This calls ``lax.with_sharding_constraint``. If the run uses a single device, the pytree is returned unchanged.
-        """
-        if self.mesh is None:
-            return tree
-        return lax.with_sharding_constraint(tree, NamedSharding(self.mesh, spec))
 
     def algorithm_of(self, context: ExecutionContext, replica, kind: str = "") -> Any:
         """Return the algorithm with the hyperparameters of one replica (seed), for whole models or stages of one ``kind``.

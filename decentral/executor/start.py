@@ -14,8 +14,7 @@ import numpy as np
 from decentral.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral.data.conversion import as_array
 from decentral.errors import Conflict, InvalidInput
-from decentral.executor.devices import compiled
-from decentral.executor.program import BLOCKS, KEPT_PROGRAMS, ExecutionContext, Program
+from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.optimizer.noise import own_noise
 from decentral.problem import Problem
 from decentral.random_keys import Draw, worker_keys
@@ -217,4 +216,4 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
         keys = jax.vmap(server_key)(context.keys[firsts], np.arange(len(firsts)) % servers)
         return {"worker": states, "server": begun("init_server", firsts, keys)}
 
-    return compiled(states_at, program.mesh, BLOCKS)
+    return jax.jit(states_at)

@@ -98,7 +98,7 @@ def compare(
         out: A run folder for the results and figures, which :func:`decentral.load` can read. By default nothing is written. The
             folder does not store the Python objects, so an interrupted comparison cannot be resumed.
         overwrite: Whether to replace an existing run folder.
-        devices: The JAX devices over which the workers are sharded, as in :func:`simulate`.
+        devices: The JAX devices over which the workers are spread, as in :func:`simulate`.
         executor: ``"auto"``, ``"batched"`` or ``"sequential"``, as in :func:`simulate`.
         progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are

@@ -79,7 +79,7 @@ def simulate(
             rates that the protocol predicts. With ``"realized"``, they are the rates at which the workers actually communicate in
             this run.
         name: The name of the result. The default is the name of the algorithm's class in lower case.
-        devices: The JAX devices over which the workers are sharded, as a number or a :class:`Devices`. The default is one.
+        devices: The JAX devices over which the workers are spread, as a number or a :class:`Devices`. The default is one.
         executor: How the events (gradient steps, exchanges and so on) are computed. ``"batched"`` computes independent events
             together, which is fastest for small models. ``"sequential"`` computes one event at a time, which needs the least
             memory and is fastest for large models. ``"auto"`` chooses by the size of the model. Results agree up to rounding.
@@ -196,7 +196,7 @@ def replay(
         states: The complete initial states of all workers, such as ``Result.final`` of another run. They replace ``initial``.
         executor: ``"auto"``, ``"batched"`` or ``"sequential"``, as in :func:`simulate`.
         name: The name of the result. The default is the name of the algorithm's class in lower case.
-        devices: The JAX devices over which the workers are sharded, as a number or a :class:`Devices`. The default is one.
+        devices: The JAX devices over which the workers are spread, as a number or a :class:`Devices`. The default is one.
         progress: Whether to show a progress bar. By default, long runs show one in terminals and notebooks.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
             recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.

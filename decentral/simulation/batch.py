@@ -76,7 +76,7 @@ def together(setups: Sequence[Setup], name: str, shapes: BatchShapes | None = No
         return tuple(item for setup in setups for item in getattr(setup, field))
 
     batch = dataclasses.replace(
-        setups[0], name=name, events=merge([setup.trace for setup in setups]), events_wall_s=0.0, warnings=(), devices=None,
+        setups[0], name=name, events=merge([setup.trace for setup in setups]), events_wall_s=0.0, warnings=(),
         shapes=shapes, record=dataclasses.replace(setups[0].record, final="none"),
         **{field: joined(field) for field in ("seeds", "problems", "environments", "algorithms")},
     )  # fmt: skip

@@ -165,8 +165,7 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
     """Check that an algorithm can run on a trace, and return the shapes of its states and messages.
 
     Raises:
-        InvalidInput: The events were generated for another kind of algorithm or problem, or several devices were requested for an
-            algorithm that does not keep one model per worker.
+        InvalidInput: The events were generated for another kind of algorithm or problem.
     """
     kind = name_in_messages(algorithm)
     own = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
@@ -184,12 +183,6 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
         reject(own, f"that need one model per worker, but its other events need {ONE_MODEL[holder]}")
     if holder == "stage":
         _check_pipeline(trace, program.problem, algorithm)
-    if program.mesh is not None and (served or holder != "worker"):
-        message = (
-            f"The batched executor can shard a run over {program.mesh.size} devices only if each worker has its own model, but "
-            f"{kind} uses {ONE_MODEL['server' if served else holder]}. Set devices.count to 1."
-        )
-        raise Conflict("devices.count", message, program.mesh.size)
     if trace.persistent["server"] > 1 and program.active_groups():
         reject(
             program.active_groups(),

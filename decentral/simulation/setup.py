@@ -87,7 +87,7 @@ class Setup:
         states: The workers' initial states that the user gave, or None to create them with the algorithm's ``init``.
         executor: ``"batched"`` or ``"sequential"``.
         requested_executor: The executor as the user gave it, which may be ``"auto"``.
-        devices: The devices over which the workers are sharded.
+        devices: The devices over which the workers are spread.
         shapes: The array shapes for which an earlier run was compiled, so that this run can reuse the compiled code. An empty
             ``BatchShapes()`` marks the first run of such a series, which allocates spare message buffers for the sake of later
             runs.

@@ -12,16 +12,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh
 
 from decentral.cache import unload_excess_programs
 from decentral.errors import Conflict
 from decentral.executor.base import Executor, RunLayout
 from decentral.executor.batched.executor import BatchedExecutor
-from decentral.executor.devices import as_devices, mesh_of, on_host, placed
+from decentral.executor.devices import as_devices
 from decentral.executor.instructions import FromWorker, Pair
 from decentral.executor.memory import size_of
-from decentral.executor.program import BLOCKS, EVERYWHERE, ExecutionContext, Program, stack_algorithms
+from decentral.executor.program import ExecutionContext, Program, stack_algorithms
 from decentral.executor.sequential.executor import SequentialExecutor
 from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import targets_of
@@ -68,13 +67,8 @@ class Simulation:
         unload_excess_programs()
         trace, is_batched = setup.events, setup.executor == BatchedExecutor.name
         assert trace is not None
-        self.mesh: Mesh | None = (
-            mesh_of(as_devices(setup.devices), trace.total_workers) if is_batched else None
-        )
         check_workers(setup.problems, trace)
         replicas, stored_s = len(trace.replicas), trace.replicas[0].unit_s or 1.0
-        if self.mesh is not None:  # The original problems would keep all their data on the first device.
-            setup = dataclasses.replace(setup, problems=on_host(setup.problems))
         self.setup, self.environments, self.algorithms = setup, setup.environments, setup.algorithms
         self.problems = setup.problems
         self.trace: Trace = trace  # type: ignore[assignment]  # A stream has the same totals as a trace.
@@ -117,7 +111,7 @@ class Simulation:
         rule = model_state_rule(problems[0], trace.persistent["server"])
         if rule is not None:
             rule = rule._replace(is_live=self.setup.is_live)
-        self.program = Program(problems[0], trace.ops, occurs, per_replica, n, persistent, self.mesh, rule)
+        self.program = Program(problems[0], trace.ops, occurs, per_replica, n, persistent, rule)
         if self.per_problem and not is_batched and (trace.has_stages or algorithm.feedback is not None):
             check_same_stages(problems)
             self.program = dataclasses.replace(self.program, readers=tuple(problems))
@@ -189,12 +183,8 @@ class Simulation:
         weighted = self.rates if cluster is not None and cluster.unequal else None
         workers = self.record.evaluated_workers(problems[0])
         targets = targets_of(self.problems, trace, self.per_problem, self.models, workers, weighted)
-        # On several devices, the data are sharded in blocks, and the small per-worker arrays are replicated.
-        blocks = BLOCKS if self.mesh is None or rows * len(problems) % self.mesh.size == 0 else EVERYWHERE
-        self.context = placed(context, self.mesh, EVERYWHERE)._replace(
-            shards=placed(shards, self.mesh, blocks)
-        )
-        self.targets = placed(targets, self.mesh, EVERYWHERE)
+        self.context = jax.tree.map(jnp.asarray, context._replace(shards=shards))
+        self.targets = targets
         return RunLayout(
             trace=trace,
             problems=self.problems,

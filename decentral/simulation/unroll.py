@@ -1,7 +1,7 @@
 """A run as a pure function of its hyperparameters, to which ``jax.grad`` and ``jax.vmap`` can be applied.
 
 The events are stored as arrays in chunks of equal shape. They are executed by the same functions as in the batched executor,
-:func:`decentral.executor.batched.rows.row_step` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
+``row_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
 place. A *row* is a batch of independent events, and a *section* is a sequence of rows followed by group operations such as an
 all-reduce.
 """

@@ -384,7 +384,8 @@ def _conflicts(spec: Spec) -> list[str]:
 
     Each table has already been validated on its own.
     """
-    found, tune, devices = [], spec.tune_object(), spec.devices_object()
+    found = []
+    tune = spec.tune_object()
     feedbacks = {name: one.feedback for name, one in spec.algorithms().items() if one.feedback is not None}
     with_random = [name for name, feedback in feedbacks.items() if feedback.is_random]
     if with_random and not any(feedback.kind == "shallow" for feedback in feedbacks.values()):
@@ -397,10 +398,6 @@ def _conflicts(spec: Spec) -> list[str]:
             f'kind = "{kind}", feedback = {{ kind = "shallow" }} and the other keys of {with_random[0]!r}.'
         )
         found.append(Conflict("algorithm", message))
-    if devices is not None and devices.count is not None and spec.topology.n * spec.seeds % devices.count:
-        allowed = f"a divisor of {spec.topology.n * spec.seeds}, which is topology.n times seeds"
-        advice = "The workers of all seeds are divided equally among the devices."
-        found.append(InvalidInput("devices.count", devices.count, allowed, advice))
     if tune is not None and spec.seed + spec.seeds + tune.seeds > 2**31:
         message = (
             f"The {tune.seeds} tuning seeds are numbered after the run's own seeds, and the last one would exceed the largest "

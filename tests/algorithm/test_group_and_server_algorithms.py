@@ -675,7 +675,7 @@ def test_bad_arguments_are_rejected(build, rejected):
         build()
 
 
-def test_the_description_given_to_the_engine_and_the_protocols():
+def test_the_description_given_to_the_executor_and_the_protocols():
     ring_of_4 = Environment(named("ring", n=4))
     assert (A2CiD2().rescale, A2CiD2(rescale="realized_rate").rescale) == ("none", "realized_rate")
     assert SGD().rescale == "none"

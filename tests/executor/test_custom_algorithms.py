@@ -1,4 +1,4 @@
-"""The engine either computes the right value for a user's algorithm or raises a clear error."""
+"""An executor either computes the right value for a user's algorithm or raises a clear error."""
 
 import dataclasses
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Hand-written training loops that share no code with the engine, for comparison with the framework adapters.
+"""Hand-written training loops that share no code with the executors, for comparison with the framework adapters.
 
 A loop drives one *replica* per worker, which wraps an ordinary model and optimizer of some framework:
 

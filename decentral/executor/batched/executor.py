@@ -31,10 +31,10 @@ from decentral.executor.batched.schedule import (
     choose_widths,
     make_plan,
 )
-from decentral.executor.devices import compiled, fetched, placed
+from decentral.executor.devices import fetched
 from decentral.executor.evaluation import held, recorder, state_recorder
 from decentral.executor.memory import check_banks
-from decentral.executor.program import BLOCKS, EVERYWHERE, stack_algorithms
+from decentral.executor.program import stack_algorithms
 from decentral.executor.start import checked_states
 from decentral.jaxpr.kernel import shapes_like
 from decentral.model.pipeline import for_problem, stage_banks
@@ -71,7 +71,8 @@ class BatchedExecutor(Executor):
 
     def __init__(self, layout: RunLayout) -> None:
         super().__init__(layout)
-        self.program, self.context, self.mesh = layout.program, layout.context, layout.program.mesh
+        self.program = layout.program
+        self.context = layout.context
         self._stream = layout.trace if isinstance(layout.trace, Stream) else None
         # The problems of a batched run differ only in their data and initial parameters.
         evaluators = [problem.evaluator for problem in layout.problems if problem.evaluator is not None]
@@ -100,7 +101,6 @@ class BatchedExecutor(Executor):
             self._event_bytes(),
             layout.unit_s,
             self._carry,
-            self.program.devices,
         )
         if is_first:
             self.capacity, self.group_capacity = self._capacities(events)
@@ -183,28 +183,17 @@ class BatchedExecutor(Executor):
         )
 
     def allocate(self) -> None:  # noqa: D102
-        layout, mesh = self.layout, self.mesh
+        layout = self.layout
         check_banks(layout.state_banks, self.slots, layout.element_bytes)
-        states = self._first_states()
+        states = layout.start.states_at(layout.start.starting_points(layout.roots), self.context)
         if layout.initial_states is not None:
-            states = wrap_keys(placed(checked_states(layout.initial_states, states), mesh, BLOCKS), states)
+            given = checked_states(layout.initial_states, states)
+            states = wrap_keys(jax.tree.map(jnp.asarray, given), states)
         if RESET.name in self.program.occurs:
             self.context = self.context._replace(start=states["worker"] if layout.served else states)
         # Algorithms may put one array in two fields, but donated buffers must be distinct.
         copies = jax.tree.map(jnp.copy, states)
-        self.banks = self.banks_of(copies) if mesh is None else compiled(self.banks_of, mesh, BLOCKS)(copies)
-
-    def _first_states(self) -> Any:
-        roots, start, points = (
-            self.layout.roots,
-            self.layout.start.states_at,
-            self.layout.start.starting_points,
-        )
-        if self.mesh is None or self.layout.start.initial is not None:
-            return start(placed(points(roots), self.mesh, BLOCKS), self.context)
-        # No device ever holds all states.
-        begin = compiled(lambda roots, context: start(points(roots), context), self.mesh, BLOCKS)
-        return begin(placed(roots, self.mesh, EVERYWHERE), self.context)
+        self.banks = self.banks_of(copies)
 
     def banks_of(self, states: Any) -> Banks:
         """Return the arrays on which events operate: the given initial states, and zeroed buffers for gradients and messages.
@@ -257,13 +246,11 @@ class BatchedExecutor(Executor):
         layout, record = self.layout, self.layout.record
         arguments = self.program, layout.holder, layout.per_problem, record.evaluate
         is_model = self.program.model_state is not None
-        function = state_recorder(*arguments) if is_model else recorder(*arguments, record.gradient_norm)
-        return function if self.mesh is None else compiled(function, self.mesh, EVERYWHERE)
+        return state_recorder(*arguments) if is_model else recorder(*arguments, record.gradient_norm)
 
     def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
-        there = elapsed if self.mesh is None else placed(elapsed, self.mesh, BLOCKS)
         targets = self.layout.targets.among(self.layout.among_models(members))
-        recorded = self.recorder(self.banks, there, self.context, targets)
+        recorded = self.recorder(self.banks, elapsed, self.context, targets)
         if self.program.model_state is None:
             return recorded.as_dict()
         metrics, models = recorded[0].as_dict(), fetched(recorded[1])
@@ -295,7 +282,7 @@ class BatchedExecutor(Executor):
         return fetched(select(self._held() if bank is None else self.banks[bank]))
 
     def magnitudes(self) -> np.ndarray:  # noqa: D102
-        return magnitude(self._held())
+        return _magnitudes(self._held())
 
     def final(  # noqa: D102
         self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray
@@ -324,20 +311,19 @@ class BatchedExecutor(Executor):
             if value.shape != leaf.shape:
                 raise other_states()
             stored.append(value)
-        put = jnp.array if self.mesh is None else partial(placed, mesh=self.mesh, spec=BLOCKS)
-        self.banks = wrap_keys(jax.tree.unflatten(structure, [put(value) for value in stored]), self.banks)
+        self.banks = wrap_keys(
+            jax.tree.unflatten(structure, [jnp.array(value) for value in stored]), self.banks
+        )
 
     @property
     def rounding(self) -> Any:  # noqa: D102
-        return self.plan.widths, self.program.occurs, self.program.devices
+        return self.plan.widths, self.program.occurs
 
     def info(self) -> dict[str, Any]:  # noqa: D102
-        plan, entries = self.plan, {}
-        if self.mesh is not None:
-            entries["devices"] = {"count": self.mesh.size, "platform": self.mesh.devices.flat[0].platform}
-        if self._stream is None:
-            entries["rows"] = {"count": plan.n_rows, "widths": list(plan.widths), "fill": plan.fill()}
-        return entries
+        if self._stream is not None:
+            return {}
+        plan = self.plan
+        return {"rows": {"count": plan.n_rows, "widths": list(plan.widths), "fill": plan.fill()}}
 
 
 def _final_models(
@@ -369,7 +355,7 @@ def _parameters(algorithm: Algorithm, states: Any, elapsed: jax.Array) -> Any:
     return jax.vmap(lambda state, rest: algorithm.eval_params(algorithm.flow(state, rest)))(states, elapsed)
 
 
-def magnitude(states) -> np.ndarray:
+def _magnitudes(states) -> np.ndarray:
     """Return the largest absolute value in each model's state, as an array of shape ``(models,)``.
 
     The entry of a model is infinite if its state contains a NaN or an infinity.

@@ -12,12 +12,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import lax
 
 from decentral.arrays import as_stored, element_of, unwrap_keys
 from decentral.executor.instructions import communicate, reduce, step
-from decentral.executor.program import BLOCKS, EVERYWHERE, KEPT_PROGRAMS, ExecutionContext, Program
+from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.model.state import accumulated_gradients, largest
 from decentral.random_keys import Draw
 from decentral.trace.ops import AVERAGE, Op
@@ -48,10 +47,9 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
         places, indices = indices_of(program, row, bank, "reads")
         if not places:
             continue
-        index = program.laid(joined(indices, program.devices), EVERYWHERE)
-        values = jax.tree.map(lambda leaf, index=index: leaf.at[index].get(mode="clip"), elements)
-        gathered[bank] = program.laid(values, EVERYWHERE)
-        parts = parted(program.laid(gathered[bank], BLOCKS), indices, program.devices)
+        index = jnp.concatenate(indices)
+        gathered[bank] = jax.tree.map(lambda leaf, index=index: leaf.at[index].get(mode="clip"), elements)
+        parts = _split(gathered[bank], [len(part) for part in indices])
         taken[bank] = dict(zip(places, parts, strict=True))
     results = results_of(program, banks, row, taken, context)
     after = {}
@@ -60,12 +58,9 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
         if not places:
             after[bank] = elements
             continue
-        index = program.laid(joined(indices, program.devices), EVERYWHERE)
-        updates = jax.tree.map(
-            lambda *parts: joined(parts, program.devices), *(results[place] for place in places)
-        )
-        updates = program.laid(program.laid(updates, BLOCKS), EVERYWHERE)
-        after[bank] = program.laid(put(elements, index, updates, gathered.get(bank)), BLOCKS)
+        index = jnp.concatenate(indices)
+        updates = jax.tree.map(lambda *parts: jnp.concatenate(parts), *(results[place] for place in places))
+        after[bank] = put(elements, index, updates, gathered.get(bank))
     return after
 
 
@@ -99,37 +94,16 @@ def results_of(
         def one(states, operands, elapsed, count, op=op):
             return program.apply(op, shapes, context, states, operands, elapsed, count)
 
-        columns = states, events["operands"], events["elapsed"], events["count"]
-        outputs = program.laid(jax.vmap(one)(*program.laid(columns, BLOCKS)), BLOCKS)
+        outputs = jax.vmap(one)(states, events["operands"], events["elapsed"], events["count"])
         results |= {(op.name, k): output for k, output in enumerate(outputs)}
     return results
 
 
-def joined(parts: Sequence, devices: int):
-    """Concatenate arrays along their first axis, in an order that needs no transfers between devices.
-
-    Each array is split into ``devices`` equal blocks. The result holds the first block of every array, then the second block of
-    every array, and so on. With one device, this is an ordinary concatenation.
-    """
-    return lax.collapse(jnp.concatenate([_blocks(part, devices) for part in parts], axis=1), 0, 2)
-
-
-def parted(values, like: Sequence, devices: int) -> list:
-    """Split a pytree of concatenated arrays back into its parts, which undoes :func:`joined`.
-
-    The split is along the first axis. Each part has the length of the corresponding array in ``like``.
-    """
-    cuts = np.cumsum([len(part) // devices for part in like])[:-1]
-    leaves, structure = jax.tree.flatten(values)
-    parts = [jnp.split(_blocks(leaf, devices), cuts, axis=1) for leaf in leaves]
-    return [
-        jax.tree.unflatten(structure, [lax.collapse(part[k], 0, 2) for part in parts])
-        for k in range(len(like))
-    ]
-
-
-def _blocks(leaf, devices: int):
-    return leaf.reshape(devices, len(leaf) // devices, *leaf.shape[1:])
+def _split(tree: Any, lengths: Sequence[int]) -> list:
+    """Split every leaf of a pytree along its first axis, and return one pytree per part."""
+    leaves, structure = jax.tree.flatten(tree)
+    parts = [lax.split(leaf, lengths) for leaf in leaves]
+    return [jax.tree.unflatten(structure, [part[k] for part in parts]) for k in range(len(lengths))]
 
 
 def put(elements, index, values, gathered):
@@ -150,7 +124,7 @@ def put(elements, index, values, gathered):
 
     leaves = jax.tree.leaves(elements)
     before = [None] * len(leaves) if gathered is None else jax.tree.leaves(gathered)
-    new = [one(*each) for each in zip(leaves, jax.tree.leaves(values), before, strict=True)]
+    new = [one(*arguments) for arguments in zip(leaves, jax.tree.leaves(values), before, strict=True)]
     return jax.tree.unflatten(jax.tree.structure(elements), new)
 
 
@@ -185,7 +159,8 @@ def indices_of(
         A list of labels, and a list with one index array per label. For example, the label ``("exchange", 1)`` stands for the
         second participant of an exchange. Its array holds the index of that worker for every exchange in the batch.
     """
-    places, indices = [], []
+    places = []
+    indices = []
     for op in program.active():
         for k, operand in enumerate(op.operands):
             if operand.bank == bank and getattr(operand, access):
@@ -271,20 +246,24 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, load
 
 
 def _communicate(op: Op, program: Program, states, group: dict, context: ExecutionContext):
-    n, replicas = program.n_workers, group["active"].shape[0]
-    number, elapsed = jnp.arange(n * replicas), group["elapsed"].reshape(-1)
+    """Let all workers send their messages, and apply the weighted sum that each of them receives."""
+    n = program.n_workers
+    replicas = group["active"].shape[0]
+    number = jnp.arange(n * replicas)
+    elapsed = group["elapsed"].reshape(-1)
     count = jnp.repeat(group["count"], n)
     first = n * jnp.arange(replicas)[:, None]
     # Padding entries point past the last worker, so the scatter drops them.
     receiver = jnp.where(group["receiver"] < n, group["receiver"] + first, n * replicas)
     receives = jnp.zeros(n * replicas, bool).at[receiver.reshape(-1)].set(True, mode="drop")
-    sender, weight = group["sender"] + first, group["weight"]
+    sender = group["sender"] + first
+    weight = group["weight"]
 
     def weighted(leaf):
-        each = leaf[sender] * weight.astype(leaf.dtype).reshape(*weight.shape, *(1,) * (leaf.ndim - 1))
+        terms = leaf[sender] * weight.astype(leaf.dtype).reshape(*weight.shape, *(1,) * (leaf.ndim - 1))
         if op.pattern == AVERAGE.pattern:  # All workers receive the same sum.
-            return jnp.repeat(each.sum(1), n, axis=0)
-        flat = lax.collapse(each, 0, 2)
+            return jnp.repeat(terms.sum(1), n, axis=0)
+        flat = lax.collapse(terms, 0, 2)
         return jax.ops.segment_sum(flat, receiver.reshape(-1), num_segments=n * replicas)
 
     def workers(function, *columns):

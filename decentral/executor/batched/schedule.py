@@ -341,7 +341,6 @@ def make_plan(
     event_bytes: float | Sequence[float] = 0,
     unit_s: float = 1.0,
     carry: Carry | None = None,
-    devices: int = 1,
 ) -> BatchPlan:
     """Schedule the events of a trace into *rows*, which are batches of independent events.
 
@@ -354,8 +353,6 @@ def make_plan(
         unit_s: The length in seconds of the time unit of the algorithm's continuous dynamics (``Algorithm.flow``).
         carry: The scheduler's state after the previous chunk, if a long trace is scheduled chunk by chunk. It is updated in
             place, and requires ``widths`` to be given too.
-        devices: The number of devices. Row widths and numbers of buffer slots (places for gradients and messages in transit) are
-            rounded up to a multiple of it.
 
     Raises:
         InvalidInput: The barriers are out of order, an op that occurs has a width below 1, or an event uses a gradient or message
@@ -373,7 +370,6 @@ def make_plan(
         )
     if carry is None:
         operands, slots = assign_slots(trace)
-        slots = {bank: -(-size // devices) * devices for bank, size in slots.items()}
         carry = Carry.start(trace, slots, group_entries(trace))
     else:
         operands, slots = carry.book.assign(trace), carry.slots
@@ -396,7 +392,6 @@ def make_plan(
             f"{len(trace.ops)} integers, one per event type, with at least 1 for each type that occurs",
             "Each entry is the number of events of one type that are executed together in a batch.",
         )
-    chosen = tuple(-(-width // devices) * devices for width in chosen)
     sections = _sections(trace, barriers_array)
     rows = _pack(accesses, sections, chosen)
     clocks = _clocks(trace, accesses, barriers_array, carry)
