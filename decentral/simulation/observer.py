@@ -311,7 +311,7 @@ class _SeedObserver:
         elapsed = (time_s - interpreter.clock.written_s["worker"][worker]) / interpreter.clock.unit_s
         state = interpreter.store.elements["worker", worker]
         row = [interpreter.context, scalars([elapsed], interpreter.dtype), state, *others]
-        result, flags = interpreter.runner.run(routine, row, interpreter.device_of(worker))
+        result, flags = interpreter.runner.run(routine, row, interpreter.placement.of_worker(worker))
         is_finite = bool(flags[0].value)
         interpreter.store.release(flags)
         # The initial snapshots are taken before the first query, outside of the protocol.

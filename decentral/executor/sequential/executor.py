@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import jax
 import numpy as np
 
+from decentral import ranks
 from decentral.algorithm import Algorithm
 from decentral.executor.base import (
     Executor,
@@ -42,7 +42,7 @@ class SequentialExecutor(Executor):
     def __init__(self, layout: RunLayout) -> None:
         super().__init__(layout)
         self._limits = layout.devices
-        self.devices = jax.devices()[:1] if self._limits is None else self._limits.chosen()
+        self.devices = ranks.devices() if self._limits is None else self._limits.chosen()
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
         self._trace = trace

@@ -96,7 +96,7 @@ def _initial(
         [interpreter.context, [*common, *scalars([first + worker, number], np.int32)], point]
         for (worker, number), point in zip(owners, points, strict=True)
     ]
-    devices = [interpreter.device_of(first + worker) for worker, _ in owners]
+    devices = [interpreter.placement.of_worker(first + worker) for worker, _ in owners]
     return (state for (state,) in interpreter.runner.run_each(routine, rows, devices))
 
 

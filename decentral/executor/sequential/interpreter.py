@@ -22,8 +22,9 @@ from decentral.arrays import as_stored, host_device
 from decentral.executor import instructions
 from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
 from decentral.executor.sequential.clock import EventClock, GroupEvent
+from decentral.executor.sequential.placement import Placement
 from decentral.executor.sequential.runner import Routine, Runner, supplied_gradient
-from decentral.executor.sequential.store import HOST, Buffer, Element, Place, Store
+from decentral.executor.sequential.store import HOST, START, Buffer, Element, Place, Store
 from decentral.jaxpr.external import Cut, external_call
 from decentral.jaxpr.kernel import shapes_like
 from decentral.jaxpr.packing import Packing
@@ -33,8 +34,6 @@ from decentral.trace.ops import AVERAGE, RESET, Op
 
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]
 """A function ``(point, shard, stream, count, device)`` that computes a gradient outside the compiled code of an event."""
-START = "start"
-"""The name under which the store keeps the initial states to which workers are reset."""
 LOOKAHEAD_EVENTS = 64
 """The number of events that are searched for the next state to prefetch."""
 
@@ -81,14 +80,11 @@ class EventInterpreter:
             dataclasses.replace(program, occurs=()),
             (structure, tuple(leaves), jax.config.read("jax_enable_x64")),
         )
-        self._total_workers = len(context.replica_of)
+        stage_kinds = program.problem.stages.kinds if program.problem.workers_per_model > 1 else ()
+        self.placement = Placement(clock.trace, len(store.devices), stage_kinds)
         self._sources: dict[Any, list[np.ndarray]] = {}
         self._uses = _Uses()
         store.next_use = self._uses.next_use
-
-    def device_of(self, worker: int) -> int:
-        """Return the index of the device that computes for a worker. Each device gets an equal range of consecutive workers."""
-        return worker * len(self.store.devices) // self._total_workers
 
     def packing(self, shapes: Any) -> Packing:
         """Return how the store's buffers hold a pytree of the given shapes."""
@@ -153,9 +149,6 @@ class EventInterpreter:
         numbers = self.clock.operands[event].tolist()
         return [(operand.bank, number) for operand, number in zip(op.operands, numbers, strict=False)]
 
-    def _device_for(self, op: Op, places: Sequence[Place]) -> int:
-        return 0 if op.changes("server") else self.device_of(places[0][1])
-
     def _single(self, op: Op, event: int) -> None:
         store, places, (elapsed, count) = self.store, self._places(op, event), self.clock.tick(event)
         if op.name == RESET.name:
@@ -174,7 +167,7 @@ class EventInterpreter:
             for each, place in zip(op.operands, places, strict=True)
         ]
         workers = tuple(number for bank, number in places if bank == "worker")
-        device = self._device_for(op, places)
+        device = self.placement.of_event(op, places)
         results = self.runner.run(
             self._event_routine(op), arguments, device, partial(self._compute_gradient, workers, device)
         )
@@ -227,7 +220,7 @@ class EventInterpreter:
             source = runner.evaluate(routine, cut.argument(1), inputs, device)
             values = [buffer.value for buffer in source]
             cpu = host_device()
-            self._sources[cut, workers] = values if store.is_dry else jax.device_put(values, cpu)
+            self._sources[cut, workers] = jax.device_put(values, cpu) if store.computes_on(device) else values
             store.release(source)
         count = runner.evaluate(routine, cut.argument(2), inputs, device)
 
@@ -336,7 +329,7 @@ class EventInterpreter:
 
         def terms(point: Element) -> Iterable[tuple[float, Element]]:
             for sender, weight, step in zip(group.sender, group.weight, group.steps, strict=True):
-                worker, device = first + sender, self.device_of(first + sender)
+                worker, device = first + sender, self.placement.of_worker(first + sender)
                 numbers = scalars([group.replica, worker], np.int32)
                 actor = [*numbers, *scalars(group.elapsed, self.dtype), *scalars([step], np.uint32)]
                 gradient_for = partial(self._compute_gradient, worker, device)
@@ -428,7 +421,7 @@ class EventInterpreter:
             """Return a worker's message for the current all-reduce or mixing step, computing it when it is first needed."""
             if worker not in sent:
                 sent.add(worker)
-                place, device = ("worker", first + worker), self.device_of(first + worker)
+                place, device = ("worker", first + worker), self.placement.of_worker(first + worker)
                 # A worker that does not receive keeps the state that it had before sending.
                 state = store.elements[place] if worker in is_receiver else store.hold(store.elements[place])
                 gradient_for = partial(self._compute_gradient, first + worker, device)
@@ -463,7 +456,7 @@ class EventInterpreter:
                 mine.pop(worker),
             ]
 
-        devices = [self.device_of(first + worker) for worker in receivers]
+        devices = [self.placement.of_worker(first + worker) for worker in receivers]
         if is_collective and receivers:
             total = self.weighted_sum(terms(sums[-1]), message_shapes, devices[0])
             rows = [row(worker, store.hold(total)) for worker in receivers]
@@ -482,7 +475,7 @@ class EventInterpreter:
             idle = self._actor_routine(
                 "idle", lambda actor: (stored(instructions.idle(actor)),), "worker", consumed={2: 0}
             )
-            place, device = ("worker", first + worker), self.device_of(first + worker)
+            place, device = ("worker", first + worker), self.placement.of_worker(first + worker)
             (store.elements[place],) = runner.run(
                 idle, [self.context, actors[worker], store.elements[place]], device
             )
@@ -519,7 +512,7 @@ class EventInterpreter:
                 each for place in self._read_places(op, later) for each in store.elements.get(place, ())
             ]
             if buffers:
-                device = self._device_for(op, self._places(op, later))
+                device = self.placement.of_event(op, self._places(op, later))
                 if store.reserve(device, 0, buffers, after=later):
                     store.values([buffer for buffer in buffers if buffer.location == HOST], device)
                 return

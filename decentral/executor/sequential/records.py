@@ -88,7 +88,7 @@ class Recorder:
         """
         layout, state = self.layout, self._model(interpreter.store, model)
         numbers = [scalars([model // layout.models], np.int32), scalars([elapsed], layout.dtype)]
-        device = interpreter.device_of(model) if layout.holder == "worker" else 0
+        device = interpreter.placement.of_worker(model) if layout.holder == "worker" else 0
         view = interpreter.runner.run(
             self._view_routine(interpreter), [interpreter.context, *numbers, state], device
         )

@@ -178,14 +178,14 @@ class Runner:
         sizes = [size_in_bytes(shape) for shape in cut.callee.result_shapes]
         store.reserve(device, sum(sizes), arguments)
         values = store.values(arguments, device)
-        if store.is_dry:
+        if not store.computes_on(device):
             results = [None] * len(sizes)
         else:
             self.wait(device)
             with _computing_on(store.devices[device]):
                 results = function(values)
             self.launched(device, results[int(np.argmin(sizes))])
-        buffers = store.new(results, sizes, device)
+        buffers = store.new(results, cut.callee.result_shapes, device)
         store.release(arguments)
         return buffers
 
@@ -212,7 +212,7 @@ class Runner:
     ) -> Iterator[list[Element]]:
         """Call one compiled function for several workers, and yield the results of each call.
 
-        If an output depends only on inputs that are the same arrays in all calls, it is computed once and shared. In DiLoCo, for
+        If an output depends only on inputs that are the same arrays in all calls, it is computed once per device. In DiLoCo, for
         example, all workers then share one copy of the global parameters and of the outer momentum.
 
         Args:
@@ -224,19 +224,19 @@ class Runner:
         private = mask_of(
             k
             for k, column in enumerate(zip(*flat, strict=True))
-            if any(one is not column[0] for one in column)
+            if any(buffer.original is not column[0].original for buffer in column)
         )
         # A side effect that differs between the rows has to run for each of them.
         may_share = len(rows) > 1 and not routine.kernel.cuts and not routine.kernel.effect_inputs & private
         common = [k for k in routine.computed if may_share and not routine.kernel.dependencies[k] & private]
-        known = (
-            dict(zip(common, self.evaluate(routine, common, flat[0], devices[0]), strict=True))
-            if common
-            else {}
-        )
-        for row, device in zip(rows, devices, strict=True):
-            yield self.run(routine, row, device, known=known)
-        self.store.release(known.values())
+        shared: dict[int, Element] = {}
+        for row, inputs, device in zip(rows, flat, devices, strict=True):
+            if device not in shared:
+                shared[device] = self.evaluate(routine, common, inputs, device)
+                if device != devices[0]:
+                    self.store.mark_replicas(shared[device], shared[devices[0]])
+            yield self.run(routine, row, device, known=dict(zip(common, shared[device], strict=True)))
+        self.store.release(itertools.chain(*shared.values()))
 
     def _call(self, routine: Routine, call: Call, inputs: list[Buffer], device: int) -> Element:
         """Execute one compiled function on a device, and return new buffers with its outputs.
@@ -255,15 +255,15 @@ class Runner:
         self.wait(device)
         donated = store.exclusive(donated, device)
         values = store.values(donated + read, device)
-        if self.on_call is not None:
+        if self.on_call is not None and store.is_local(device):
             self.on_call(routine.kernel, call, device)
-        if store.is_dry:
+        if not store.computes_on(device):
             results = [None] * len(sizes)
         else:
             results = routine.kernel.executable(call, store.devices[device])(*values)
             self.launched(device, results[int(np.argmin(sizes))])
         store.release(donated)
-        return store.new(results, sizes, device)
+        return store.new(results, [routine.kernel.output_shapes[k] for k in call.outputs], device)
 
     def launched(self, device: int, result: Any) -> None:
         """Remember one result of the latest computation on a device, so that :meth:`wait` can block on it."""

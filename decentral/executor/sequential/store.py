@@ -1,18 +1,27 @@
-"""The storage of the sequential executor, which shares arrays by copy-on-write and moves them between host and devices."""
+"""The storage of the sequential executor, which shares arrays by copy-on-write and moves them between devices.
+
+The store lists the devices of all ranks, and every rank makes the same calls in the same order. A buffer on
+another rank's device has a shape but no value. Offloading to the host is each rank's own decision, and
+never changes which device owns a buffer.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import cached_property
 from typing import Any
 
 import jax
 import numpy as np
 
 from decentral.arrays import is_key
+from decentral.executor.sequential.transfers import Transfers, size_in_bytes
 
 Place = tuple[str, int]
 """The address of a state or message in the store: the name of its state array (bank) and its index in that array."""
+START = "start"
+"""The bank of the initial states to which workers are reset."""
 HOST = -1
 """The location of an array that is in host memory instead of on a device."""
 SMALLEST_OFFLOADED_BYTES = 64
@@ -25,23 +34,47 @@ class Buffer:
     The states and messages of several workers can share one buffer, which avoids copies.
 
     Attributes:
-        value: A JAX array, or a NumPy array on the host. It is None in a dry run, which tracks only sizes, and after the last
-            holder has released it.
-        location: The number of its device, or ``HOST``.
+        value: A JAX array, or a NumPy array on the host. It is None on other ranks than the owner's, in a dry
+            run, and after the last holder has released it.
+        shape: The shape and dtype, or None for an array whose memory is not tracked.
+        owner: The index of the device to which it belongs, or None if every rank has the value.
+        location: The index of the device whose memory it takes, or ``HOST``.
         nbytes: The size in bytes, or 0 for an array whose memory is not tracked, such as a scalar argument of a function.
         holders: The number of references to it. Its memory may be overwritten only by its sole holder.
         is_borrowed: Whether code outside the store may hold the array too, so that it must never be overwritten.
         copies: For an array that never changes during the run, its copies by device index. It is None for other arrays.
+        replica_of: The buffer on another device that first held this value, if there is one.
     """
 
-    __slots__ = ("copies", "holders", "is_borrowed", "location", "nbytes", "value")
+    __slots__ = (
+        "copies",
+        "holders",
+        "is_borrowed",
+        "location",
+        "nbytes",
+        "owner",
+        "replica_of",
+        "shape",
+        "value",
+    )
 
     def __init__(
-        self, value: Any, location: int = HOST, nbytes: int = 0, *, is_constant: bool = False
+        self, value: Any, shape: Any = None, owner: int | None = None, *, is_constant: bool = False
     ) -> None:
-        self.value, self.location, self.nbytes, self.holders = value, location, nbytes, 1
+        self.value = value
+        self.shape = shape
+        self.owner = owner
+        self.location = HOST if owner is None else owner
+        self.nbytes = 0 if shape is None else size_in_bytes(shape)
+        self.holders = 1
         self.is_borrowed = False
         self.copies: dict[int, Any] | None = {} if is_constant else None
+        self.replica_of: Buffer | None = None
+
+    @property
+    def original(self) -> Buffer:
+        """The buffer that identifies this value on all devices. It may have been released already."""
+        return self.replica_of or self
 
     @property
     def is_shared(self) -> bool:
@@ -61,7 +94,7 @@ class Store:
     An *element* is one worker's or server's state, or one gradient or message in transit.
 
     Args:
-        devices: The JAX devices.
+        devices: The JAX devices of all ranks.
         capacity_bytes: The memory that the elements may take on each device. Beyond it, elements move to the host.
         is_dry: Whether to track only the sizes, without any values. This predicts the memory of a run.
 
@@ -70,47 +103,70 @@ class Store:
         next_use: A function that returns when an element is needed next. If a device is full, the element whose next use is
             furthest in the future moves to the host first.
         on_peak: A function that is called with every new value of ``peak_bytes``.
-        resident_bytes: The bytes on each device, followed by those on the host.
+        local_devices: The indices of this rank's devices.
+        resident_bytes: This rank's bytes on each device, followed by those on the host.
         peak_bytes: The largest total of ``resident_bytes`` so far.
-        peak_device_bytes: The largest amount on any one device so far.
+        peak_device_bytes: The largest amount on any one device of this rank so far.
         fetched_bytes: The bytes that have been moved from the host to a device.
+        transferred_bytes: The bytes that have been copied between the devices of all ranks.
     """
 
     def __init__(
         self, devices: Sequence[Any], capacity_bytes: float = math.inf, *, is_dry: bool = False
     ) -> None:
-        self.devices, self.capacity_bytes, self.is_dry = list(devices), capacity_bytes, is_dry
+        self.devices = list(devices)
+        self.capacity_bytes = capacity_bytes
+        self.is_dry = is_dry
+        rank = jax.process_index()
+        self.local_devices = [k for k, device in enumerate(devices) if device.process_index == rank]
         self.elements: dict[Place, Element] = {}
         self.next_use: Callable[[Place], float] = lambda place: 0
         self.on_peak: Callable[[int], None] = lambda total: None
         self.resident_bytes = [0] * (len(devices) + 1)
-        self.peak_bytes = self.peak_device_bytes = self.fetched_bytes = 0
+        self.peak_bytes = 0
+        self.peak_device_bytes = 0
+        self.fetched_bytes = 0
+        self.transferred_bytes = 0
+        self._local = {*self.local_devices, HOST}
+        self._replicas: dict[tuple[Buffer, int | None], Buffer] = {}
 
-    def new(self, values: Iterable[Any], sizes: Iterable[int], location: int) -> Element:
-        """Wrap arrays in new reference-counted buffers, and add their sizes to the memory in use at ``location``.
+    def is_local(self, device: int) -> bool:
+        """Return whether a device belongs to this rank."""
+        return device in self._local
 
-        ``location`` is the index of a device, or ``HOST``. The caller owns the only reference to each buffer.
-        """
-        buffers = [Buffer(value, location, size) for value, size in zip(values, sizes, strict=True)]
-        self._add(location, sum(buffer.nbytes for buffer in buffers))
+    def computes_on(self, device: int) -> bool:
+        """Return whether this rank has the values on a device, and not only their shapes."""
+        return device in self._local and not self.is_dry
+
+    def new(self, values: Iterable[Any], shapes: Iterable[Any], device: int) -> Element:
+        """Wrap the arrays of a device in buffers, to which the caller holds the only references."""
+        buffers = [Buffer(value, shape, device) for value, shape in zip(values, shapes, strict=True)]
+        self._add(device, sum(buffer.nbytes for buffer in buffers))
         return buffers
 
-    def adopt(self, tree: Any) -> Element:
-        """Wrap the arrays of a pytree in buffers (reference-counted arrays) that the executor never overwrites.
+    def adopt(self, tree: Any, owner: int | None = None) -> Element:
+        """Wrap the arrays of a pytree in buffers that are never overwritten, since the caller may still use them.
 
-        The buffers are marked as borrowed, because the caller may still use the arrays.
-
+        Without an ``owner``, all ranks must pass the same values. With one, the other ranks need only shapes.
         NumPy arrays stay in host memory until they are needed.
         """
+        device = self.local_devices[0] if owner is None else owner
         buffers = []
         for leaf in jax.tree.leaves(tree):
-            on_host = self.is_dry or isinstance(leaf, np.ndarray | np.generic)
-            value = None if self.is_dry else leaf if on_host else jax.device_put(leaf, self.devices[0])
-            buffers += self.new([value], [size_in_bytes(leaf)], HOST if on_host else 0)
-            buffers[-1].is_borrowed = True
+            buffer = Buffer(None, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), owner)
+            buffer.is_borrowed = True
+            if self.is_local(device):
+                is_on_host = self.is_dry or isinstance(leaf, np.ndarray | np.generic)
+                buffer.location = HOST if is_on_host else device
+                if not self.is_dry:
+                    buffer.value = leaf if is_on_host else jax.device_put(leaf, self.devices[device])
+                self._add(buffer.location, buffer.nbytes)
+            buffers.append(buffer)
         return buffers
 
     def _add(self, location: int, size: int) -> None:
+        if location not in self._local:
+            return
         self.resident_bytes[location] += size
         if (total := sum(self.resident_bytes)) > self.peak_bytes:
             self.peak_bytes = total
@@ -129,9 +185,13 @@ class Store:
         """Decrement the reference count of each buffer, and free the buffers whose count reaches 0."""
         for buffer in buffers:
             buffer.holders -= 1
-            if not buffer.holders:
+            if buffer.holders:
+                continue
+            buffer.value = None
+            if buffer.location in self._local:
                 self.resident_bytes[buffer.location] -= buffer.nbytes
-                buffer.value = None
+            if buffer.replica_of is not None:
+                del self._replicas[buffer.replica_of, buffer.owner]
 
     def put(self, place: Place, element: Element) -> None:
         """Save a worker's state, a gradient or a message in the store, replacing any previous value.
@@ -144,32 +204,113 @@ class Store:
         self.release(self.elements.pop(place, ()))
         self.elements[place] = element
 
-    def exclusive(self, buffers: Element, device: int) -> Element:
-        """Return arrays on ``device`` that have the same values as ``buffers`` and that the caller may overwrite.
+    # -- between devices -----------------------------------------------------------------------------------
 
-        A buffer is an array with a reference count. One that only the caller uses is returned itself, after moving it to the
-        device if necessary. One that other code may still use is copied, and the caller's reference to the original is released.
+    def copy_to(self, buffers: Sequence[Buffer], device: int) -> Element:
+        """Return held buffers with the same values on a device, and start copying those that are not there yet."""
+        missing: dict[int, Element] = {}
+        requested = set()
+        for buffer in buffers:
+            if self._replica(buffer, device) is None and buffer.original not in requested:
+                assert buffer.owner is not None
+                requested.add(buffer.original)
+                missing.setdefault(buffer.owner, []).append(buffer)
+        copies = []
+        for source, group in missing.items():
+            copies += self._transfer(group, source, device)
+        held = self.hold(filter(None, (self._replica(buffer, device) for buffer in buffers)))
+        self.release(copies)
+        return held
+
+    def move_to(self, buffers: Element, device: int) -> Element:
+        """Exchange the caller's references to buffers for references to their values on a device."""
+        if self._belong_to(buffers, device):
+            return buffers
+        copies = self.copy_to(buffers, device)
+        self.release(buffers)
+        return copies
+
+    def broadcast(self, buffers: Element, devices: Iterable[int]) -> dict[int, Element]:
+        """Return held copies for several devices, which pass them on along a binary tree from the first one."""
+        copies: dict[int, Element] = {}
+        order = list(dict.fromkeys(devices))
+        for position, device in enumerate(order):
+            source = copies[order[(position - 1) // 2]] if position else buffers
+            copies[device] = self.copy_to(source, device)
+        return copies
+
+    def mark_replicas(self, replicas: Iterable[Buffer], buffers: Iterable[Buffer]) -> None:
+        """Record that new buffers have the same values as ``buffers``, which are on other devices."""
+        for replica, buffer in zip(replicas, buffers, strict=True):
+            replica.replica_of = buffer.original
+            self._replicas[buffer.original, replica.owner] = replica
+
+    def _belong_to(self, buffers: Iterable[Buffer], device: int) -> bool:
+        return len(self.devices) == 1 or all(buffer.owner in (device, None) for buffer in buffers)
+
+    def _replica(self, buffer: Buffer, device: int) -> Buffer | None:
+        """Return the buffer from which a device can read a value without a transfer, if there is one."""
+        if buffer.owner in (device, None):
+            return buffer
+        original = buffer.original
+        if original.owner == device and original.holders:
+            return original
+        return self._replicas.get((original, device))
+
+    @cached_property
+    def _transfers(self) -> Transfers:
+        return Transfers(self.devices)
+
+    def _transfer(self, buffers: Element, source: int, target: int) -> Element:
+        """Start copying buffers from their owner to another device, and return the new replicas."""
+        self.reserve(target, 0, buffers)
+        values = [buffer.value for buffer in buffers]
+        shapes = [buffer.shape for buffer in buffers]
+        if not self.is_dry:
+            values = self._transfers.copy(values, shapes, source, target)
+        for buffer in buffers:
+            buffer.is_borrowed |= self._transfers.crosses_ranks(source, target)
+            self.transferred_bytes += buffer.nbytes
+        replicas = self.new(values, shapes, target)
+        self.mark_replicas(replicas, buffers)
+        return replicas
+
+    # -- for computations ----------------------------------------------------------------------------------
+
+    def exclusive(self, buffers: Element, device: int) -> Element:
+        """Exchange references to buffers for buffers on a device that the caller may overwrite.
+
+        Only the buffers that other code may still use are copied.
         """
+        buffers = list(self.move_to(buffers, device))
         shared = [k for k, buffer in enumerate(buffers) if buffer.is_shared]
         if shared:
-            originals, buffers = [buffers[k] for k in shared], list(buffers)
-            values = [buffer.value for buffer in originals]
-            if not self.is_dry:
+            originals = [buffers[k] for k in shared]
+            values = [None] * len(shared)
+            if self.computes_on(device):
+                values = [buffer.value for buffer in originals]
                 values = jax.device_put(values, self.devices[device], may_alias=False)
-            copies = self.new(values, [buffer.nbytes for buffer in originals], device)
+            copies = self.new(values, [buffer.shape for buffer in originals], device)
             self.release(originals)
             for k, copy in zip(shared, copies, strict=True):
                 buffers[k] = copy
         for buffer in buffers:
-            if buffer.location != device:
+            if buffer.location != device and self.is_local(device):
                 self._move(buffer, device)
         return buffers
 
-    def values(self, buffers: Iterable[Buffer], device: int) -> list[Any]:
-        """Return the arrays in the given buffers, making them available on ``device``.
+    def values(self, buffers: Sequence[Buffer], device: int) -> list[Any]:
+        """Return the arrays of buffers on a device, or Nones if the device belongs to another rank.
 
-        Arrays in host memory are moved to the device, and arrays on other devices are copied to it.
+        Arrays in host memory are moved to the device, and arrays of other devices are copied to it.
         """
+        if not self._belong_to(buffers, device):
+            copies = self.copy_to(buffers, device)
+            values = self.values(copies, device)
+            self.release(copies)
+            return values
+        if not self.is_local(device):
+            return [None] * len(buffers)
         return [
             buffer.value if buffer.location == device else self._fetched(buffer, device) for buffer in buffers
         ]
@@ -206,7 +347,7 @@ class Store:
                 host.
             after: The index of an event. States and messages that are needed at or before this event stay on the device.
         """
-        if self.capacity_bytes == math.inf:
+        if self.capacity_bytes == math.inf or not self.is_local(device):
             return True
         kept = set(needed)
         limit = (
@@ -225,8 +366,3 @@ class Store:
                     if self.resident_bytes[device] <= limit:
                         return True
         return False
-
-
-def size_in_bytes(leaf: Any) -> int:
-    """Return the size in bytes of an array, or of the array that a ``jax.ShapeDtypeStruct`` describes."""
-    return math.prod(leaf.shape) * leaf.dtype.itemsize

@@ -1,0 +1,95 @@
+"""Copies of arrays between devices, which may belong to different ranks.
+
+JAX matches a send with its receive by counting. All ranks must therefore request the same copies in the same
+order, including the ranks that are neither the source nor the target.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import SingleDeviceSharding
+
+from decentral.arrays import is_key, unwrap_keys, wrap_keys
+
+RECEIPT_INTERVAL_BYTES = 2**25
+"""The traffic from one rank to another after which the target confirms that it has caught up."""
+MAX_PENDING_RECEIPTS = 4
+"""The number of receipts by which a sender may be ahead. It keeps every array until the target fetches it."""
+_ARRAY_OVERHEAD_BYTES = 2**14
+"""The size that is added for each array, so that the number of small unfinished sends is bounded too."""
+_RECEIPT = jax.ShapeDtypeStruct((), np.int32)
+
+
+class Transfers:
+    """Starts asynchronous copies between devices, and bounds the memory of unfinished sends."""
+
+    def __init__(self, devices: Sequence[Any]) -> None:
+        self._shardings = [SingleDeviceSharding(device) for device in devices]
+        self._rank_of = [device.process_index for device in devices]
+        self._rank = jax.process_index()
+        self._unconfirmed_bytes: Counter[tuple[int, int]] = Counter()
+        self._receipts: deque[jax.Array] = deque()
+        self._placeholders: dict[tuple[Any, Any, int], jax.Array] = {}
+
+    def crosses_ranks(self, source: int, target: int) -> bool:
+        """Return whether two devices belong to different ranks."""
+        return self._rank_of[source] != self._rank_of[target]
+
+    def copy(self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int) -> list[Any]:
+        """Start copying arrays, and return the copies on the target's rank and Nones on the others.
+
+        Only the source's rank needs ``values``. It must never overwrite those that it sends to another rank,
+        because JAX does not report when a send has finished.
+        """
+        if not self.crosses_ranks(source, target):
+            return jax.device_put(list(values), self._shardings[target], may_alias=False)
+        while len(self._receipts) > MAX_PENDING_RECEIPTS:
+            self._receipts.popleft().block_until_ready()
+        copies = self._send(values, shapes, source, target)
+        link = (source, target)
+        self._unconfirmed_bytes[link] += sum(size_in_bytes(shape) + _ARRAY_OVERHEAD_BYTES for shape in shapes)
+        if self._unconfirmed_bytes[link] >= RECEIPT_INTERVAL_BYTES:
+            self._unconfirmed_bytes[link] = 0
+            (receipt,) = self._send([np.int32(0)], [_RECEIPT], target, source)
+            if receipt is not None:
+                self._receipts.append(receipt)
+        return copies
+
+    def _send(self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int) -> list[Any]:
+        """Copy arrays to another rank. JAX can send neither typed keys nor empty arrays."""
+        sent = [k for k, shape in enumerate(shapes) if shape.size]
+        if self._rank_of[source] == self._rank:
+            arrays = jax.device_put(unwrap_keys([values[k] for k in sent]), self._shardings[source])
+        else:
+            arrays = [self._placeholder(shapes[k], source) for k in sent]
+        received = iter(jax.device_put(arrays, self._shardings[target]))
+        if self._rank_of[target] != self._rank:
+            return [None] * len(shapes)
+        return [
+            wrap_keys(next(received), shape)
+            if shape.size
+            else jnp.zeros(shape.shape, shape.dtype, device=self._shardings[target])
+            for shape in shapes
+        ]
+
+    def _placeholder(self, shape: Any, device: int) -> jax.Array:
+        """Return an array without data that stands for an array on another rank's device."""
+        key = (shape.shape, shape.dtype, device)
+        if key not in self._placeholders:
+            plain = jax.eval_shape(unwrap_keys, shape) if is_key(shape) else shape
+            self._placeholders[key] = jax.make_array_from_single_device_arrays(
+                plain.shape, self._shardings[device], [], dtype=plain.dtype
+            )
+        return self._placeholders[key]
+
+
+def size_in_bytes(leaf: Any) -> int:
+    """Return the size in bytes of an array, or of the array that a ``jax.ShapeDtypeStruct`` describes."""
+    return math.prod(leaf.shape) * leaf.dtype.itemsize
