@@ -59,26 +59,27 @@ def targets_of(
         rates: Each worker's gradient rate relative to the mean, or None. If rates are given, the result also includes the optimum
             of the objective in which each worker's loss is weighted by its rate.
     """
-    dtype, chosen = problems[0].dtype, []
+    dtype = problems[0].dtype
+    chosen = []
     for replica in trace.replicas:
         draws = uniforms(replica.seed or 0, int(Purpose.RECORDED_WORKERS), (0, 0), 0, models)
         chosen.append(np.sort(np.argsort(draws)[:workers]))
 
-    def stacked(items: Sequence[Any], each: bool = per_problem, dtype: Any = dtype) -> Any:
+    def stacked(items: Sequence[Any], per_seed: bool = per_problem, dtype: Any = dtype) -> Any:
         """Convert a list with one pytree per seed to JAX arrays with a leading seed axis.
 
-        If ``each`` is false, only the first pytree is converted, without that axis. If any item is None, None is returned.
+        If ``per_seed`` is false, only the first pytree is converted, without that axis. If any item is None, None is returned.
         """
         if any(item is None for item in items):
             return None
         cast = [jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), item) for item in items]
-        return jax.tree.map(lambda *leaves: jnp.stack(leaves), *cast) if each else cast[0]
+        return jax.tree.map(lambda *leaves: jnp.stack(leaves), *cast) if per_seed else cast[0]
 
     own = problems if per_problem else problems[:1]
     weighted = None
     if rates is not None:
-        found = [problem.weighted_optimum(of) for problem, of in zip(problems, rates, strict=True)]
-        weighted = stacked(found, each=True)
+        optima = [problem.weighted_optimum(of) for problem, of in zip(problems, rates, strict=True)]
+        weighted = stacked(optima, per_seed=True)
     return Targets(
         stacked([problem.device_validation for problem in own], dtype=None),
         jnp.asarray(np.stack(chosen)),

@@ -10,10 +10,10 @@ import jax
 import numpy as np
 
 from decentral.executor.batched.schedule import BatchShapes
-from decentral.simulation.initial_state import step_weights
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
+from decentral.simulation.weights import step_weights
 from decentral.trace.trace import merge
 
 Key = TypeVar("Key", bound=Hashable)

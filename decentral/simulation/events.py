@@ -16,7 +16,6 @@ from decentral.errors import Conflict, RunWarning, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
 from decentral.protocol.observer import ObserverRequired
 from decentral.simulation.evaluation_cost import evaluation_warning
-from decentral.simulation.initial_state import unequal_samples
 from decentral.simulation.memory import can_stream
 from decentral.simulation.misleading_runs import (
     compression_warning,
@@ -26,6 +25,7 @@ from decentral.simulation.misleading_runs import (
 from decentral.simulation.observer import observed_traces
 from decentral.simulation.poor_mixing import mixing_warning
 from decentral.simulation.setup import Setup, hyperparameters, resolve_all
+from decentral.simulation.weights import unequal_samples
 from decentral.topology import Topology
 from decentral.topology.nodes import naming
 from decentral.trace import stream as windows

@@ -30,10 +30,10 @@ from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth,
 from decentral.simulation.events import has_graph_constants
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
-from decentral.simulation.initial_state import unequal_samples
 from decentral.simulation.model_warnings import model_warnings
 from decentral.simulation.setup import Setup, hyperparameters
 from decentral.simulation.simulation import Simulation
+from decentral.simulation.weights import unequal_samples
 from decentral.trace.ops import EXCHANGE, FETCH
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Stream, count_events

@@ -15,8 +15,9 @@ import jax
 import numpy as np
 
 from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
-from decentral.algorithm.base import as_algorithm, method_name
+from decentral.algorithm.base import as_algorithm, method_name, name_in_messages
 from decentral.algorithm.choco import for_unequal_starts
+from decentral.algorithm.compression import with_layouts
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.executor.batched.schedule import BatchShapes
@@ -24,18 +25,19 @@ from decentral.executor.choice import choose_executor
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.start import starts_differ
 from decentral.jaxpr.kernel import shapes_like
-from decentral.optical.feedback import Feedback
+from decentral.optical.feedback import Feedback, as_feedback, check_feedback
 from decentral.optical.maps import Direction, Features
 from decentral.optical.newma import DETECTORS, Newma
+from decentral.optimizer.base import bound_to
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.base import as_stop
 from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.environment import environment_of, with_gradient_time
-from decentral.simulation.initial_state import each, resolved
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.pipelines import arranged_for, arranged_for_trace, warn_of_separate_pipelines
+from decentral.simulation.shapes import check_trains_model
 from decentral.simulation.tables import (
     ALL_PROBLEMS,
     ALL_TOPOLOGIES,
@@ -429,3 +431,30 @@ def check_seeds(seeds: int | Sequence[int]) -> list[int]:
             "seeds", chosen, "distinct seeds", "A repeated seed would only repeat the same run."
         )
     return chosen
+
+
+def each(name: str, value: Any, count: int) -> tuple:
+    """Return a tuple with one value for each of ``count`` seeds, given either a single value or a list of that length.
+
+    If the list has another length, the error refers to the value as ``name``.
+    """
+    if not isinstance(value, list | tuple) or hasattr(value, "_fields"):
+        return (value,) * count
+    if len(value) != count:
+        message = f"The list has length {len(value)}, but the number of seeds is {count}. Pass a single value or one per seed."
+        raise Conflict(name, message)
+    return tuple(value)
+
+
+def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | None) -> Algorithm:
+    """Check that an algorithm can train a problem, and return a copy of the algorithm with all its step sizes set.
+
+    Unset step sizes are derived from the problem and from the gradient and communication rates in ``environment``.
+    """
+    if not isinstance(algorithm, Algorithm):
+        raise InvalidInput("algorithm", algorithm, "an instance of decentral.Algorithm")
+    check_trains_model(problem, algorithm)
+    if algorithm.feedback is not None:
+        algorithm = dataclasses.replace(algorithm, feedback=as_feedback(algorithm.feedback))
+        check_feedback(algorithm.feedback, algorithm.oracle, name_in_messages(algorithm), problem)
+    return with_layouts(bound_to(algorithm.resolve(problem, environment), problem), problem)

@@ -26,17 +26,12 @@ from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import targets_of
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
+from decentral.simulation.feedback import feedback_keys
 from decentral.simulation.fingerprint import Fingerprint
-from decentral.simulation.initial_state import (
-    checked_shapes,
-    feedback_keys,
-    relative_rates,
-    step_weights,
-    with_objective_weights,
-    worker_weights,
-)
 from decentral.simulation.setup import Setup, check_workers
 from decentral.simulation.shapes import model_state_rule, slot_shapes
+from decentral.simulation.trace_checks import checked_shapes
+from decentral.simulation.weights import relative_rates, step_weights, with_objective_weights, worker_weights
 from decentral.simulation.worker_scales import worker_scales
 from decentral.trace.membership import Membership
 from decentral.trace.ops import LEAVE, SERVER, SYNC, Op

@@ -24,7 +24,7 @@ from decentral.executor.program import Program
 from decentral.jaxpr.kernel import Kernel
 from decentral.problem import Problem
 from decentral.protocol import Environment, Mailbox, Protocol
-from decentral.simulation.initial_state import worker_weights
+from decentral.simulation.weights import worker_weights
 from decentral.trace.ops import AVERAGE, PUSH
 from decentral.trace.trace import Trace
 

@@ -53,11 +53,11 @@ from decentral.results.result import Result
 from decentral.runner.launchers import Launcher, launcher_from, submit
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import require_gradients
-from decentral.simulation.initial_state import with_objective_weights, worker_weights
 from decentral.simulation.outcome import with_target
 from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import flows, model_state_rule
 from decentral.simulation.simulation import Simulation
+from decentral.simulation.weights import with_objective_weights, worker_weights
 from decentral.topology import Topology
 from decentral.trace.groups import Groups
 from decentral.trace.ops import AVERAGE, Op

@@ -1,0 +1,88 @@
+"""Checks that an algorithm and a problem can run on a given trace."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from decentral.algorithm import Algorithm
+from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.pipeline import StageAlgorithm
+from decentral.algorithm.server import QuorumAlgorithm
+from decentral.analysis.pipeline import broadcasts_errors
+from decentral.errors import Conflict
+from decentral.executor.program import Program
+from decentral.problem import Problem
+from decentral.simulation.shapes import Shapes, shapes_of
+from decentral.trace.ops import COLLECT, SYNC, Op, feedback_ops, pipeline_ops
+from decentral.trace.trace import Trace
+
+ONE_MODEL = {"server": "a single global model at a server", "stage": "the stages of a pipeline"}
+"""Descriptions, for error messages, of the ways to store a model other than one state per worker."""
+
+
+def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder: str, served: bool) -> Shapes:
+    """Check that an algorithm can run on a trace, and return the shapes of its states and messages.
+
+    Raises:
+        InvalidInput: The events were generated for another kind of algorithm or problem.
+    """
+    kind = name_in_messages(algorithm)
+    own = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
+    sending = [op for op in own if op.messages or op.is_group]
+
+    def reject(ops: Sequence[Op], conflict: str) -> None:
+        names = ", ".join(op.name for op in ops)
+        message = (
+            f"The trace does not fit the algorithm. It has events ({names}) {conflict}. Use a trace that was generated for this "
+            "kind of algorithm."
+        )
+        raise Conflict("trace", message, names)
+
+    if own and holder != "worker" and not served:
+        reject(own, f"that need one model per worker, but its other events need {ONE_MODEL[holder]}")
+    if holder == "stage":
+        _check_pipeline(trace, program.problem, algorithm)
+    if trace.persistent["server"] > 1 and program.active_groups():
+        reject(
+            program.active_groups(),
+            "that synchronize all workers with one server, but it has several servers",
+        )
+    shapes = shapes_of(program.problem, algorithm)
+    if served and shapes.server is None:
+        syncs = [op for op in trace.ops if op.pattern == SYNC.pattern]
+        reject(syncs, f"in which workers synchronize with a server, but {kind} has no server")
+    if COLLECT.name in program.occurs and not isinstance(algorithm, QuorumAlgorithm):
+        reject(
+            [COLLECT],
+            f"in which a server waits for a quorum before it replies, but {kind} does not support that",
+        )
+    if sending and shapes.message is None:
+        reject(sending, f"in which workers send messages, but {kind} defines no message")
+    return shapes
+
+
+def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> None:
+    """Check that the events of a pipeline-parallel run fit the algorithm and the stages of the problem.
+
+    An :class:`InvalidInput` is raised if the algorithm lacks the kind of backward pass that the events use, or if the events were
+    generated for other stages.
+    """
+    stages, own = problem.stages.shapes, type(algorithm)
+    broadcasts = broadcasts_errors(trace)
+    if not isinstance(algorithm, StageAlgorithm) or algorithm.broadcasts_error != broadcasts:
+        action, example = ("broadcasts the error", "DFA") if broadcasts else ("backpropagates", "PETRA")
+        message = (
+            f"The events were generated for a pipeline that {action}, but {own.__name__} does not support this kind of backward "
+            f"pass. Use an algorithm that does, such as {example}."
+        )
+        raise Conflict("algorithm", message, own.__name__)
+    sizes = {f"stage:{stage.kind}": 0 for stage in stages}
+    for stage in stages:
+        sizes[f"stage:{stage.kind}"] += trace.n_workers // len(stages)
+    computed = {op for op in trace.ops if op.kind or not op.is_mark}
+    if dict(trace.banks) != sizes or not computed <= {*pipeline_ops(stages), *feedback_ops(stages)}:
+        message = (
+            f"The event types of the trace ({', '.join(op.name for op in trace.ops)}) do not match the {len(stages)} pipeline "
+            "stages of the problem. Use a trace that was generated for the same kinds, shapes and number of stages."
+        )
+        raise Conflict("trace", message)
