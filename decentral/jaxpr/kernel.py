@@ -15,6 +15,7 @@ from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import SingleDeviceSharding
 
 from decentral.jaxpr.external import cut_at_calls, needed_equations, rewired
+from decentral.jaxpr.fusion import fuse_tensors
 
 QUICK_COMPILATION: dict[str, Any] = {"xla_backend_optimization_level": 0}
 """The compiler options for programs on very small arrays, whose optimization would take longer than all their calls."""
@@ -75,7 +76,7 @@ class Kernel:
         closed, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
         self.argument_inputs = _ranges(arguments)
         self.result_outputs = _ranges(self.result_shapes)
-        jaxpr, self.cuts = cut_at_calls(closed.jaxpr) if cut else (closed.jaxpr, [])
+        jaxpr, self.cuts = cut_at_calls(fuse_tensors(closed.jaxpr)) if cut else (closed.jaxpr, [])
         self._closed = ClosedJaxpr(jaxpr, closed.consts)
         self.input_shapes = shapes_like(self._closed.in_avals)
         self.output_shapes = shapes_like(self._closed.out_avals)

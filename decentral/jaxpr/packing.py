@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, NamedTuple
 
 import jax
@@ -74,7 +75,7 @@ class Packing:
             segments += _fill_buffers(leaves, range(first, first + count))
             first += count
         dtypes = [leaves[buffer[0].leaf].dtype for buffer in segments]
-        return cls(structure, tuple(segments), tuple(dtypes))
+        return _first_equal(cls(structure, tuple(segments), tuple(dtypes)))
 
     def __hash__(self) -> int:
         # A packing is a static argument of compiled functions, so its hash must not visit every tensor.
@@ -93,18 +94,30 @@ class Packing:
         """The pytree with the shape and dtype of each tensor."""
         return jax.eval_shape(self.unpack, self.buffer_shapes)
 
+    def buffers_of(self, leaves: slice) -> slice:
+        """Return the positions of the buffers that hold one field of a tuple, given those of its leaves."""
+        first_leaves = [segments[0].leaf for segments in self.segments]
+        return slice(bisect_left(first_leaves, leaves.start), bisect_left(first_leaves, leaves.stop))
+
     def pack(self, tree: PyTree) -> list[Any]:
-        """Return the buffers that hold a pytree of NumPy, JAX or traced arrays."""
+        """Return the buffers that hold a pytree of NumPy arrays, JAX arrays, tracers or shapes."""
         leaves = jax.tree.leaves(tree)
         return [join([leaves[segment.leaf] for segment in segments]) for segments in self.segments]
 
     def unpack(self, buffers: Sequence[Any]) -> PyTree:
         """Return the pytree that the buffers hold. The tensors of a NumPy buffer are views."""
-        leaves = [None] * self.structure.num_leaves
-        for buffer, segments in zip(buffers, self.segments, strict=True):
-            for segment, tensor in zip(segments, split(buffer, segments), strict=True):
-                leaves[segment.leaf] = tensor
-        return self.structure.unflatten(leaves)
+        return self.unpack_each([buffers])[0]
+
+    def unpack_each(self, rows: Sequence[Sequence[Any]]) -> list[PyTree]:
+        """Unpack several lists of buffers. Pytrees that share a buffer also share its tensors."""
+        trees = [[None] * self.structure.num_leaves for _ in rows]
+        for segments, *buffers in zip(self.segments, *rows, strict=True):
+            distinct = {id(buffer): buffer for buffer in buffers}
+            tensors = {key: split(buffer, segments) for key, buffer in distinct.items()}
+            for leaves, buffer in zip(trees, buffers, strict=True):
+                for segment, tensor in zip(segments, tensors[id(buffer)], strict=True):
+                    leaves[segment.leaf] = tensor
+        return [self.structure.unflatten(leaves) for leaves in trees]
 
 
 @partial(jax.tree_util.register_dataclass, data_fields=["buffers"], meta_fields=["packing"])
@@ -136,6 +149,8 @@ def join(tensors: Sequence[Any]) -> Any:
         return tensors[0]
     if all(isinstance(tensor, np.ndarray | np.generic) for tensor in tensors):
         return np.concatenate(tensors, axis=None)
+    if isinstance(tensors[0], jax.ShapeDtypeStruct):
+        return jax.ShapeDtypeStruct((sum(tensor.size for tensor in tensors),), tensors[0].dtype)
     return join_p.bind(*tensors)
 
 
@@ -148,9 +163,19 @@ def split(buffer: Any, segments: tuple[Segment, ...]) -> list[Any]:
     return split_p.bind(buffer, shapes=tuple(segment.shape for segment in segments))
 
 
+@lru_cache(maxsize=256)
+def _first_equal(packing: Packing) -> Packing:
+    """Return one object for equal packings, which every compiled call can then compare by identity."""
+    return packing
+
+
 def _part_lengths(node: Any, params: Any) -> Iterator[int]:
     """Yield the number of leaves in each part of a tree structure that is packed separately."""
-    if node.num_leaves > 1 and node != params and (_has_fields(node, params) or _contains(node, params)):
+    if node.num_leaves <= 1 or node == params:
+        yield node.num_leaves
+    elif node.node_data()[0] is Packed:
+        yield from [1] * node.num_leaves
+    elif _has_fields(node, params) or _contains(node, params):
         for child in node.children():
             yield from _part_lengths(child, params)
     else:

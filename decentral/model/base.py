@@ -100,12 +100,13 @@ class Model(abc.ABC):
             params: The buffers of the trainable parameters, on ``device``.
             state: The buffers of the non-trainable state, on ``device``.
             batches: The micro-batches, each a pytree of NumPy arrays.
-            key: The JAX random key of this gradient.
+            key: The JAX random key of this gradient, which may be on the host.
             device: The JAX device on which to compute.
 
         Returns:
             The loss, the gradient packed like ``params``, and the new state packed like ``state``.
         """
+        key = jax.device_put(key, device)
         loss, gradient, new_state = self.gradient(params.unpack(), state.unpack(), batches, key, device)
         return loss, params.with_tensors(gradient), state.with_tensors(new_state)
 

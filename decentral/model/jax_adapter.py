@@ -19,6 +19,7 @@ from decentral.data.checks import check_dtype
 from decentral.data.stacked import in_chunks
 from decentral.errors import Conflict, InvalidInput
 from decentral.jaxpr.kernel import Kernel, shapes_like
+from decentral.jaxpr.packing import Packed
 from decentral.model import jax_observation, losses
 from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key, scaled
 from decentral.model.flops import Operations, gradient_operations
@@ -97,11 +98,12 @@ class JaxModel(Model):
 
     def _jit_methods(self) -> None:
         self._jitted_gradient = jax.jit(self.traced_gradient)
+        self._jitted_packed = jax.jit(self._gradient_of_buffers)
         self.traced_metrics = jax.jit(self._metrics)
 
     def __getstate__(self) -> dict[str, Any]:
         # Compiled functions and devices belong to one process.
-        jitted = ("_jitted_gradient", "traced_metrics", "_evaluation_code", "_observe")
+        jitted = ("_jitted_gradient", "_jitted_packed", "traced_metrics", "_evaluation_code", "_observe")
         state = {name: value for name, value in vars(self).items() if name not in jitted}
         return state | {"_compiled": {}, "_frozen_on": {}}
 
@@ -145,6 +147,12 @@ class JaxModel(Model):
         (sums, weight, state), _ = jax.lax.scan(accumulate, (sums, zero, state), (batches, indices))
         loss, gradient = jax.tree.map(lambda total: share_of(total, weight), sums)
         return loss, gradient, state
+
+    def _gradient_of_buffers(
+        self, params: Packed, state: Packed, *rest: Any
+    ) -> tuple[jax.Array, Packed, Packed]:
+        loss, gradient, new_state = self._jitted_gradient(params.unpack(), state.unpack(), *rest)
+        return loss, params.with_tensors(gradient), state.with_tensors(new_state)
 
     def _batch_gradient(
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, frozen: PyTree
@@ -283,7 +291,14 @@ class JaxModel(Model):
     def gradient(  # noqa: D102
         self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
     ) -> tuple[Any, PyTree, PyTree]:
-        return self._run(self._jitted_gradient, params, state, (self._stacked(batches), key), device)
+        inputs = (self._stacked(batches), jax.device_put(key, device))
+        return self._run(self._jitted_gradient, params, state, inputs, device)
+
+    def packed_gradient(  # noqa: D102
+        self, params: Packed, state: Packed, batches: Sequence[PyTree], key: jax.Array, device: Any
+    ) -> tuple[Any, Packed, Packed]:
+        inputs = (self._stacked(batches), jax.device_put(key, device))
+        return self._run(self._jitted_packed, params, state, inputs, device)
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
         return self._run(self.traced_metrics, params, state, (self.as_input(batch),), device)
@@ -363,7 +378,9 @@ class JaxModel(Model):
             self._params = scaled(self._params, factors)
 
     def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
-        executable = self._executable(self._jitted_gradient, self._abstract_arguments(batches), device)
+        params, state, *inputs = self._abstract_arguments(batches)
+        arguments = (Packed.of(params, params), Packed.of(state, params), *inputs)
+        executable = self._executable(self._jitted_packed, arguments, device)
         analysis = executable.memory_analysis()
         return 0.0 if analysis is None else float(analysis.temp_size_in_bytes + analysis.output_size_in_bytes)
 

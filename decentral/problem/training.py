@@ -614,7 +614,6 @@ class ModelProblem(Problem):
             A ``ModelTensors`` tuple with the gradient, the updated non-trainable state and the mini-batch loss.
         """
         batches, key = self._read(worker, stream, step)
-        key = jax.device_put(key, device)
         compute = self.model.packed_gradient if isinstance(point.tensors, Packed) else self.model.gradient
         loss, gradient, state = compute(point.tensors, point.model_state, batches, key, device)
         return ModelTensors(gradient, state, loss, np.ones((), self.dtype))

@@ -175,8 +175,9 @@ class _SeedObserver:
         self._layout, self._is_started = executor.layout, True
         self._interpreter: EventInterpreter = executor.interpreter
         self._has_worker_states = self._layout.served or self._layout.holder == "worker"
-        self._context_shapes = shapes_like(self._layout.context)
-        leaves, structure = jax.tree.flatten((self._context_shapes, self._layout.elements["worker"]))
+        leaves, structure = jax.tree.flatten(
+            (shapes_like(self._layout.context), self._layout.elements["worker"])
+        )
         self._routines = self._shared_routines.setdefault((self._layout.program, structure, *leaves), {})
         self._params = shapes_like(jax.eval_shape(self._layout.program.problem.initial, jax.random.key(0)))
         # The rounds of an algorithm that may stay silent never read a snapshot.
@@ -195,7 +196,9 @@ class _SeedObserver:
                 key, _code_of(function), functools.partial(_observed, function), (self._params, values)
             )
             snapshot = self._interpreter.store.elements[_SNAPSHOT, worker]
-            return self._value(routine, time_s, worker, snapshot, list(map(Buffer, jax.tree.leaves(values))))
+            return self._value(
+                routine, time_s, worker, snapshot, list(map(Buffer, self._interpreter.packed(values)))
+            )
 
         return jax.tree.map(np.ndarray.tolist, self._query(events, time_s, worker, evaluate))
 
@@ -292,7 +295,7 @@ class _SeedObserver:
 
             elapsed, state = self._interpreter.scalar_shapes()[1], self._layout.elements["worker"]
             variants[variant] = Routine(
-                compute, [self._context_shapes, elapsed, state, *shapes_like(others)], {}
+                compute, [self._interpreter.context_packing, elapsed, state, *others], {}, self._params
             )
         return variants[variant]
 

@@ -42,7 +42,7 @@ def load_checkpoint(
         raise other_states()
     elements, buffers = {}, {}
     for bank, rows in tables.items():
-        shapes = jax.tree.leaves(layout.elements["worker" if bank == START else bank])
+        shapes = interpreter.packing(layout.elements["worker" if bank == START else bank]).buffer_shapes
         plain = jax.eval_shape(unwrap_keys, shapes)
         if rows.shape[1] != 1 + len(shapes):
             raise other_states()

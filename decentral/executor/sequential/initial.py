@@ -35,18 +35,21 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
         workers = range(0, n, 1 if layout.served else n // layout.models)
         if store.is_dry:
             points = [
-                store.adopt(layout.parameter_shapes)
+                store.adopt(interpreter.packed(layout.parameter_shapes))
                 for _ in (workers if layout.start.differs_by_worker else [0])
             ]
         else:
-            points = [store.adopt(point) for point in layout.start.points_of(replica, root, workers)]
+            points = [
+                store.adopt(interpreter.packed(point))
+                for point in layout.start.points_of(replica, root, workers)
+            ]
         own = [points[k if len(points) > 1 else 0] for k in range(len(workers))]
         states = _initial(layout, interpreter, "init", replica, own, [(worker, 0) for worker in workers])
         for worker, state in zip(workers, states, strict=True):
             if layout.served or layout.holder == "worker":
                 store.put(("worker", replica * n + worker), state)
             else:
-                _put_model(layout, store, replica * layout.models + worker // per_model, state)
+                _put_model(layout, interpreter, replica * layout.models + worker // per_model, state)
         if layout.served:
             count = trace.persistent["server"]
             states = _initial(
@@ -56,7 +59,7 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
                 store.put(("server", replica * count + k), state)
         store.release(buffer for point in points for buffer in point)
     if layout.initial_states is not None:
-        _put_given_states(layout, store)
+        _put_given_states(layout, interpreter)
     for worker in range(trace.total_workers) if RESET.name in layout.program.occurs else ():
         store.put((START, worker), store.hold(store.elements["worker", worker]))
     return interpreter
@@ -100,20 +103,24 @@ def _initial(
     return (state for (state,) in interpreter.runner.run_each(routine, rows, devices))
 
 
-def _put_model(layout: RunLayout, store: Store, model: int, state: Element) -> None:
+def _put_model(layout: RunLayout, interpreter: EventInterpreter, model: int, state: Element) -> None:
     """Store the state of one model. The state of a pipelined model is split into its stages."""
+    store = interpreter.store
     if layout.holder != "stage":
         store.put((layout.holder, model), state)
         return
-    tree = jax.tree.structure(layout.state_shapes).unflatten([buffer.value for buffer in state])
+    tree = interpreter.packing(layout.state_shapes).unpack([buffer.value for buffer in state])
     banks = stage_banks(layout.program.problem.stages, tree)
     for bank, places in stage_places(layout, model).items():
         for k, place in enumerate(places):
-            store.put(place, store.adopt(jax.tree.map(lambda leaf, k=k: leaf[k], banks[bank])))
+            store.put(
+                place, store.adopt(interpreter.packed(jax.tree.map(lambda leaf, k=k: leaf[k], banks[bank])))
+            )
     store.release(state)
 
 
-def _put_given_states(layout: RunLayout, store: Store) -> None:
+def _put_given_states(layout: RunLayout, interpreter: EventInterpreter) -> None:
+    store = interpreter.store
     banks = layout.state_banks if layout.served else {layout.holder: layout.models * layout.replicas}
     shapes = {bank: layout.elements[bank] if layout.served else layout.state_shapes for bank in banks}
     like = {
@@ -126,8 +133,8 @@ def _put_given_states(layout: RunLayout, store: Store) -> None:
     for bank, count in banks.items():
         for k in range(count):
             own = jax.tree.map(lambda leaf, k=k: np.array(leaf[k]), given[bank] if layout.served else given)
-            state = store.adopt(wrap_keys(own, shapes[bank]))
-            store.put((bank, k), state) if layout.served else _put_model(layout, store, k, state)
+            state = store.adopt(interpreter.packed(wrap_keys(own, shapes[bank])))
+            store.put((bank, k), state) if layout.served else _put_model(layout, interpreter, k, state)
 
 
 def stage_places(layout: RunLayout, model: int) -> dict[str, list[Place]]:

@@ -27,8 +27,8 @@ from decentral.executor.sequential.runner import Routine, Runner, supplied_gradi
 from decentral.executor.sequential.store import HOST, START, Buffer, Element, Place, Store
 from decentral.jaxpr.external import Cut, external_call
 from decentral.jaxpr.kernel import shapes_like
-from decentral.jaxpr.packing import Packing
-from decentral.model.state import largest, state_leaves, without_start
+from decentral.jaxpr.packing import Packed, Packing
+from decentral.model.state import ModelTensors, largest, state_leaves, without_start
 from decentral.random_keys import Draw
 from decentral.trace.ops import AVERAGE, RESET, Op
 
@@ -73,8 +73,9 @@ class EventInterpreter:
         self.program, self.shapes, self.store, self.clock = program, shapes, store, clock
         self.runner, self.dtype, self._gradient = Runner(store), np.dtype(program.problem.dtype), gradient
         self.context = [Buffer(leaf, is_constant=True) for leaf in jax.tree.leaves(context)]
-        self._context_shapes = shapes_like(context)
-        leaves, structure = jax.tree.flatten((self._context_shapes, shapes_like(dict(shapes))))
+        self.context_packing = Packing.of(context)
+        self.parameter_shapes = shapes_like(jax.eval_shape(program.problem.initial, jax.random.key(0)))
+        leaves, structure = jax.tree.flatten(shapes_like((context, dict(shapes))))
         # No routine depends on which ops occur, so a run shares them with the observer that has generated its events.
         self._routines = _routines(
             dataclasses.replace(program, occurs=()),
@@ -88,7 +89,11 @@ class EventInterpreter:
 
     def packing(self, shapes: Any) -> Packing:
         """Return how the store's buffers hold a pytree of the given shapes."""
-        return Packing.of(shapes)
+        return Packing.of(shapes, self.parameter_shapes)
+
+    def packed(self, tree: Any) -> list[Any]:
+        """Return the arrays in which the store holds a pytree of tensors."""
+        return self.packing(tree).pack(tree)
 
     def routine(
         self,
@@ -109,13 +114,26 @@ class EventInterpreter:
                 ``{1: 0, 4: None}`` means that result 0 may overwrite argument 1, and that argument 4 is simply released.
         """
         if key not in self._routines:
-            gradient = None if self._gradient is None else _external_gradient
+            gradient = None if self._gradient is None else self._external_gradient
 
             def with_context(context: ExecutionContext, *values: Any) -> tuple:
                 return function(context._replace(gradient=gradient or context.gradient), *values)
 
-            self._routines[key] = Routine(with_context, [self._context_shapes, *arguments], consumed or {})
+            self._routines[key] = Routine(
+                with_context, [self.context_packing, *arguments], consumed or {}, self.parameter_shapes
+            )
         return self._routines[key]
+
+    def _external_gradient(
+        self, point: ModelTensors, shards: Any, shard: Any, stream: Any, count: Any
+    ) -> Any:
+        """Stand for the gradient oracle of a model, which takes and returns whole buffers."""
+        packed = point._replace(
+            tensors=Packed.of(point.tensors, self.parameter_shapes),
+            model_state=Packed.of(point.model_state, self.parameter_shapes),
+        )
+        gradient = external_call(supplied_gradient, packed, packed, (shard, stream), count)
+        return gradient._replace(tensors=gradient.tensors.unpack(), model_state=gradient.model_state.unpack())
 
     def scalar_shapes(self) -> tuple[Any, Any, Any]:
         """Return the shapes and dtypes of an event's three scalar inputs: a worker index, an elapsed time and a counter."""
@@ -235,7 +253,7 @@ class EventInterpreter:
 
     # -- events of all workers -----------------------------------------------------------------------------------------
 
-    def weighted_sum(self, terms: Iterable[tuple[float, Element]], shapes: Any, device: int) -> Element:
+    def weighted_sum(self, terms: Iterable[tuple[float, Element]], packing: Packing, device: int) -> Element:
         """Return the weighted sum of pytrees, given as pairs ``(weight, term)``.
 
         The terms are added one at a time, and each is released afterwards to save memory. Integer leaves are not summed, but are
@@ -248,11 +266,12 @@ class EventInterpreter:
                     return largest(jnp.stack([so_far, new]))
                 return jnp.where(is_first, 0, so_far) + weight.astype(new.dtype) * new
 
-            return ([leaf(*pair) for pair in zip(total, term, strict=True)],)
+            return (jax.tree.map(leaf, total, term),)
 
-        leaves, (_, number, _) = jax.tree.leaves(shapes_like(shapes)), self.scalar_shapes()
-        arguments = [leaves, jax.ShapeDtypeStruct((), bool), number, leaves]
-        routine, total = self.routine(("add", *leaves), add, arguments, {1: 0, 4: None}), None
+        buffers = Packed(packing.buffer_shapes, packing)
+        arguments = [buffers, jax.ShapeDtypeStruct((), bool), self.scalar_shapes()[1], buffers]
+        routine = self.routine(("add", *packing.buffer_shapes), add, arguments, {1: 0, 4: None})
+        total = None
         for weight, term in terms:
             is_first = scalars([total is None], bool)
             total = self.store.hold(term) if total is None else total
@@ -322,10 +341,11 @@ class EventInterpreter:
         point_shapes = without_start(shapes["gradient"])
         # The forward passes of a worker that accumulates gradients each start from the model state that the previous one left.
         accumulates = len(set(group.sender)) < len(group.sender)
-        chained = state_leaves(point_shapes) if accumulates else slice(0, 0)
         model_states: dict[int, Element] = {}
         closes = any(operand.closes for operand in op.operands)
         member = self._actor_routine("member", _member_gradient, "", [point_shapes])
+        (packing,) = member.result_packings
+        chained = packing.buffers_of(state_leaves(point_shapes)) if accumulates else slice(0, 0)
 
         def terms(point: Element) -> Iterable[tuple[float, Element]]:
             for sender, weight, step in zip(group.sender, group.weight, group.steps, strict=True):
@@ -342,13 +362,13 @@ class EventInterpreter:
 
         def mean_gradient(routine: Routine, cut: Cut, inputs: list[Buffer]) -> Element:
             point = runner.evaluate(routine, cut.arguments, inputs, 0)
-            total = self.weighted_sum(terms(point), point_shapes, 0)
+            total = self.weighted_sum(terms(point), packing, 0)
             store.release(point)
             if total[chained]:
                 store.release(total[chained])
                 shares = np.bincount(group.sender, group.weight)
                 final = [(shares[sender], state) for sender, state in model_states.items()]
-                total[chained] = self.weighted_sum(final, point_shapes.model_state, 0)
+                total[chained] = self.weighted_sum(final, self.packing(point_shapes.model_state), 0)
             return total
 
         def compute(context, scalars, state, members, point):
@@ -356,7 +376,8 @@ class EventInterpreter:
             server = program.actor(context, state, worker, elapsed, count, replica=replica)
 
             def mean(point):
-                return external_call(supplied_gradient, point, point)
+                buffers = packing.pack(point)
+                return packing.unpack(external_call(supplied_gradient, buffers, buffers))
 
             new = (
                 instructions.reduce(mean, server, members, point)
@@ -373,7 +394,9 @@ class EventInterpreter:
                 index,
                 shapes["gradient"] if closes else None,
             ]
-            self._routines[op.name] = Routine(compute, [self._context_shapes, *arguments], {2: 0, 4: None})
+            self._routines[op.name] = Routine(
+                compute, [self.context_packing, *arguments], {2: 0, 4: None}, self.parameter_shapes
+            )
         place, slot = ("server", group.replica), ("gradient", group.slot)
         members = scalars([max(1, sum(weight > 0 for weight in group.weight))], np.int32)
         row = [self.context, self._actors(group, [0])[0], store.elements[place], members]
@@ -400,10 +423,10 @@ class EventInterpreter:
             return message, stored(state)
 
         send = self._actor_routine(("send", op.name), contribute, "worker", consumed={2: 1})
-        message_shapes = shapes_like(send.kernel.result_shapes[0])
+        message_packing = send.result_packings[0]
         merge = self._actor_routine(
             ("merge", op.name), lambda actor, total, mine: (stored(instructions.merge(actor, actor.state, total, mine)),),
-            "worker", [message_shapes, message_shapes], {2: 0, 3: None, 4: None},
+            "worker", [message_packing, message_packing], {2: 0, 3: None, 4: None},
         )  # fmt: skip
         mine_inputs, read = merge.kernel.argument_inputs[4], merge.kernel.inputs_of(merge.outputs)
 
@@ -458,14 +481,16 @@ class EventInterpreter:
 
         devices = [self.placement.of_worker(first + worker) for worker in receivers]
         if is_collective and receivers:
-            total = self.weighted_sum(terms(sums[-1]), message_shapes, devices[0])
+            total = self.weighted_sum(terms(sums[-1]), message_packing, devices[0])
             rows = [row(worker, store.hold(total)) for worker in receivers]
             store.release(total)
             results = runner.run_each(merge, rows, devices)
         else:
             results = (
                 runner.run(
-                    merge, row(worker, self.weighted_sum(terms(sums[worker]), message_shapes, device)), device
+                    merge,
+                    row(worker, self.weighted_sum(terms(sums[worker]), message_packing, device)),
+                    device,
                 )
                 for worker, device in zip(receivers, devices, strict=True)
             )
@@ -533,10 +558,6 @@ class _Uses:
         events = self.events.get(place, [])
         index = bisect.bisect_left(events, self.event)
         return events[index] if index < len(events) else math.inf
-
-
-def _external_gradient(point: Any, shards: Any, shard: Any, stream: Any, count: Any) -> Any:
-    return external_call(supplied_gradient, point, point, (shard, stream), count)
 
 
 def _member_gradient(actor: instructions.Actor, point: Any) -> tuple[Any]:

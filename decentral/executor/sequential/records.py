@@ -55,14 +55,19 @@ class Recorder:
         stages = {
             bank: jax.tree.map(
                 lambda *leaves: jnp.stack([jax.device_put(leaf, self.devices[0]) for leaf in leaves]),
-                *(_tree(layout.elements[bank], store.elements[place]) for place in places),
+                *(self._tree(layout.elements[bank], store.elements[place]) for place in places),
             )
             for bank, places in stage_places(self.layout, model).items()
         }
         network = layout.problems[model // layout.models].model
         assert network is not None
         initial = network.initial_state()
-        return store.adopt(pipeline_state(layout.program.problem.stages, initial, stages))
+        return store.adopt(
+            self.interpreter.packed(pipeline_state(layout.program.problem.stages, initial, stages))
+        )
+
+    def _tree(self, shapes: Any, element: Iterable[Buffer]) -> Any:
+        return self.interpreter.packing(shapes).unpack([buffer.value for buffer in element])
 
     def _view_routine(self, interpreter: EventInterpreter) -> Any:
         program, (index, elapsed, _) = self.layout.program, interpreter.scalar_shapes()
@@ -138,7 +143,7 @@ class Recorder:
         members = np.ones(layout.models, bool) if targets.members is None else targets.members[replica]
         routine, structure = (
             self._view_routine(self.interpreter),
-            jax.tree.structure(self.layout.parameter_shapes),
+            self.interpreter.packing(self.layout.parameter_shapes),
         )
         stored, flowed = Moments(structure, self.devices[0]), Moments(structure, self.devices[0])
         sources = [[routine.kernel.first_equal[k] for k in routine.results[part]] for part in (0, 1)]
@@ -156,7 +161,7 @@ class Recorder:
                 [routine.tree(k, [np.asarray(buffer.value) for buffer in view[k]]) for k in (2, 3)]
             )
             if worker in evaluated and members[worker]:
-                yield worker, _tree(self.layout.parameter_shapes, view[1])
+                yield worker, self._tree(self.layout.parameter_shapes, view[1])
             store.release(buffer for part in view for buffer in part)
         optimum = (
             jax.tree.map(lambda leaf: leaf[replica], targets.optimum)
@@ -206,12 +211,13 @@ class Recorder:
         layout, store = self.layout, self.interpreter.store
         if bank is not None:
             return [
-                _tree(layout.elements[bank], store.elements[bank, k]) for k in range(layout.state_banks[bank])
+                self._tree(layout.elements[bank], store.elements[bank, k])
+                for k in range(layout.state_banks[bank])
             ]
         trees = []
         for model in range(layout.models * layout.replicas):
             state = self._model(store, model)
-            trees.append(_tree(self.layout.state_shapes, state))
+            trees.append(self._tree(self.layout.state_shapes, state))
             store.release(state)
         return trees
 
@@ -232,17 +238,14 @@ class Recorder:
         count, parameters = self.layout.models, []
         for model in range(models.start, models.stop):
             view = self._view(self.interpreter, model, elapsed[model])
-            parameters.append(_tree(self.layout.parameter_shapes, view[1]))
+            parameters.append([buffer.value for buffer in view[1]])
             self.interpreter.store.release(buffer for part in view for buffer in part)
         states, parameters = _on_host((self._trees(None)[models], parameters))
+        parameters = self.interpreter.packing(self.layout.parameter_shapes).unpack_each(parameters)
         found = FinalModels.of_workers(
             [parameters[first : first + count] for first in range(0, len(parameters), count)]
         )
         return partial(_stack, states), lambda: found
-
-
-def _tree(shapes: Any, element: Iterable[Buffer]) -> Any:
-    return jax.tree.structure(shapes).unflatten([buffer.value for buffer in element])
 
 
 def _stack(trees: Sequence[Any]) -> Any:

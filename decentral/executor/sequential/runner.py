@@ -18,6 +18,7 @@ import numpy as np
 from decentral.executor.sequential.store import Buffer, Element, Store, size_in_bytes
 from decentral.jaxpr.external import Cut
 from decentral.jaxpr.kernel import Call, Kernel, mask_of, shapes_like
+from decentral.jaxpr.packing import Packing
 
 SMALLEST_DONATED_BYTES = 2**19
 """The size in bytes of the smallest array that is updated in place (donated to JAX).
@@ -29,23 +30,41 @@ For smaller arrays, allocating a new result is faster than copying the input whe
 class Routine:
     """A JAX function, such as the computation of one event, prepared for the executor that runs events one at a time.
 
-    The function is traced once, and cut at its external calls.
+    The function is traced once, and cut at its external calls. It sees pytrees of tensors, whereas the inputs and
+    outputs of the kernel are the buffers that hold them.
 
     Args:
         function: A function of pytrees that returns a tuple of pytrees.
-        arguments: The shapes and dtypes of its arguments.
+        arguments: For each argument, its shapes and dtypes or its :class:`Packing`.
         consumed: The arguments that the caller gives up, so that their memory can be reused. For example, ``{2: 0, 3: None}``
             means that result 0 may overwrite argument 2, and that argument 3 is simply released.
+        params: The shapes of the model's parameters, which determine the packings.
 
     Attributes:
+        result_shapes: The shapes and dtypes of each result's tensors.
+        result_packings: The packing of each result.
         expired: For each external call, the intermediate values that are not needed after it, as indices of inputs.
     """
 
     def __init__(
-        self, function: Callable, arguments: Sequence[Any], consumed: Mapping[int, int | None]
+        self,
+        function: Callable,
+        arguments: Sequence[Any],
+        consumed: Mapping[int, int | None],
+        params: Any = None,
     ) -> None:
-        self.kernel = kernel = Kernel(function, *arguments, cut=True)
-        self.result_shapes = kernel.result_shapes
+        packings = [
+            argument if isinstance(argument, Packing) else Packing.of(argument, params)
+            for argument in arguments
+        ]
+
+        def on_buffers(*buffers: list) -> list[list]:
+            results = function(*map(Packing.unpack, packings, buffers))
+            self.result_shapes = shapes_like(jax.tree.map(jax.typeof, results))
+            self.result_packings = [Packing.of(shapes, params) for shapes in self.result_shapes]
+            return list(map(Packing.pack, self.result_packings, results))
+
+        self.kernel = kernel = Kernel(on_buffers, *(packing.buffer_shapes for packing in packings), cut=True)
         self.results = kernel.result_outputs
         self.outputs = range(self.results[-1].stop)
         self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
@@ -68,14 +87,9 @@ class Routine:
         self.output_bytes = [size_in_bytes(shape) for shape in kernel.output_shapes]
         self.computed = kernel.computed(self.outputs)
 
-    def tree(self, result: int, leaves: Sequence[Any]) -> Any:
-        """Rebuild one result of this routine's function as a pytree, from the flat list of its arrays.
-
-        Args:
-            result: The position of the result in the tuple that the traced function returns.
-            leaves: The arrays of that result.
-        """
-        return jax.tree.structure(self.kernel.result_shapes[result]).unflatten(leaves)
+    def tree(self, result: int, buffers: Sequence[Any]) -> Any:
+        """Return the result with the given position as a pytree of tensors, given the values of its buffers."""
+        return self.result_packings[result].unpack(buffers)
 
 
 def supplied_gradient(*arguments: Any) -> Any:
@@ -133,7 +147,7 @@ class Runner:
 
         Args:
             routine: The function to call.
-            arguments: One list of buffers per argument, with one buffer per pytree leaf.
+            arguments: One list of buffers per argument.
             device: The index of the device.
             gradient_for: The function that computes the external calls of :func:`supplied_gradient`, if there are any.
             known: Output arrays that need not be computed again, by their index in the flattened results.

@@ -55,11 +55,11 @@ class Moments:
     @property
     def mean(self) -> Any:
         """The mean of the models that have been added so far, as a pytree of parameters."""
-        return self._structure.unflatten(self._leaves)
+        return self._structure.unpack(self._leaves)
 
     def mean_distance_to(self, center: Any) -> float:
         """Return the squared distance between the average of the workers' models and the point ``center``."""
-        pairs = zip(self._leaves, jax.tree.leaves(center), strict=True)
+        pairs = zip(self._leaves, self._structure.pack(center), strict=True)
         return sum(
             _squared_norm(mean - readable(leaf, self._device)) for mean, leaf in pairs if mean is not leaf
         )
