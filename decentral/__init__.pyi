@@ -4,6 +4,7 @@ from . import cluster as cluster
 from . import cost as cost
 from . import errors as errors
 from . import loggers as loggers
+from . import ranks as ranks
 from . import optical as optical
 from . import plotting as plotting
 from . import problem as problem

@@ -28,7 +28,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from decentral import files, untrusted
+from decentral import files, ranks, untrusted
 from decentral.errors import InvalidInput, MissingExtra, check_choice
 from decentral.results.folder import LOGS, no_link
 from decentral.results.result import Evaluation
@@ -43,8 +43,14 @@ _KEY_COLUMNS = ("run", "algorithm", "seed", "record")
 class Logger(abc.ABC):
     """The base class of loggers, which are callbacks that write the metrics of a run.
 
-    A logger is also a context manager. It is closed at the end of the ``with`` block.
+    A logger is also a context manager. It is closed at the end of the ``with`` block. In a job of several ranks, a logger only
+    logs on rank 0, whereas other callbacks are called on every rank.
     """
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        if "__call__" in vars(cls):
+            cls.__call__ = ranks.first_only(cls.__call__)
 
     @abc.abstractmethod
     def __call__(self, evaluation: Evaluation) -> None:

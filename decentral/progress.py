@@ -7,6 +7,7 @@ import sys
 import warnings
 from typing import Any
 
+from decentral import ranks
 from decentral.errors import printable
 
 DELAY_S = 2.0
@@ -40,7 +41,8 @@ def bar(*, shown: bool | None = True, **arguments: Any) -> Any:
     arguments["desc"] = printable(str(arguments.get("desc", "")), kept="")
     # The command line wraps stderr to escape control characters, but tqdm needs them to move the cursor.
     file = getattr(sys.stderr, "unescaped", None)
-    return tqdm(**arguments, file=file, disable=not shown or bool(os.environ.get("TQDM_DISABLE")))
+    is_visible = shown and ranks.is_first() and not os.environ.get("TQDM_DISABLE")
+    return tqdm(**arguments, file=file, disable=not is_visible)
 
 
 def write_line(line: str) -> None:

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral import ranks
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.arrays import unwrap_keys
@@ -109,6 +110,7 @@ def check_algorithm(
         ...     print(list(error.failures))
         ['traced (float32)', 'traced (float64)']
     """
+    ranks.require_one_process("The check of an algorithm")
     if not isinstance(algorithm, Algorithm):
         raise InvalidInput(
             "algorithm",

@@ -13,6 +13,7 @@ import numpy as np
 import optax
 from jax.tree_util import keystr, tree_leaves_with_path, tree_map_with_path
 
+from decentral import ranks
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_integer, check_number, suggest
@@ -135,6 +136,7 @@ def tune_by_gradient(
         >>> print(tuned.values, tuned.improvement)
         >>> result = simulate(quadratic, ring, tuned.algorithm, stop=10.0, seeds=[7, 8, 9])
     """
+    ranks.require_one_process("Tuning by gradient")
     check_integer("steps", steps, 1)
     check_number("step_size", step_size, 0, math.inf, above=True)
     simulation = prepare(

@@ -18,6 +18,7 @@ from contextlib import nullcontext
 from threading import Event
 from typing import Any, TextIO
 
+from decentral import ranks
 from decentral.cache import enable_compilation_cache
 from decentral.cli import clusters, doctor, listing, meta_training, results, runs, sweeps
 from decentral.errors import DecentralError, Interrupted, InvalidInput, RunFailed, printable
@@ -100,6 +101,8 @@ class _Escaping:
 def _run_command(arguments: list[str]) -> int:
     options = parser().parse_args(arguments)
     options.command_line = ["decentral", *arguments]
+    if options.function not in (runs.run, runs.resume):
+        ranks.require_one_process(f"The command 'decentral {arguments[0]}'")
     # Libraries start processes too: on macOS a progress bar starts multiprocessing's resource tracker.
     with interruption.interruptible(), warnings.catch_warnings(), safe_path():
         warnings.showwarning = _show_once()
@@ -128,7 +131,7 @@ def _show_once():
     shown = set()
 
     def show(message, category, filename, lineno, file=None, line=None) -> None:
-        if str(message) not in shown:
+        if ranks.is_first() and str(message) not in shown:
             shown.add(str(message))
             print(f"decentral: warning: {message}", file=sys.stderr)
 

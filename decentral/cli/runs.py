@@ -9,6 +9,7 @@ import shlex
 import sys
 from typing import Any
 
+from decentral import ranks
 from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_overrides, add_spec
 from decentral.cli.meta_training import print_meta_training
 from decentral.errors import Conflict
@@ -212,6 +213,7 @@ def resume(options: argparse.Namespace) -> None:
     )
 
 
+@ranks.first_only
 def _print_results(finished) -> None:
     """Print the results of a finished run, and then save its figures and print their paths."""
     from decentral.runner.output import write_figures

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from decentral import ranks
 from decentral.errors import Conflict, check_choice
 from decentral.executor.devices import Devices
 from decentral.problem import Problem
@@ -42,6 +43,8 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
 
 
 def _needs_sequential(problems: Sequence[Problem], devices: Devices | None) -> str:
+    if ranks.count() > 1:
+        return f"it is divided among {ranks.count()} ranks"
     if devices is not None and devices.memory_gib is not None:
         return "devices.memory_gib keeps states in host memory"
     if devices is not None and (devices.count or len(devices.chosen())) > 1:

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from decentral import ranks
 from decentral.arrays import unwrap_keys
 from decentral.config.kinds import made
 from decentral.errors import InvalidInput, check_integer, check_number
@@ -27,7 +28,8 @@ class Devices:
     the sequential executor, which suits large models. Small models run much faster on one device, where events are batched.
 
     Args:
-        count: The number of devices. By default, all devices in ``jax.devices()`` are used.
+        count: The number of devices. By default, all devices in ``jax.devices()`` are used. Under ``torchrun``, ``srun`` or
+            ``mpirun``, the launcher decides instead: each process contributes one device.
         memory_gib: The memory in GiB that the run may use on each device. The default is all free memory. Worker states that
             exceed this limit stay in host memory and are fetched when they are needed. Setting a limit makes the simulator
             compute one event at a time (``executor="sequential"``).
@@ -56,7 +58,9 @@ class Devices:
         Raises:
             InvalidInput: JAX has fewer devices than ``count``.
         """
-        there = jax.devices()
+        if ranks.count() > 1:
+            return ranks.devices()
+        there = jax.local_devices()
         if self.count is not None and self.count > len(there):
             allowed = f"at most {len(there)}, the number of {jax.default_backend()} devices that JAX has"
             advice = FORCE if jax.default_backend() == "cpu" else ""

@@ -15,6 +15,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from decentral import ranks
 from decentral.cost.workload.huggingface import translate_config
 from decentral.cost.workload.models import (
     LatentAttention,
@@ -245,7 +246,8 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
 def measured_gradient_s(problem: Problem) -> float:
     """Return the median wall time of worker 0's gradient on JAX's default device, in seconds, after one call to warm up.
 
-    The result is stored on the problem, so that all algorithms that are compared on it get the same time.
+    The result is stored on the problem, so that all algorithms that are compared on it get the same time. All ranks of a job
+    use the time of rank 0.
     """
     if "_gradient_s" not in vars(problem):
         params = problem.initial(jax.random.key(0))
@@ -262,7 +264,7 @@ def measured_gradient_s(problem: Problem) -> float:
             began = time.perf_counter()
             jax.block_until_ready(gradient())
             times_s.append(time.perf_counter() - began)
-        vars(problem)["_gradient_s"] = statistics.median(times_s)
+        vars(problem)["_gradient_s"] = ranks.broadcast(statistics.median(times_s), "the timing of a gradient")
     return vars(problem)["_gradient_s"]
 
 

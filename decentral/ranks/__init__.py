@@ -1,6 +1,16 @@
 """The ranks of a job: the processes that ``torchrun``, ``srun`` or ``mpirun`` started to compute one simulation together.
 
 Every function also works in a single process, which is rank 0 of 1. Importing this package does not import JAX.
+
+A script needs no changes to run on several ranks. Every rank executes all of it, and must make the same calls of
+:func:`decentral.simulate`, :func:`decentral.run` and :meth:`decentral.Result.save`. Use :func:`is_first` for your own output.
+If the processes should each run their own simulations instead, set the environment variable ``DECENTRAL_INDEPENDENT=1``.
+
+Example:
+    >>> import decentral
+    >>> if decentral.ranks.is_first():
+    ...     print("ranks:", decentral.ranks.count())
+    ranks: 1
 """
 
 from decentral.ranks.group import all_gather as all_gather
@@ -8,8 +18,12 @@ from decentral.ranks.group import barrier as barrier
 from decentral.ranks.group import broadcast as broadcast
 from decentral.ranks.group import count as count
 from decentral.ranks.group import devices as devices
+from decentral.ranks.group import first_only as first_only
 from decentral.ranks.group import initialize as initialize
 from decentral.ranks.group import is_first as is_first
 from decentral.ranks.group import on_first as on_first
 from decentral.ranks.group import rank as rank
+from decentral.ranks.group import require_one_process as require_one_process
 from decentral.ranks.launch import launched_count as launched_count
+
+__all__ = ["count", "initialize", "is_first", "rank"]

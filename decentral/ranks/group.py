@@ -5,13 +5,14 @@ All ranks must call the functions that exchange values in the same order, and fr
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from decentral.errors import Conflict, InvalidInput, RunFailed, described
 from decentral.ranks import addresses
@@ -27,12 +28,15 @@ from decentral.ranks.launch import (
 if TYPE_CHECKING:
     import jax
 
+Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 
 _POLL_MS = 1000
 _PATIENCE_S = 60.0
 # A rank may wait for as long as another one computes. The death of a rank is detected separately.
 _TRANSFER_TIMEOUT_S = 7 * 24 * 3600
+# JAX's default stages transfers in buffers of 256 MiB.
+_TRANSFER_CHUNK_BYTES = 4 * 2**20
 _exchanges = itertools.count()
 _initialized = threading.Event()
 
@@ -59,7 +63,8 @@ def is_first() -> bool:
 def initialize() -> None:
     """Connect the ranks and start JAX's devices, unless that has been done or there is only one process.
 
-    A connection that the user made with ``jax.distributed.initialize`` is kept.
+    Under ``torchrun``, ``srun`` or ``mpirun``, this happens automatically when JAX is first used after ``import decentral``. With
+    another launcher, call ``jax.distributed.initialize`` and then this function, before you create any array.
 
     Raises:
         Conflict: JAX started its devices before the ranks were connected, or the address of rank 0 is unusable.
@@ -132,6 +137,27 @@ def on_first(function: Callable[[], Value], name: str = "a decision of rank 0") 
     raise RunFailed(outcome["error"])
 
 
+def first_only(function: Callable[Arguments, None]) -> Callable[Arguments, None]:
+    """Return a function that calls ``function`` on rank 0, and returns at once on the other ranks."""
+
+    @functools.wraps(function)
+    def guarded(*arguments: Arguments.args, **keywords: Arguments.kwargs) -> None:
+        if is_first():
+            function(*arguments, **keywords)
+
+    return guarded
+
+
+def require_one_process(work: str) -> None:
+    """Raise ``Conflict`` on several ranks, for work that they cannot share. ``work`` is the subject of the message."""
+    if count() > 1:
+        message = (
+            f"{work} would run once on each of the {count()} ranks, because only simulations are divided among ranks. Start it "
+            f"without torchrun, srun or mpirun. If each process has its own work, set {INDEPENDENT}=1."
+        )
+        raise Conflict("ranks", message)
+
+
 def client() -> Any:
     """Return the client of the key-value store of ``jax.distributed``, for which JAX has no public name."""
     return _connection().client
@@ -201,6 +227,7 @@ def _configure_transfers() -> None:
         ),
         "jax_cross_host_transport_addresses": addresses.join_address(interface, 0),
         "jax_cross_host_transfer_timeout_seconds": _TRANSFER_TIMEOUT_S,
+        "jax_cross_host_transfer_transfer_size": _TRANSFER_CHUNK_BYTES,
     }
     for option, value in defaults.items():
         if not jax.config.read(option):

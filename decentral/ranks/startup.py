@@ -10,25 +10,42 @@ from __future__ import annotations
 
 import functools
 import sys
+import traceback
+import warnings
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
-from decentral.ranks.group import initialize
+from decentral.ranks.group import initialize, is_first
 from decentral.ranks.launch import launched_count
 
 _BRIDGE = "jax._src.xla_bridge"
 
 
-def initialize_with_jax() -> None:
-    """Arrange that the ranks connect when JAX starts its devices, if a launcher started this process."""
+def prepare_rank() -> None:
+    """Under a launcher, arrange that the ranks connect when JAX starts its devices, and that only rank 0 warns."""
     if launched_count() == 1:
         return
+    if not is_first():
+        _hide_own_warnings()
     if _BRIDGE in sys.modules:
         _wrap_backends(sys.modules[_BRIDGE])
     else:
         sys.meta_path.insert(0, _BridgeFinder())
+
+
+def _hide_own_warnings() -> None:
+    """Hide the warnings from calls of this package. A filter would also remove them from this rank's results."""
+    show_warning = warnings.showwarning
+
+    def show(message: Any, category: type[Warning], *location: Any, **keywords: Any) -> None:
+        callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe(1)))
+        is_own = issubclass(category, UserWarning) and any(name.startswith("decentral.") for name in callers)
+        if not is_own:
+            show_warning(message, category, *location, **keywords)
+
+    warnings.showwarning = show
 
 
 def _wrap_backends(bridge: Any) -> None:

@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files
+from decentral import files, ranks
 from decentral.errors import Conflict, InvalidInput
 from decentral.files import TEMPORARY, replacing
 from decentral.version import __version__
@@ -398,6 +398,8 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
     if device:
         one = jax.devices()[0]
         known["device"] = {"platform": one.platform, "kind": one.device_kind, "count": jax.device_count()}
+    if ranks.count() > 1:
+        known["ranks"] = ranks.count()
     x64 = bool(jax.config.read("jax_enable_x64"))
     return known | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
 

@@ -456,6 +456,8 @@ class Result:
         The folder has the metrics, the summary, the events, the final models as safetensors and a checkpoint. It does not have
         the Python objects. To extend the run later, call ``simulate`` again with ``resume_from=decentral.load(out)[0]``.
 
+        In a job of several ranks, all of them must call this method, because each holds a part of the checkpoint.
+
         Args:
             out: The folder, which must be new or empty.
             overwrite: Whether to replace a run that the folder holds.

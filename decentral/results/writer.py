@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral import ranks
 from decentral.errors import Conflict, RunWarning, described, warning_kind
 from decentral.results import folder as folders
 
@@ -41,6 +42,8 @@ def mark_resumed(manifest: dict[str, Any]) -> None:
     """Update a run's manifest in place when the run is resumed: set its status to running, and log the time and the versions."""
     here = folders.provenance(None)
     again = {"start": folders.now(), "versions": here["versions"], "commit": here["commit"]}
+    if "ranks" in here:
+        again["ranks"] = here["ranks"]
     manifest |= {
         "status": "running",
         "end": None,
@@ -80,8 +83,33 @@ def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterato
         yield
 
 
+@contextlib.contextmanager
+def locked_for_job(path: Path) -> Iterator[None]:
+    """Lock a run folder against other jobs. Rank 0 holds the lock for all ranks."""
+    with contextlib.ExitStack() as stack:
+        ranks.on_first(lambda: stack.enter_context(folders.exclusive(path)), "the locking of a run folder")
+        yield
+
+
+def require_shared(path: Path) -> None:
+    """Raise ``Conflict`` on all ranks unless they all see the same run at ``path``."""
+    if ranks.count() == 1:
+        return
+    start = folders.read_manifest(path).get("start") if (path / "manifest.json").is_file() else None
+    starts = ranks.all_gather(start, "the opening of a run folder")
+    for rank, other in enumerate(starts):
+        if other != starts[0]:
+            message = (
+                f"Rank {rank} does not see the same folder at {path} as rank 0. All ranks write checkpoints there, so choose a "
+                "folder on a file system that all machines share."
+            )
+            raise Conflict("DIR", message, str(path))
+
+
 class RunWriter:
     """The writer of the files of one run folder. The caller must hold the folder's lock.
+
+    All ranks of a job make the same calls. Only rank 0 writes, except that each rank writes its part of a checkpoint.
 
     Args:
         path: The folder.
@@ -109,8 +137,13 @@ class RunWriter:
         Raises:
             InvalidInput: The folder holds something else, is in use, or cannot be written.
         """
-        writer = cls(folders.create(out, manifest["name"], manifest, overwrite=overwrite), manifest)
-        with folders.exclusive(writer.path), writer.recording_status():
+        path = ranks.on_first(
+            lambda: str(folders.create(out, manifest["name"], manifest, overwrite=overwrite)),
+            "the creation of a run folder",
+        )
+        writer = cls(Path(path), manifest)
+        with locked_for_job(writer.path), writer.recording_status():
+            require_shared(writer.path)
             yield writer
 
     @contextlib.contextmanager
@@ -124,6 +157,10 @@ class RunWriter:
             with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
                 self.end("interrupted" if is_interrupt else "failed", message)
             raise
+        ranks.barrier("the end of a run")  # The checkpoints stay until every rank has finished.
+        ranks.on_first(self._finish, "the end of a run")
+
+    def _finish(self) -> None:
         self.end("finished")
         folders.tidy(self.path)
 
@@ -134,16 +171,20 @@ class RunWriter:
     def update(self, **entries: Any) -> None:
         """Add the keyword arguments to the run's manifest, and write it to ``manifest.json``."""
         self.manifest |= entries
-        folders.write_json(self.path / "manifest.json", self.manifest)
+        if ranks.is_first():
+            folders.write_json(self.path / "manifest.json", self.manifest)
 
+    @ranks.first_only
     def write_spec(self, text: bytes) -> None:
         """Write ``text``, the configuration of the run, to ``spec.toml`` in the run folder."""
         folders.write_bytes(self.path / "spec.toml", text)
 
+    @ranks.first_only
     def write_trace(self, name: str, trace: Any) -> None:
         """Write the events of a run to ``trace_NAME.npz`` in the run folder, where ``NAME`` is ``name``."""
         trace.save(self.path / f"trace_{name}.npz")
 
+    @ranks.first_only
     def write_metrics(
         self, name: str, metrics: Mapping[str, np.ndarray], *, is_complete: bool = False
     ) -> None:
@@ -177,11 +218,12 @@ class RunWriter:
         """
         self.write_metrics(result.name, result.metrics, is_complete=True)
         self.manifest.setdefault("wall_s", {})[result.name] = result.wall_s
-        if final != "none" and (models := result.final_models) is not None:
+        if ranks.is_first() and final != "none" and (models := result.final_models) is not None:
             models.save(self.path / f"model_{result.name}.safetensors", result.seeds)
         if final in (None, "checkpoint") and (checkpoint := result.checkpoint()) is not None:
             folders.write_arrays(self.path / f"final_{result.name}.npz", checkpoint)
 
+    @ranks.first_only
     def write_summary(self, results: Sequence[Any]) -> None:
         """Write ``summary.json`` and ``links.npz`` for all the results of the run."""
         folders.write_json(self.path / "summary.json", summary_of(self.manifest, results))

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from decentral import files, loggers
+from decentral import files, loggers, ranks
 from decentral.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, RunWarning
 from decentral.protocol import AnyStop
@@ -19,7 +19,7 @@ from decentral.results import folder as folders
 from decentral.results.comparison import Comparison
 from decentral.results.result import Callback, Result, RunFolder
 from decentral.results.sweep import is_sweep
-from decentral.results.writer import RunWriter, keeping_warnings, mark_resumed
+from decentral.results.writer import RunWriter, keeping_warnings, locked_for_job, mark_resumed, require_shared
 from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
 from decentral.runner.interrupt import interruptible
 from decentral.runner.output import manifest_events, write_inputs, write_traces
@@ -109,7 +109,7 @@ def resume(
             )
         return _extend_in_memory(run, stop, progress, callbacks)
     path = _folder_of(run)
-    with interruptible() as on_interrupt, folders.exclusive(_require_resumable(path, stop)):
+    with interruptible() as on_interrupt, locked_for_job(_require_resumable(path, stop)):
         writer = RunWriter(path, manifest := folders.read_manifest(_require_resumable(path, stop)))
         with (
             keeping_warnings(manifest),
@@ -126,9 +126,10 @@ def resume(
             setups = _setups(writer, spec, is_new=stop is not None) if trials is None else []
             simulations = _restored(writer, setups, is_new=stop is not None) if setups else None
             # Everything above only reads, so a rejected run is left as it was.
+            ranks.barrier("the resumption of a run")
             if stop is not None:
                 with files.blaming(path, "DIR", "a folder that can be written", "{error}."):
-                    folders.prepare_extension(path)
+                    ranks.on_first(lambda: folders.prepare_extension(path), "the extension of a run")
                 # The first manifest that mentions the extension must have everything that is needed to resume it.
                 manifest |= manifest_events(setups)
             mark_resumed(manifest)
@@ -143,7 +144,8 @@ def resume(
                 if trials is None and not manifest.get("extended"):
                     write_traces(writer, setups)  # The first start may have ended before it wrote them.
                 else:
-                    (path / "summary.json").unlink(missing_ok=True)
+                    if ranks.is_first():
+                        (path / "summary.json").unlink(missing_ok=True)
                     write_inputs(writer, spec, setups)
                 simulations = simulations or simulations_of(setups)
                 results = execute(
@@ -188,6 +190,7 @@ def _folder_of(run: Any) -> Path:
             run,
             "the path of a run folder, the results of one run folder, or a result of decentral.simulate",
         )
+    require_shared(Path(folder))
     if is_sweep(Path(folder)):
         message = f"{folder} holds a sweep, not a single run. To continue it, repeat the same decentral sweep command."
         raise Conflict("DIR", message, got=str(folder))

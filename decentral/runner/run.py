@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import jax
 
-from decentral import loggers
+from decentral import loggers, ranks
 from decentral.config.overrides import overridden, read_tables
 from decentral.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, RunFailed
@@ -166,8 +166,12 @@ def run_spec(
     callbacks: Sequence[Callback],
 ) -> Comparison:
     """Tune and run the algorithms of a validated spec. Without a destination, nothing is written."""
+    if live is not None:
+        ranks.require_one_process("A live run")
     if destination is not None:
-        folders.require_free(destination.out, destination.overwrite)
+        ranks.on_first(
+            lambda: folders.require_free(destination.out, destination.overwrite), "the start of a run"
+        )
     with contextlib.ExitStack() as stack:
         on_interrupt = stack.enter_context(interruptible())
         stack.enter_context(precision(spec.dtype == "float64"))
@@ -347,6 +351,7 @@ def stored(results: Sequence[Result], path: Path, *, plot: bool) -> Comparison:
     folder.require_current()  # This reads the manifest, so that later changes to the folder are noticed.
     placed = [dataclasses.replace(result, place=Place(folder, result.name)) for result in results]
     comparison = Comparison([titled(result, folder.manifest) for result in placed], path)
-    if plot:
+    if plot and ranks.is_first():
         write_figures(comparison)
+    ranks.barrier("the end of a run")  # From here on, any rank may use or move the folder.
     return comparison

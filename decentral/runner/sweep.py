@@ -19,6 +19,7 @@ from typing import Any
 
 import jax
 
+from decentral import ranks
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import MeasuredTime
 from decentral.config.grid import Point, points_of
@@ -187,6 +188,7 @@ def plan_sweep(
     Raises:
         InvalidInput: A setting is invalid, or the folder holds something other than this sweep.
     """
+    ranks.require_one_process("A sweep")
     tables = read_tables(source, smoke=smoke) | ({} if seeds is None else {"seeds": seeds})
     seed = tables.get("seed", 0)
     seed = seed if isinstance(seed, int) and seed >= 0 else 0  # An invalid seed is reported below.
@@ -488,6 +490,7 @@ def run_group(sweep_dir: str, group: int) -> None:
     Raises:
         InvalidInput: The folder does not hold a sweep.
     """
+    ranks.require_one_process("A task of a sweep")
     folder = Path(sweep_dir)
     # The lock is needed because a scheduler may consider a slow worker dead and start its task a second time.
     with folders.exclusive(folder, what="a group", lock=f"group_{group}", wait=True):

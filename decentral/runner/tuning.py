@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral import ranks
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.config.grid import Point, on_edge, points
 from decentral.errors import GridEdgeWarning, RunFailed, RunWarning
@@ -216,7 +217,7 @@ def tuned(
     }
 
     def save() -> None:
-        if writer is not None:
+        if writer is not None and ranks.is_first():
             folders.write_json(writer.path / "tuning.json", record)
             writer.manifest["tuning_wall_s"] = {name: entry["wall_s"] for name, entry in entries.items()}
 

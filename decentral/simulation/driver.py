@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from decentral import ranks
 from decentral.errors import InvalidInput
 from decentral.progress import bar
 from decentral.results.result import Callback, Evaluation, Result
@@ -38,6 +39,8 @@ def run_to_end(
         DivergenceWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` simulation does not warn.
     """
     callbacks, outcome, reported = as_callbacks(callback), RunOutcome(simulation), len(simulation.recorded)
+    # This also detects ranks that have restored different checkpoints.
+    ranks.barrier(f"step {simulation.position} of {simulation.name}")
     simulation.warm_up()
     layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
     total = simulation.trace.horizon_s

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral import ranks
 from decentral.algorithm import Algorithm
 from decentral.errors import Conflict, RunWarning, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
@@ -133,6 +134,12 @@ def _with_observed_events(setup: Setup) -> Setup:
     Normally the timing of all events is simulated before any training. Here that is impossible, so the models are trained while
     the events are generated.
     """
+    if ranks.count() > 1:
+        message = (
+            f"{setup.name} cannot run on {ranks.count()} ranks, because its protocol {type(setup.protocol).__name__} observes "
+            "the workers' values, and ranks need all events in advance. Start it without torchrun, srun or mpirun."
+        )
+        raise Conflict("protocol", message)
     setup = dataclasses.replace(setup, executor="sequential", may_stream=False, is_observed=True)
     setup = dataclasses.replace(setup, size=setup.checked_size())
     with naming(setup.environments[0].topology.labels):

@@ -68,9 +68,9 @@ class Fingerprint(NamedTuple):
         events.add(self.events)
         return {
             "their problem": problem_hash(self.problems),
-            "their algorithm, step sizes or initial state": _tree_hash(self.algorithms),
+            "their algorithm, step sizes or initial state": tree_hash(self.algorithms),
             "their events before the earlier stop": events.hexdigest(self.events, 0.0),
-            "their seeds, or in weights that depend on the rates of the whole run (rescale)": _tree_hash(
+            "their seeds, or in weights that depend on the rates of the whole run (rescale)": tree_hash(
                 self.weights
             ),
             "how their events are batched, which affects the rounding": repr(self.batching),
@@ -84,7 +84,7 @@ def problem_hash(problems: Sequence[Problem]) -> str:
     return hashlib.sha256("".join(digests).encode()).hexdigest()
 
 
-def _tree_hash(tree: Any) -> str:
+def tree_hash(tree: Any) -> str:
     """Hash the structure and the leaves of a pytree, including the code of the functions and user classes in it."""
     leaves, structure = jax.tree.flatten(unwrap_keys(tree))
     digest = hashlib.sha256(b"".join(_contents(structure)))

@@ -26,6 +26,7 @@ from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import targets_of
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
+from decentral.simulation.agreement import require_same_on_ranks
 from decentral.simulation.feedback import feedback_keys
 from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.setup import Setup, check_workers
@@ -62,6 +63,7 @@ class Simulation:
         unload_excess_programs()
         trace, is_batched = setup.events, setup.executor == BatchedExecutor.name
         assert trace is not None
+        require_same_on_ranks(setup)
         check_workers(setup.problems, trace)
         replicas, stored_s = len(trace.replicas), trace.replicas[0].unit_s or 1.0
         self.setup, self.environments, self.algorithms = setup, setup.environments, setup.algorithms

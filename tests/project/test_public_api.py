@@ -29,7 +29,7 @@ STABLE = """
     StopAtSamples StopAtEpochs StopAtTokens
     Algorithm Optimizer Problem Protocol Node NodeProtocol WorkerView Environment pytree static
     DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning
-    algorithm analysis cluster cost errors loggers optical plotting problem protocol testing topology
+    algorithm analysis cluster cost errors loggers optical plotting problem protocol ranks testing topology
 """
 """The top-level names other than the algorithm and protocol classes."""
 

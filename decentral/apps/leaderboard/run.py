@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files
+from decentral import files, ranks
 from decentral.algorithm import DiLoCo
 from decentral.algorithm.base import fill
 from decentral.apps.leaderboard.table import Leaderboard, Score
@@ -113,6 +113,7 @@ def leaderboard(
     Raises:
         InvalidInput: The spec, its results file or a name in ``only`` is invalid. Nothing has been run.
     """
+    ranks.require_one_process("The leaderboard")
     tables = read_tables(source, smoke=smoke)
     axes, default_only = _axes(tables.pop("leaderboard", None))
     listed, tables = algorithm_names(tables), _with_registered(tables, str(source))

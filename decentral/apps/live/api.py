@@ -20,7 +20,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral import files
+from decentral import files, ranks
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import as_algorithm
 from decentral.apps.live.coordinator import Caller
@@ -133,6 +133,7 @@ def live(
         >>> bool(verify(result))
         True
     """
+    ranks.require_one_process("A live run")
     processes = processes or Processes()
     kept = {}
     if protocol is None and cluster is None and as_algorithm(algorithm).default_protocol(2) == Poisson():

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral import files
+from decentral import files, ranks
 from decentral.analysis.statistics import AXES
 from decentral.apps.live.api import at_start, require_live_extra, states_of
 from decentral.apps.live.completeness import required_states
@@ -176,6 +176,7 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
         MissingExtra: The optional dependencies ``decentral[live]`` are not installed.
         RunFailed: The logged events cannot be replayed.
     """
+    ranks.require_one_process("The verification")
     require_live_extra()
     if isinstance(run, Result) and run.place is None:
         session = run.session

@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import tomli_w
 
+from decentral import ranks
 from decentral.apps.meta_training.plots import plot_meta_loss
 from decentral.apps.meta_training.task import Task
 from decentral.apps.meta_training.tasks import ProblemTask, trace_task
@@ -92,6 +93,7 @@ def meta_train(
         >>> trained = meta_train(ProblemTask(teacher, optimizer), PES(outer_steps=20))  # Use more steps in practice.
         >>> algorithm = Gossip(optimizer=optimizer.with_meta_parameters(trained.meta_parameters))
     """
+    ranks.require_one_process("A meta-training")
     check_integer("seed", seed, 0)
     if initial is not None and not isinstance(initial, MetaParameters):
         raise InvalidInput(
@@ -330,6 +332,7 @@ def run_meta_training(
         InvalidInput: The spec or the folder is invalid. Nothing has been written.
         MetaTrainingFailed: A meta-gradient is NaN or infinite. The folder holds the last valid meta-parameters.
     """
+    ranks.require_one_process("A meta-training")
     spec = load_meta_spec(source, overrides=overrides, smoke=smoke)
     folders.require_free(out, overwrite)
     with interruptible() as resume_hint:
@@ -353,6 +356,7 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
             devices have changed since it started.
         MetaTrainingFailed: A meta-gradient is NaN or infinite. The folder holds the last valid meta-parameters.
     """
+    ranks.require_one_process("A meta-training")
     path = folders.require_run(folder)
     manifest = folders.read_manifest(path)
     if manifest.get("status") == "finished":

@@ -11,6 +11,7 @@ from typing import Any
 
 import tomli_w
 
+from decentral import ranks
 from decentral.apps.planner.candidates import BATCHES, METHODS, candidates, distinct, estimate
 from decentral.apps.planner.question import ask
 from decentral.apps.planner.race import Race
@@ -72,6 +73,7 @@ def plan(
         InvalidInput: An argument is invalid, or no selected method can run on this cluster. Nothing has been written.
         RunFailed: One of the simulations failed.
     """
+    ranks.require_one_process("The planner")
     log = write_line if progress else lambda line: None
     check_number("--price", 0 if price is None else price)
     tables = spec_tables(source, list(dict.fromkeys(entry.partition(":")[0] for entry in algorithms)))
