@@ -15,8 +15,10 @@ import os
 import secrets
 import tomllib
 import warnings
+import weakref
 import zipfile
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -136,19 +138,64 @@ def read_arrays(
     If the file cannot be read, an ``InvalidInput`` is raised. Its message is built from ``name`` (the setting that gave the
     file), ``allowed`` (a description of a valid file) and ``advice``.
     """
-    with reading(path, name, allowed, advice) as raw, zipfile.ZipFile(raw) as archive:
-        entries = {entry.filename.removesuffix(".npy"): entry for entry in archive.infolist()}
-        size = sum(entry.file_size for entry in archive.infolist())
-        if size > max(EXPANDED_BYTES, EXPANSION * os.path.getsize(path)):
-            raise ValueError(
-                f"The archive would expand to {size:,} bytes, more than {EXPANSION} times its size."
-            )
-        found = {}
-        for key, entry in entries.items():
-            if only is None or key in only:
-                with archive.open(entry) as file:
-                    found[key] = read_array(file, entry.file_size)
-        return found
+    archive = _Archive(path, name, allowed, advice)
+    return {key: archive.read(key) for key in archive.entries if only is None or key in only}
+
+
+def open_arrays(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> LazyArrays:
+    """Return the arrays of an ``.npz`` file as :func:`read_arrays` does, but read each one only on demand."""
+    archive = _Archive(path, name, allowed, advice)
+    return LazyArrays({key: partial(archive.read, key) for key in archive.entries})
+
+
+class LazyArrays(Mapping[str, np.ndarray]):
+    """Named arrays that are loaded whenever they are accessed, so that they need not fit into memory together.
+
+    Args:
+        loaders: A function for each name that returns the array.
+    """
+
+    def __init__(self, loaders: Mapping[str, Callable[[], np.ndarray]]) -> None:
+        self._loaders = loaders
+
+    @classmethod
+    def merge(cls, *parts: Mapping[str, np.ndarray], without: Container[str] = ()) -> LazyArrays:
+        """Return the arrays of all ``parts``, except those named in ``without``. None of them is loaded."""
+        loaders = {name: partial(part.__getitem__, name) for part in parts for name in part}
+        return cls({name: load for name, load in loaders.items() if name not in without})
+
+    def __getitem__(self, name: str) -> np.ndarray:
+        return self._loaders[name]()
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._loaders
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._loaders)
+
+    def __len__(self) -> int:
+        return len(self._loaders)
+
+
+class _Archive:
+    """An ``.npz`` file that stays open for as long as this object exists."""
+
+    def __init__(self, path: str | os.PathLike, name: str, allowed: str, advice: str) -> None:
+        self._blaming = partial(blaming, path, name, allowed, advice)
+        with reading(path, name, allowed, advice):
+            self._zip = zipfile.ZipFile(path)
+            weakref.finalize(self, self._zip.close)
+            size = sum(entry.file_size for entry in self._zip.infolist())
+            if size > max(EXPANDED_BYTES, EXPANSION * os.path.getsize(path)):
+                raise ValueError(
+                    f"The archive would expand to {size:,} bytes, more than {EXPANSION} times its size."
+                )
+        self.entries = {entry.filename.removesuffix(".npy"): entry for entry in self._zip.infolist()}
+
+    def read(self, key: str) -> np.ndarray:
+        entry = self.entries[key]
+        with self._blaming(), self._zip.open(entry) as file:
+            return read_array(file, entry.file_size)
 
 
 def read_array(file: Any, size: int) -> np.ndarray:

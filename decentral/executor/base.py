@@ -247,7 +247,7 @@ class Executor(abc.ABC):
         """
 
     @abc.abstractmethod
-    def arrays(self) -> dict[str, np.ndarray]:
+    def arrays(self) -> Mapping[str, np.ndarray]:
         """Return all states, and all gradients and messages in flight, as named NumPy arrays for a checkpoint."""
 
     @abc.abstractmethod

@@ -16,7 +16,9 @@ import os
 import platform
 import re
 import shutil
+import string
 import subprocess
+import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -43,6 +45,8 @@ WRITTEN = (
 )
 """The files that a run may write, in addition to ``manifest.json``, ``checkpoint/`` and the files of each algorithm."""
 OF_ALGORITHMS = ("trace_{}.npz", "states_{}.npz", "model_{}.safetensors", "final_{}.npz")
+SHARD_SUFFIX = r"\.[0-9a-f]{8}-[0-9]+\.shard"
+"""The end of the name of one rank's part of a checkpoint, with a random version and the rank."""
 LOGS = {"csv": "metrics.csv", "tensorboard": "tensorboard", "wandb": "wandb"}
 """The file or folder of each logger that a manifest can list under ``log``."""
 META_TRAINING = "meta-training"
@@ -160,6 +164,9 @@ def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
     names = {*WRITTEN, *(form.format(name) for form in OF_ALGORITHMS for name in algorithms)}
     names |= {LOGS[name] for name in (*logs_of(earlier), *logs_of(manifest))}
     there = [path for path in folder.iterdir() if path.name in names]
+    for name in algorithms:
+        there += shards_of(folder / f"final_{name}.npz") if _NAME.fullmatch(name) else []
+    there += folder.glob("checkpoint/*.shard")
     return [*there, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
 
 
@@ -277,14 +284,22 @@ def write_json(path: Path, data: Mapping[str, Any]) -> None:
 
 
 def write_arrays(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
-    """Write an npz file atomically. Equal arrays give identical bytes, because NumPy uses a fixed timestamp."""
-    ordered: dict[str, Any] = {key: arrays[key] for key in sorted(arrays)}
-    with replacing(path) as file:
-        np.savez(file, **ordered)
+    """Write an npz file atomically, one array at a time. Equal arrays give identical bytes."""
+    # In numerical order, the tensors that a checkpoint takes from one buffer follow each other.
+    names = sorted(arrays, key=lambda name: (name.rstrip(string.digits), len(name), name))
+    with replacing(path) as file, zipfile.ZipFile(file, "w") as archive:
+        for name in names:
+            with archive.open(zipfile.ZipInfo(f"{name}.npy"), "w", force_zip64=True) as entry:
+                np.lib.format.write_array(entry, np.asarray(arrays[name]))
+
+
+def shards_of(checkpoint: Path) -> list[Path]:
+    """Return the files that ranks have written for a checkpoint, including those of its other versions."""
+    pattern = re.compile(re.escape(checkpoint.stem) + SHARD_SUFFIX)
+    return [path for path in checkpoint.parent.iterdir() if pattern.fullmatch(path.name)]
 
 
 DAMAGED = "The file is missing or damaged ({error})."
-BEGIN_AGAIN = "If you delete it, decentral resume restarts that algorithm from the beginning."
 
 
 def read_arrays(path: Path, what: str) -> dict[str, np.ndarray]:
@@ -293,8 +308,7 @@ def read_arrays(path: Path, what: str) -> dict[str, np.ndarray]:
     Raises:
         InvalidInput: The file is missing or damaged.
     """
-    advice = f"{DAMAGED} {BEGIN_AGAIN}" if what == "checkpoint" else DAMAGED
-    return files.read_arrays(path, what, "an intact file written by decentral", advice)
+    return files.read_arrays(path, what, "an intact file written by decentral", DAMAGED)
 
 
 def _damaged(what: str, path: Path, reason: str) -> InvalidInput:

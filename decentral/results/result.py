@@ -22,6 +22,7 @@ from decentral.errors import InvalidInput, MissingExtra, NotHeld
 from decentral.metrics import require_direction, require_recorded
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
+from decentral.results.checkpoint import read_checkpoint
 from decentral.results.model import FinalModels
 from decentral.results.writer import save_results
 
@@ -123,7 +124,7 @@ class Session:
     final: Callable[[], Any] | None
     models: Callable[[], FinalModels]
     state_bytes: int
-    checkpoint: Callable[[], dict[str, np.ndarray]] | None
+    checkpoint: Callable[[], Mapping[str, np.ndarray]] | None
     link_load: Callable[[], dict[str, np.ndarray]] | None
     kept: dict[int, Any] | None = None
 
@@ -423,17 +424,18 @@ class Result:
         file = self._stored("model_{}.safetensors")
         return file and FinalModels.load(file, self.seeds)
 
-    def checkpoint(self) -> dict[str, np.ndarray] | None:
+    def checkpoint(self) -> Mapping[str, np.ndarray] | None:
         """Return the final checkpoint as named NumPy arrays, or None if it was not kept.
 
         :func:`decentral.resume` uses this checkpoint to continue a finished run for longer, without repeating the finished part.
+        On several ranks, a result that is not stored in a run folder has only the states of its own rank.
         """
         if self.session is not None and self.session.checkpoint is not None:
             return self.session.checkpoint()
         if self.place is not None and self.place.run.is_outdated():
             return None
         file = self._stored("final_{}.npz")
-        return file and folders.read_arrays(file, "checkpoint")
+        return file and read_checkpoint(file)
 
     def link_load(self) -> dict[str, np.ndarray] | None:
         """Return the mean traffic and utilization of every network link in the run of the first seed.

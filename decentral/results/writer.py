@@ -15,6 +15,7 @@ import numpy as np
 from decentral import ranks
 from decentral.errors import Conflict, RunWarning, described, warning_kind
 from decentral.results import folder as folders
+from decentral.results.checkpoint import write_checkpoint
 
 NOT_RUNNABLE = "# These results were saved from Python. This file describes them, but it cannot be run.\n"
 """The first line of the ``spec.toml`` of a run whose inputs were Python objects."""
@@ -221,7 +222,7 @@ class RunWriter:
         if ranks.is_first() and final != "none" and (models := result.final_models) is not None:
             models.save(self.path / f"model_{result.name}.safetensors", result.seeds)
         if final in (None, "checkpoint") and (checkpoint := result.checkpoint()) is not None:
-            folders.write_arrays(self.path / f"final_{result.name}.npz", checkpoint)
+            write_checkpoint(self.path / f"final_{result.name}.npz", checkpoint)
 
     @ranks.first_only
     def write_summary(self, results: Sequence[Any]) -> None:

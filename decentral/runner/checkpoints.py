@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import time
 from pathlib import Path
 
 import numpy as np
 
-from decentral.errors import Conflict, InvalidInput
-from decentral.results import folder as folders
+from decentral import ranks
+from decentral.errors import InvalidInput
+from decentral.files import LazyArrays
+from decentral.results.checkpoint import damaged_checkpoint, read_checkpoint, write_checkpoint
 from decentral.simulation.simulation import Simulation
 
 CHECKPOINT_EVERY_S = 10.0
+_MOST_GROWTH = 8
+"""The largest factor by which the number of steps between two checks of the clock grows."""
 
 
 class Checkpoints:
@@ -19,20 +24,50 @@ class Checkpoints:
 
     Checkpoints are written every ``every_s`` seconds of wall time. For large states the interval grows, so that writing takes at
     most a tenth of the time.
+
+    The clocks of several ranks disagree, and waiting for each other after every step would be slow. Rank 0
+    therefore predicts the step at which the next checkpoint is due, and the ranks consult its clock only then.
     """
 
     def __init__(self, folder: Path, every_s: float = CHECKPOINT_EVERY_S) -> None:
-        self.folder, self.every_s = folder, every_s
+        self.folder = folder
+        self.every_s = every_s
         self.due_s = time.perf_counter() + every_s
+        self._check_after(1)
 
     def after_step(self, simulation: Simulation) -> None:
-        """Write a checkpoint if one is due or if the simulation has finished."""
-        began = time.perf_counter()
-        if began >= self.due_s or simulation.done:
-            wall = {f"wall_{stage}": np.array(value) for stage, value in simulation.wall_s.items()}
-            folders.write_arrays(self._path(simulation), simulation.snapshot() | wall)
-            ended = time.perf_counter()
-            self.due_s = ended + max(self.every_s, 10 * (ended - began))
+        """Write a checkpoint if one is due or if the simulation has finished. All ranks must call this."""
+        self._steps += 1
+        if simulation.done:
+            self._write(simulation)
+            self._check_after(1)  # The next simulation may have slower steps.
+        elif self._steps >= self._planned_steps:
+            now_s = time.perf_counter()
+            step_s = (now_s - self._checked_s) / self._steps
+            if ranks.broadcast(now_s >= self.due_s, "the decision to write a checkpoint"):
+                self._write(simulation)
+            self._check_after(self._steps_until_due(step_s))
+
+    def _check_after(self, steps: int) -> None:
+        self._planned_steps = steps
+        self._steps = 0
+        self._checked_s = time.perf_counter()
+
+    def _steps_until_due(self, step_s: float) -> int:
+        if ranks.count() == 1:
+            return 1
+        # Aiming a little late avoids a series of checks just before the checkpoint is due.
+        predicted = 1.1 * (self.due_s - time.perf_counter()) / step_s
+        # A few fast steps say little about the later ones.
+        steps = math.ceil(min(predicted, _MOST_GROWTH * self._steps))
+        return ranks.broadcast(max(steps, 1), "the step of the next checkpoint")
+
+    def _write(self, simulation: Simulation) -> None:
+        began_s = time.perf_counter()
+        wall = {f"wall_{stage}": np.array(value) for stage, value in simulation.wall_s.items()}
+        write_checkpoint(self._path(simulation), LazyArrays.merge(simulation.snapshot(), wall))
+        ended_s = time.perf_counter()
+        self.due_s = ended_s + max(self.every_s, 10 * (ended_s - began_s))
 
     def restore(self, simulation: Simulation) -> bool:
         """Load a simulation's state and wall times from its checkpoint file, and return False if there is no such file.
@@ -43,14 +78,13 @@ class Checkpoints:
         path = self._path(simulation)
         if not path.exists():
             return False
-        arrays = folders.read_arrays(path, "checkpoint")
+        arrays = read_checkpoint(path)
         try:
             simulation.restore(arrays)
             for stage in simulation.wall_s:
                 simulation.wall_s[stage] += float(arrays.get(f"wall_{stage}", 0.0))
         except (InvalidInput, KeyError, ValueError, TypeError, IndexError) as error:
-            message = f"{path} is damaged or belongs to another run ({error}). {folders.BEGIN_AGAIN}"
-            raise Conflict("checkpoint", message, got=str(path)) from None
+            raise damaged_checkpoint(path, str(error)) from None
         return True
 
     def _path(self, simulation: Simulation) -> Path:

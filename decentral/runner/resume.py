@@ -16,6 +16,7 @@ from decentral.errors import Conflict, InvalidInput, RunWarning
 from decentral.protocol import AnyStop
 from decentral.protocol.base import STOPS, as_stop
 from decentral.results import folder as folders
+from decentral.results.checkpoint import read_checkpoint, verify_checkpoint
 from decentral.results.comparison import Comparison
 from decentral.results.result import Callback, Result, RunFolder
 from decentral.results.sweep import is_sweep
@@ -381,7 +382,7 @@ def _restored(writer: RunWriter, setups: Sequence[Setup], *, is_new: bool) -> It
     """
     path, checkpoints = writer.path, Checkpoints(writer.path / "checkpoint")
     for file in (*(() if is_new else checkpoints.folder.glob("*.npz")), *path.glob("final_*.npz")):
-        folders.read_arrays(file, "checkpoint")
+        verify_checkpoint(file)
     if (path / "metrics.npz").exists():
         folders.read_metrics(path)
 
@@ -389,7 +390,7 @@ def _restored(writer: RunWriter, setups: Sequence[Setup], *, is_new: bool) -> It
         simulation = Simulation(setup)
         if (is_new or not checkpoints.restore(simulation)) and writer.manifest.get("extended"):
             file = path / f"final_{setup.name}.npz"
-            continue_from(simulation, folders.read_arrays(file, "checkpoint") if file.is_file() else None)
+            continue_from(simulation, read_checkpoint(file) if file.is_file() else None)
             earlier: Mapping[str, float] = writer.manifest.get("wall_s", {}).get(setup.name, {})
             simulation.wall_s = {
                 stage: own + earlier.get(stage, 0.0) for stage, own in simulation.wall_s.items()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
@@ -19,12 +19,13 @@ from decentral.analysis.statistics import AXES, time_to_target_summary
 from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.cost.step.worker import performance
 from decentral.errors import DivergenceWarning, RunWarning
+from decentral.files import LazyArrays
 from decentral.metrics import DECIDING, require_direction
 from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
 from decentral.results.record import Record
-from decentral.results.result import Info, Result, Session
+from decentral.results.result import KEPT_STATE_BYTES, Info, Result, Session
 from decentral.simulation.device_costs import optimizer_costs
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
 from decentral.simulation.events import has_graph_constants
@@ -244,9 +245,7 @@ class RunOutcome:
             states=run.states,
             final=final,
             models=models,
-            state_bytes=sum(
-                run.element_bytes[bank] * count for bank, count in run.executor.layout.state_banks.items()
-            ),
+            state_bytes=self._state_bytes(),
             checkpoint=self._checkpoint(),
             link_load=partial(_link_load, setup) if has_link_load else None,
         )
@@ -278,9 +277,17 @@ class RunOutcome:
             or run.record.final in ("model", "none")
         ):
             return None
+        arrays = run.state_arrays()
+        # Larger states are dropped, or go straight from their devices to a run folder.
+        if run.record.final == "checkpoint" or self._state_bytes() <= KEPT_STATE_BYTES:
+            arrays = dict(arrays)
         if run.record.trace:
-            return partial(_with_fingerprint, run.state_arrays(), run.fingerprint())
-        return partial(dict, _with_fingerprint(run.state_arrays(), run.fingerprint()))
+            return partial(_with_fingerprint, arrays, run.fingerprint())
+        return partial(LazyArrays.merge, _with_fingerprint(arrays, run.fingerprint()))
+
+    def _state_bytes(self) -> int:
+        layout = self.run.executor.layout
+        return sum(layout.element_bytes[bank] * count for bank, count in layout.state_banks.items())
 
     def _info(self) -> Info:
         """Return the mapping that becomes ``Result.info``. Its expensive entries are computed when they are first read."""
@@ -549,8 +556,8 @@ def _link_load(setup: Setup) -> dict[str, np.ndarray]:
     return {field: np.asarray(value) for field, value in load._asdict().items()}
 
 
-def _with_fingerprint(arrays: dict[str, np.ndarray], fingerprint: Fingerprint) -> dict[str, np.ndarray]:
-    return arrays | fingerprint.arrays()
+def _with_fingerprint(arrays: Mapping[str, np.ndarray], fingerprint: Fingerprint) -> LazyArrays:
+    return LazyArrays.merge(arrays, fingerprint.arrays())
 
 
 def _with_members(models: Callable[[], FinalModels], members: np.ndarray | None) -> FinalModels:

@@ -24,6 +24,7 @@ from decentral.executor.program import ExecutionContext, Program, stack_algorith
 from decentral.executor.sequential.executor import SequentialExecutor
 from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import targets_of
+from decentral.files import LazyArrays
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
 from decentral.simulation.agreement import require_same_on_ranks
@@ -369,19 +370,22 @@ class Simulation:
 
     # -- checkpoints ---------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> dict[str, np.ndarray]:
-        """Return a checkpoint of the run's position, states and metrics, as named NumPy arrays that :meth:`restore` accepts."""
-        arrays = {"position": np.array(self.position), "pieces": np.array(self.pieces)}
-        return arrays | {"window": np.array(self.window_number)} | self.state_arrays()
+    def snapshot(self) -> Mapping[str, np.ndarray]:
+        """Return a checkpoint of the run's position, states and metrics, which :meth:`restore` accepts.
 
-    def state_arrays(self) -> dict[str, np.ndarray]:
+        The states are fetched from their devices on demand, which is possible only until the next step.
+        """
+        arrays = {"position": np.array(self.position), "pieces": np.array(self.pieces)}
+        return LazyArrays.merge(arrays, {"window": np.array(self.window_number)}, self.state_arrays())
+
+    def state_arrays(self) -> Mapping[str, np.ndarray]:
         """Return the workers' states, the gradients and messages in flight, and the recorded metrics as named NumPy arrays."""
-        arrays = {"bad": self.bad.copy()} | self.executor.arrays()
+        arrays = {"bad": self.bad.copy()}
         for key in self.recorded[0] if self.recorded else ():
             arrays[f"metric_{key}"] = np.stack([entry[key] for entry in self.recorded])
         for end, metrics in self.unrecorded.items():
             arrays |= {f"{end}_{key}": values for key, values in metrics.items()}
-        return arrays
+        return LazyArrays.merge(arrays, self.executor.arrays())
 
     def restore(self, arrays: Mapping[str, np.ndarray]) -> None:
         """Restore the position, the states and the metrics from a checkpoint that :meth:`snapshot` made of the same run.
@@ -436,7 +440,7 @@ class Simulation:
             An empty string if the state was loaded. If the two runs do not begin in the same way, nothing is loaded, and the
             string names what differs, such as ``"their problem"``.
         """
-        records = max((len(values) for key, values in arrays.items() if key.startswith("metric_")), default=0)
+        records = max((len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0)
         if not 0 < records <= len(self.events):
             return "their records"
         while self.window.first_barrier + len(self.window.barriers) < records:
@@ -445,7 +449,8 @@ class Simulation:
             if self.window_number:
                 self._begin()
             return differs
-        self._load({key: values for key, values in arrays.items() if not key.startswith("final_")}, grow=True)
+        final_metrics = [key for key in arrays if key.startswith("final_")]
+        self._load(LazyArrays.merge(arrays, without=final_metrics), grow=True)
         self.position = 1 + [piece[-1] for piece in self.pieces].index(records - 1)
         return ""
 
@@ -456,11 +461,11 @@ class Simulation:
         """
         self.executor.load(arrays, grow=grow)
         self.bad = arrays.get("bad", self.bad).copy()
-        for key, values in arrays.items():
+        for key in arrays:
             end, _, metric = key.partition("_")
             if end in ("initial", "final"):
-                self.unrecorded.setdefault(end, {})[metric] = values
-        columns = {key[7:]: values for key, values in arrays.items() if key.startswith("metric_")}
+                self.unrecorded.setdefault(end, {})[metric] = arrays[key]
+        columns = {key[7:]: arrays[key] for key in arrays if key.startswith("metric_")}
         records = zip(*columns.values(), strict=True)
         self.recorded = [dict(zip(columns, values, strict=True)) for values in records]
 

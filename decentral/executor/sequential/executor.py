@@ -83,7 +83,7 @@ class SequentialExecutor(Executor):
     ) -> tuple[Callable[[], Any], Callable[[], FinalModels]]:
         return self._recorder.final(models, algorithms, elapsed)
 
-    def arrays(self) -> dict[str, np.ndarray]:  # noqa: D102
+    def arrays(self) -> Mapping[str, np.ndarray]:  # noqa: D102
         return checkpoint_arrays(self.interpreter)
 
     def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:  # noqa: D102

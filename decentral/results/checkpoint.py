@@ -1,0 +1,95 @@
+"""The files of a checkpoint, which any number of ranks can write and read.
+
+One process writes a single npz file. With several ranks, that file has only the arrays that all ranks
+hold, and names one shard per rank for the others. It is replaced after all shards have been written, so
+a job that is killed at any moment leaves a complete checkpoint.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+
+from decentral import files, ranks
+from decentral.errors import Conflict, RunFailed
+from decentral.files import LazyArrays
+from decentral.results import folder as folders
+
+_BEGIN_AGAIN = "If you delete it, decentral resume restarts that algorithm from the beginning."
+_DAMAGED_SHARD = (
+    f"{folders.DAMAGED} If you delete the npz file whose name begins in the same way, decentral resume "
+    "restarts that algorithm from the beginning."
+)
+_SHARDS = "shards"
+"""The name of the array that lists the suffixes of a checkpoint's shards."""
+
+
+def write_checkpoint(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
+    """Replace a checkpoint atomically. Every rank must call this function with the arrays that it holds.
+
+    Raises:
+        RunFailed: The ranks do not share the folder.
+    """
+    suffixes = []
+    if ranks.count() > 1:
+        # New names keep the shards of the previous checkpoint intact.
+        version = ranks.broadcast(secrets.token_hex(4), "the start of a checkpoint")
+        suffixes = [f".{version}-{rank}.shard" for rank in range(ranks.count())]
+        common = _write_shards([path.with_suffix(suffix) for suffix in suffixes], arrays)
+        arrays = LazyArrays.merge(common, {_SHARDS: np.array(suffixes)})
+    if ranks.is_first():
+        folders.write_arrays(path, arrays)
+        current = {path.with_suffix(suffix) for suffix in suffixes}
+        for outdated in set(folders.shards_of(path)) - current:
+            outdated.unlink()
+
+
+def _write_shards(shards: list[Path], arrays: Mapping[str, np.ndarray]) -> LazyArrays:
+    """Write this rank's shard, wait for the other shards, and return the arrays that all ranks hold."""
+    names_by_rank = ranks.all_gather(list(arrays), "the contents of a checkpoint")
+    common = set(arrays).intersection(*names_by_rank)
+    elsewhere = common.union(*names_by_rank[: ranks.rank()])
+    folder = shards[0].parent
+    if folder.is_dir():
+        folders.write_arrays(shards[ranks.rank()], LazyArrays.merge(arrays, without=elsewhere))
+    ranks.barrier("the end of a checkpoint")
+    for rank, shard in enumerate(shards):
+        if ranks.is_first() and not shard.is_file():
+            raise RunFailed(
+                f"Rank {rank} cannot write its part of a checkpoint, because it does not share the folder "
+                f"{folder} with rank 0. Put the run folder on a file system that all machines share."
+            )
+    return LazyArrays.merge(arrays, without=set(arrays) - common)
+
+
+def read_checkpoint(path: Path) -> LazyArrays:
+    """Return the arrays of a checkpoint. They are read on demand, so a rank loads only its own states.
+
+    Raises:
+        InvalidInput: A file is missing or damaged. Accessing a damaged array raises this error too.
+    """
+    allowed = "an intact file written by decentral"
+    common = files.open_arrays(path, "checkpoint", allowed, f"{folders.DAMAGED} {_BEGIN_AGAIN}")
+    shards = []
+    for suffix in map(str, np.ravel(common.get(_SHARDS, []))):
+        if not re.fullmatch(folders.SHARD_SUFFIX, suffix):
+            raise damaged_checkpoint(path, f"{suffix!r} does not name a shard")
+        shards.append(files.open_arrays(path.with_suffix(suffix), "checkpoint", allowed, _DAMAGED_SHARD))
+    return LazyArrays.merge(common, *shards, without=[_SHARDS])
+
+
+def verify_checkpoint(path: Path) -> None:
+    """Raise ``InvalidInput`` if a checkpoint is damaged. Each rank checks a part of the arrays."""
+    arrays = read_checkpoint(path)
+    for name in list(arrays)[ranks.rank() :: ranks.count()]:
+        arrays[name]  # Reading an array verifies its checksum.
+
+
+def damaged_checkpoint(path: Path, reason: str) -> Conflict:
+    """Return the error for a checkpoint whose arrays do not fit the run."""
+    message = f"{path} is damaged or belongs to another run ({reason}). {_BEGIN_AGAIN}"
+    return Conflict("checkpoint", message, got=str(path))
