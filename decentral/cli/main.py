@@ -22,6 +22,7 @@ from decentral import ranks
 from decentral.cache import enable_compilation_cache
 from decentral.cli import clusters, doctor, listing, meta_training, results, runs, sweeps
 from decentral.errors import DecentralError, Interrupted, InvalidInput, RunFailed, printable
+from decentral.ranks import watchdog
 from decentral.runner import interrupt as interruption
 from decentral.untrusted import ignore_local_configuration, safe_path
 
@@ -81,6 +82,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 message, status = str(error), 2
             else:
                 raise
+        if arguments is None:
+            watchdog.end_job(message, status)
         print(f"decentral: {message}", file=sys.stderr)
         return status
 

@@ -5,17 +5,18 @@ All ranks must call the functions that exchange values in the same order, and fr
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import json
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from decentral.errors import Conflict, InvalidInput, RunFailed, described
-from decentral.ranks import addresses
+from decentral.ranks import addresses, watchdog
 from decentral.ranks.launch import (
     INDEPENDENT,
     LOOPBACK,
@@ -37,6 +38,8 @@ _PATIENCE_S = 60.0
 _TRANSFER_TIMEOUT_S = 7 * 24 * 3600
 # JAX's default stages transfers in buffers of 256 MiB.
 _TRANSFER_CHUNK_BYTES = 4 * 2**20
+_RECOVERABILITY = "jax_enable_recoverability"
+_LOG_WARNINGS = 1  # The default level of XLA's log.
 _exchanges = itertools.count()
 _initialized = threading.Event()
 
@@ -77,9 +80,11 @@ def initialize() -> None:
     launch = current_launch()
     if xla_bridge.backends_are_initialized():
         _check_started_devices()
+        _start_watchdog()
     else:
         if launch is not None and not jax.distributed.is_initialized():
             _connect(launch)
+        _start_watchdog()
         _configure_transfers()
         # NCCL and PyTorch need memory of their own on the GPU.
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
@@ -188,17 +193,42 @@ def _connect(launch: Launch) -> None:
     reminder = threading.Timer(_PATIENCE_S, sys.stderr.write, [hint])
     reminder.start()
     try:
-        jax.distributed.initialize(
-            coordinator,
-            launch.count,
-            launch.rank,
-            local_device_ids=None if os.environ.get("JAX_LOCAL_DEVICE_IDS") else [launch.gpu],
-            cluster_detection_method="deactivate",
-            # The service has no authentication, so a job on one machine does not offer it to the network.
-            coordinator_bind_address=coordinator if host == LOOPBACK else None,
-        )
+        with _surviving_deaths():
+            jax.distributed.initialize(
+                coordinator,
+                launch.count,
+                launch.rank,
+                local_device_ids=None if os.environ.get("JAX_LOCAL_DEVICE_IDS") else [launch.gpu],
+                cluster_detection_method="deactivate",
+                heartbeat_timeout_seconds=watchdog.HEARTBEAT_TIMEOUT_S,
+                # The service has no authentication, so a job on one machine does not offer it to the network.
+                coordinator_bind_address=coordinator if host == LOOPBACK else None,
+            )
     finally:
         reminder.cancel()
+
+
+@contextlib.contextmanager
+def _surviving_deaths() -> Iterator[None]:
+    """Connect such that JAX does not abort the survivors of a dead rank, so that the watchdog can explain it."""
+    import jax
+    from jax._src.lib import utils
+
+    if _RECOVERABILITY in jax.config.values:
+        jax.config.update(_RECOVERABILITY, True)
+    # JAX warns that the ranks must then synchronize their exit, which the watchdog does.
+    has_default_level = os.environ.get("TF_CPP_MIN_LOG_LEVEL") == str(_LOG_WARNINGS)
+    with contextlib.ExitStack() as stack:
+        if has_default_level and jax.config.values["jax_logging_level"] in (None, "NOTSET"):
+            utils.absl_set_min_log_level(_LOG_WARNINGS + 1)
+            stack.callback(utils.absl_set_min_log_level, _LOG_WARNINGS)
+        yield
+
+
+def _start_watchdog() -> None:
+    import jax
+
+    watchdog.start(_connection(), detects_deaths=bool(jax.config.values.get(_RECOVERABILITY)))
 
 
 def _check_port(interface: str, port: int) -> None:
@@ -250,6 +280,7 @@ def _check_started_devices() -> None:
 
 
 def _exchange(value: Any, name: str) -> list[Any]:
+    watchdog.count_collective()
     index = next(_exchanges)
     client().key_value_set(f"decentral/exchange/{index}/{rank()}", json.dumps([name, value]))
     entries = [json.loads(_wait_for(f"decentral/exchange/{index}/{other}")) for other in range(count())]

@@ -14,6 +14,7 @@ import numpy as np
 
 from decentral import ranks
 from decentral.errors import Conflict, RunWarning, described, warning_kind
+from decentral.ranks import watchdog
 from decentral.results import folder as folders
 from decentral.results.checkpoint import write_checkpoint
 
@@ -151,7 +152,8 @@ class RunWriter:
     def recording_status(self) -> Iterator[None]:
         """Return a context that writes to ``manifest.json`` whether the code inside it finished, failed or was interrupted."""
         try:
-            yield
+            with watchdog.on_failure(self._record_failure):
+                yield
         except (Exception, KeyboardInterrupt) as error:
             is_interrupt = isinstance(error, KeyboardInterrupt)
             message = "interrupted" if is_interrupt else described(error)
@@ -164,6 +166,11 @@ class RunWriter:
     def _finish(self) -> None:
         self.end("finished")
         folders.tidy(self.path)
+
+    def _record_failure(self, failure: watchdog.Failure) -> str:
+        with contextlib.suppress(OSError):
+            self.end("interrupted" if failure.is_signal else "failed", str(failure))
+        return ""
 
     def end(self, status: str, error: str | None = None) -> None:
         """Write the manifest with the final status of the run."""

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from decentral.errors import Interrupted, printable
+from decentral.ranks import watchdog
 
 STATUS = 130
 """The exit status after Ctrl-C, by the convention of shells."""
@@ -53,7 +54,8 @@ def interruptible() -> Iterator[Callable[[str], None]]:
     sys.unraisablehook = on_unraisable
     _resume_hints.append(resume_hint)
     try:
-        yield resume_hint.append
+        with watchdog.on_failure(lambda failure: resume_hint[-1] if resume_hint else ""):
+            yield resume_hint.append
     except KeyboardInterrupt:
         if resume_hint:
             raise Interrupted(f"Interrupted. {resume_hint[-1]}") from None
@@ -80,6 +82,7 @@ def listening() -> Iterator[threading.Event]:
 
     def wait() -> None:
         signal.sigwait({signal.SIGINT})
+        watchdog.stop_job(signal.SIGINT)
         pressed.set()
         if any(_resume_hints):
             signal.pthread_kill(main, signal.SIGUSR1)  # This also wakes the main thread if it is waiting.

@@ -10,6 +10,7 @@ import numpy as np
 from decentral import ranks
 from decentral.errors import InvalidInput
 from decentral.progress import bar
+from decentral.ranks import watchdog
 from decentral.results.result import Callback, Evaluation, Result
 from decentral.simulation.divergence import Diverged, remedy
 from decentral.simulation.outcome import RunOutcome
@@ -41,10 +42,14 @@ def run_to_end(
     callbacks, outcome, reported = as_callbacks(callback), RunOutcome(simulation), len(simulation.recorded)
     # This also detects ranks that have restored different checkpoints.
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
-    simulation.warm_up()
+    with watchdog.collective():
+        simulation.warm_up()
     layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
     total = simulation.trace.horizon_s
-    with bar(shown=progress, total=total, desc=simulation.name, mininterval=0.2, bar_format=layout) as shown:
+    with (
+        watchdog.collective(Diverged),
+        bar(shown=progress, total=total, desc=simulation.name, mininterval=0.2, bar_format=layout) as shown,
+    ):
         while not simulation.done:
             simulation.step()
             if simulation.has_diverged:
