@@ -95,7 +95,9 @@ def add_commands(commands: Commands) -> None:
         help="the global batch size in sequences (default: four sizes are tried)",
     )
     parser.add_argument("--price", type=float, help="the price of one device hour")
-    add_launcher(parser, "spawn", "where to run, as for a sweep (default: spawn, one process per core)")
+    add_launcher(
+        parser, "spawn", "where to run, as for a sweep (default: spawn, one process per GPU or core)"
+    )
     parser.add_argument(
         "--out", metavar="DIR", help="a new output folder (default: runs/plan-001, or the next free number)"
     )

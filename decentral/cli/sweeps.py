@@ -76,7 +76,9 @@ def add_commands(commands: Commands) -> None:
     parser.add_argument(
         "--only", metavar="A1,A2", help="select algorithms, settings or both, e.g. diloco,halos,language,wan"
     )
-    add_launcher(parser, "spawn", "where to run, as for a sweep (default: spawn, one process per core)")
+    add_launcher(
+        parser, "spawn", "where to run, as for a sweep (default: spawn, one process per GPU or core)"
+    )
     parser.add_argument(
         "--out",
         metavar="DIR",
@@ -108,7 +110,7 @@ def add_commands(commands: Commands) -> None:
     )
     parser.add_argument("--out", metavar="DIR", help="the folder for the figures (default: next to the runs)")
     parser.add_argument(
-        "--jobs", metavar="N", type=int, help="the number of processes (default: one per core)"
+        "--jobs", metavar="N", type=int, help="the number of processes (default: one per GPU or core)"
     )
     parser.add_argument(
         "--smoke",

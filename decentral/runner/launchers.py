@@ -32,6 +32,7 @@ from urllib.parse import parse_qsl
 from decentral.cache import enable_compilation_cache
 from decentral.config.plugins import import_module, modules
 from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
+from decentral.gpus import gpu_environment, jax_prefers_gpus, visible_gpus
 from decentral.runner.packing import pack, unpack
 from decentral.untrusted import ignore_local_configuration, safe_path
 
@@ -205,7 +206,8 @@ def launcher_from(given: str | Launcher, folder: Path) -> Iterator[tuple[Launche
         given: A launcher object, which is not closed afterwards, or one of these names:
 
             * ``"inline"`` runs the tasks in this process.
-            * ``"spawn:4"`` starts four single-threaded processes on this machine, and ``"spawn"`` starts one per core.
+            * ``"spawn:4"`` starts four single-threaded processes on this machine, and ``"spawn"`` starts one per GPU,
+              or one per core if JAX has no GPU. The processes divide the GPUs and their memory among themselves.
             * ``"dask:tcp://host:8786"`` connects to a running Dask scheduler.
             * ``"submitit?timeout_min=60&jobs=8"`` submits at most ``jobs`` jobs at a time to SLURM, or runs them locally if there
               is no SLURM. The other options are passed to submitit's ``update_parameters``.
@@ -231,8 +233,11 @@ def launcher_from(given: str | Launcher, folder: Path) -> Iterator[tuple[Launche
         yield _Inline(), 1
     elif kind == "spawn" and not options and (not detail or (detail.isdecimal() and int(detail))):
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        with contextlib.closing(_LocalWorkers()) as processes:
-            yield processes, int(detail or cores)
+        gpus = visible_gpus()
+        default_count = len(gpus) if gpus and jax_prefers_gpus() else cores
+        count = int(detail or default_count)
+        with contextlib.closing(_LocalWorkers(count, gpus)) as processes:
+            yield processes, count
     elif kind == "dask" and "://" in detail and not options:
         with _dask(detail) as client:
             yield client, math.inf
@@ -257,26 +262,40 @@ class _LocalWorkers:
     The processes are started by the library loky, which does not execute the user's main script again in each of them.
 
     Each process has a pool of its own. In a shared pool, the death of one process would fail all pending tasks.
+
+    Args:
+        count: The expected number of processes.
+        gpus: The GPUs to divide among them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, count: int, gpus: list[str]) -> None:
+        self._count = count
+        self._gpus = gpus
+        self._number_of: dict[Any, int] = {}
         self._last_task: dict[Any, Future] = {}
 
     def submit(self, function: Callable, /, *arguments: Any) -> Future:
         """Run a task in an idle worker process, or start a new process if none is idle."""
         import loky
 
+        busy = set()
         for worker, task in self._last_task.items():
-            if task.done() and not task.exception():
+            if not task.done():
+                busy.add(self._number_of[worker])
+            elif not task.exception():
                 with contextlib.suppress(BrokenProcessPool):  # The worker died while it was idle.
                     return self._submit_to(worker, function, *arguments)
         # By default loky restarts a worker that has grown by 300 MB, which would discard its compiled programs.
         environment = {"LOKY_MAX_MEMORY_LEAK_SIZE": str(sys.maxsize)}
         if sys.flags.ignore_environment:  # loky does not pass on -E.
             environment |= {"PYTHONPATH": "", "PYTHONHOME": ""}
+        # The replacement of a process that has died takes over its GPU.
+        number = min(set(range(len(busy) + 1)) - busy)
+        environment |= gpu_environment(self._gpus, number, self._count)
         worker = loky.ProcessPoolExecutor(
             1, initializer=_start_worker, initargs=(os.getpid(),), env=environment
         )
+        self._number_of[worker] = number
         return self._submit_to(worker, function, *arguments)
 
     def _submit_to(self, worker: Any, function: Callable, *arguments: Any) -> Future:

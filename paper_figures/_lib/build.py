@@ -141,7 +141,7 @@ def make_figures(
         smoke: Whether to use the small smoke-test runs. The table of claims is then not changed.
         runs: The directory in which run folders are looked up and created.
         out: The directory to which the figures are written. The default is ``runs``.
-        jobs: The number of processes. The default is one per core.
+        jobs: The number of processes. The default is one per GPU or core.
         package: The directory of the scripts. The table is written to ``docs/`` next to it.
         log: A function that is called with each line of output.
 

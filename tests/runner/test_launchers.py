@@ -10,8 +10,9 @@ import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -220,3 +221,30 @@ def test_slurm_options_without_slurm_give_a_warning(tmp_path, monkeypatch):
         launcher_from("submitit?slurm_partition=gpu", tmp_path / "jobs"),
     ):
         pass
+
+
+@pytest.mark.parametrize(
+    ("name", "visible", "expected"),
+    [
+        ("spawn", "3,5,6", [("3", None), ("5", None), ("6", None)]),
+        ("spawn:3", "3,5", [("3", "0.375"), ("5", None), ("3", "0.375")]),
+        ("spawn:2", "0,1,2,3", [("0,2", None), ("1,3", None)]),
+        ("spawn:1", "-1", [(None, None)]),
+    ],
+)
+def test_processes_divide_the_gpus(name, visible, expected, monkeypatch, tmp_path):
+    shares = []
+
+    def start_process(*_, env, **_options):
+        shares.append((env.get("CUDA_VISIBLE_DEVICES"), env.get("XLA_CLIENT_MEM_FRACTION")))
+        return mock.Mock(submit=lambda function: Future())
+
+    monkeypatch.setattr("loky.ProcessPoolExecutor", start_process)
+    monkeypatch.setenv("JAX_PLATFORMS", "cuda,cpu")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    with launcher_from(name, tmp_path) as (launcher, at_once):
+        futures = [launcher.submit(print) for _ in range(at_once)]
+        assert shares == expected
+        futures[-1].set_exception(RuntimeError("The process died."))
+        launcher.submit(print)
+        assert shares == [*expected, expected[-1]]
