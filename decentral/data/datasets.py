@@ -32,6 +32,8 @@ SCANNED_BYTES = 2**28
 """The size in bytes up to which arrays are checked and hashed completely. Other data sets are only sampled."""
 SPACED_SAMPLES = 64
 """The number of evenly spaced samples that are checked and hashed in a data set that is not read completely."""
+PREFETCHED_BYTES = 2**26
+"""The size in bytes above which the batches of NumPy arrays, which may be memory-mapped, are prefetched."""
 _CHUNK_BYTES = 2**22
 _PADDING_ADVICE = "Pad or truncate all samples to one shape, or pass a collate function that does."
 _UNREADABLE = {
@@ -48,9 +50,12 @@ class Dataset(abc.ABC):
 
     Attributes:
         tokens_per_sample: The number of tokens in each sample, or None if the samples are not token sequences of one length.
+        prefetch: Whether background threads read each worker's next batch during training. A subclass may set it if
+            :meth:`read` is thread-safe and uses no global random generator.
     """
 
     tokens_per_sample: int | None = None
+    prefetch: bool = False
 
     @abc.abstractmethod
     def __len__(self) -> int: ...
@@ -160,6 +165,7 @@ class Arrays(Dataset):
             shapes = jax.tree.map(lambda leaf: tuple(leaf.shape), columns)
             raise InvalidInput(name, shapes, "arrays with the same number of samples along their first axis")
         ((self._length,),) = lengths
+        self.prefetch = _should_prefetch(jax.tree.leaves(columns))
         self._check_samples()
         self.tokens_per_sample = _token_count(self)
 
@@ -183,6 +189,14 @@ class Arrays(Dataset):
             if all(isinstance(leaf, np.ndarray) for leaf in leaves)
             else None
         )
+
+
+def _should_prefetch(columns: list[Any]) -> bool:
+    """Return whether arrays are safe to read from threads, and slow enough to read that a thread saves time."""
+    in_files = [column for column in columns if not isinstance(column, np.ndarray)]
+    if in_files:
+        return all(type(column).__module__.partition(".")[0] in ("h5py", "zarr") for column in in_files)
+    return sum(column.nbytes for column in columns) > PREFETCHED_BYTES
 
 
 def as_column(name: str, value: Any) -> Any:

@@ -156,6 +156,7 @@ class _Concatenated(Dataset):
 
     def __init__(self, shards: Sequence[Shard]) -> None:
         self._shards = shards
+        self.prefetch = all(shard.dataset.prefetch for shard in shards)
         self._starts = np.cumsum([0, *map(len, shards)])
 
     def __len__(self) -> int:

@@ -15,6 +15,7 @@ class Subset(Dataset):
 
     def __init__(self, dataset: Dataset, indices: np.ndarray | range) -> None:
         self._shard, self.tokens_per_sample = Shard(dataset, indices), dataset.tokens_per_sample
+        self.prefetch = dataset.prefetch
 
     def __len__(self) -> int:
         return len(self._shard)

@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral import files
 from decentral.data.conversion import as_array
-from decentral.data.datasets import Dataset
+from decentral.data.datasets import PREFETCHED_BYTES, Dataset
 from decentral.errors import Conflict, InvalidInput, check_integer
 
 DTYPES = ("uint8", "uint16", "uint32", "int16", "int32", "int64")
@@ -81,6 +81,7 @@ class Tokens(Dataset):
                 f"One sample needs sequence_length + 1 = {self.sequence_length + 1} consecutive tokens, but there are only "
                 f"{max(map(len, self._parts))}. Use more data or a shorter sequence_length.",
             )
+        self.prefetch = isinstance(self._parts[0], _TokenFile) or self.array_bytes > PREFETCHED_BYTES
         self._check_samples()
 
     def __repr__(self) -> str:

@@ -16,6 +16,7 @@ import numpy as np
 
 from decentral.arrays import host_device
 from decentral.data.datasets import as_dataset
+from decentral.data.prefetch import BatchRequest, Prefetcher
 from decentral.data.sampling import SAMPLINGS, batch_rows
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.data.stacked import stack_padded
@@ -551,16 +552,32 @@ class ModelProblem(Problem):
         return _step_key(stream, _MODEL_STREAM, step)
 
     def _read(self, worker: int, stream: jax.Array, step: Any) -> tuple[list[PyTree], jax.Array]:
+        """Return the micro-batches and the key of one gradient, and start reading those of the worker's next one."""
+        request, key = self._request(worker, stream, int(step))
+        batches = self._prefetcher.read(request)
+        if self.data[worker].dataset.prefetch:
+            self._read_next(worker, stream, step)
+        return batches, key
+
+    def _read_next(self, worker: int, stream: jax.Array, step: Any) -> None:
+        if self.is_stochastic:
+            self._prefetcher.start(self._request(worker, stream, int(step) + 1)[0])
+
+    def _request(self, worker: int, stream: jax.Array, step: int) -> tuple[BatchRequest, jax.Array]:
         # The indices are drawn on the CPU, so that reading data does not wait for an accelerator.
-        stream, size = jax.device_put(stream, host_device()), np.int32(self.shard_sizes[worker])
+        if stream.devices() != {host_device()}:
+            stream = jax.device_put(stream, host_device())
+        size = np.int32(self.shard_sizes[worker])
         rows, seeds, key = _host_draws(
             self.sampling, self.batch_size, self.accumulate, stream, np.uint32(step), size
         )
-        shard = self.data[worker].at_step(int(step))
-        if self.is_full_batch:
-            rows = np.arange(size)[None]
-        draws = zip(np.asarray(rows), np.asarray(seeds).tolist(), strict=True)
-        return [shard.read(indices, seed) for indices, seed in draws], key
+        shard = self.data[worker].at_step(step)
+        rows = np.arange(size)[None] if self.is_full_batch else np.asarray(rows)
+        return BatchRequest(shard.dataset, list(map(shard.indices_at, rows)), np.asarray(seeds).tolist()), key
+
+    @cached_property
+    def _prefetcher(self) -> Prefetcher:
+        return Prefetcher()
 
     def reader(self) -> Callable:
         """Return a function ``(worker, stream, step) -> (micro-batches, key)`` that is pickled without the model."""

@@ -28,6 +28,7 @@ class _Standardized(Dataset):
 
     def __init__(self, source: Dataset, mean: np.ndarray, deviation: np.ndarray) -> None:
         self.source, self.mean, self.deviation = source, mean, deviation
+        self.prefetch = source.prefetch
 
     def __len__(self) -> int:
         return len(self.source)

@@ -1,0 +1,87 @@
+"""The reading of batches before they are needed."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from decentral.data.datasets import Dataset
+from decentral.pytrees import PyTree
+
+CAPACITY_BYTES = 2**29
+"""The limit on the host memory of one problem's prefetched batches."""
+LIFETIME_READS = 4096
+"""The number of other reads after which unused batches, such as those of a finished run, are dropped."""
+
+
+@dataclass(frozen=True)
+class BatchRequest:
+    """The sample indices and the augmentation seeds of the micro-batches of one gradient."""
+
+    dataset: Dataset
+    indices: Sequence[np.ndarray]
+    seeds: Sequence[int]
+
+    @property
+    def identity(self) -> tuple:
+        """A hashable value that is equal for requests of the same batches."""
+        return id(self.dataset), *self.seeds, *(indices.tobytes() for indices in self.indices)
+
+    def read(self) -> list[PyTree]:
+        """Read the micro-batches in the calling thread."""
+        return list(map(self.dataset.read, self.indices, self.seeds))
+
+
+class _Pending(NamedTuple):
+    batches: Future
+    expires_at: int
+
+
+class Prefetcher:
+    """A cache of batches that are read before they are needed. Each background thread ends after one request."""
+
+    def __init__(self) -> None:
+        self._pending: dict[tuple, _Pending] = {}
+        self._reads = 0
+        self._request_bytes = 0
+
+    def __reduce__(self) -> tuple:
+        return Prefetcher, ()
+
+    def start(self, request: BatchRequest) -> None:
+        """Read a request in the background if its data set allows that, and otherwise right away.
+
+        Nothing happens if the cache is full. An error is raised only when the batches are used.
+        """
+        if len(self._pending) * self._request_bytes >= CAPACITY_BYTES:
+            return
+        batches: Future = Future()
+
+        def read() -> None:
+            try:
+                batches.set_result(request.read())
+            except Exception as error:
+                batches.set_exception(error)
+
+        if request.dataset.prefetch:
+            threading.Thread(target=read, name="decentral-prefetch").start()
+        else:
+            read()
+        self._pending[request.identity] = _Pending(batches, self._reads + LIFETIME_READS)
+
+    def read(self, request: BatchRequest) -> list[PyTree]:
+        """Return the micro-batches of a request, whether or not it has been started."""
+        pending = self._pending.pop(request.identity, None)
+        batches = request.read() if pending is None else pending.batches.result()
+        self._request_bytes = sum(leaf.nbytes for leaf in jax.tree.leaves(batches))
+        self._reads += 1
+        oldest = next(iter(self._pending), None)
+        if oldest is not None and self._pending[oldest].expires_at < self._reads:
+            del self._pending[oldest]
+        return batches
