@@ -140,6 +140,13 @@ class Model(abc.ABC):
             device: The JAX device on which the gradient would be computed.
         """
 
+    def free_bytes(self, device: Any) -> float | None:
+        """Return the bytes that a framework with its own allocator can still allocate on the accelerator ``device``.
+
+        The result is None if :meth:`working_bytes` come from JAX's memory pool or from the host.
+        """
+        return None
+
     @abc.abstractmethod
     def operations(self, batch: PyTree) -> Operations:
         """Return the FLOPs, the matrix products and the activations of the gradient on one micro-batch.

@@ -19,21 +19,23 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
+from decentral.arrays import default_device
 from decentral.data.checks import check_dtype
 from decentral.errors import Conflict, InvalidInput
-from decentral.model import conventions, torch_losses, torch_observation, torch_profile
+from decentral.jaxpr.packing import Packed, Packing
+from decentral.model import conventions, torch_devices, torch_losses, torch_observation, torch_profile
 from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
 from decentral.model.flops import Operations
 from decentral.model.layouts import Observation
 from decentral.model.losses import IGNORED_LABEL, LOG_PERPLEXITY, WeightedMean, warn_about_ignored_labels
 from decentral.model.torch_arrays import (
-    default_device,
     dense_gradient,
+    joined,
     seed_of,
     seeded,
+    tensors_by_name,
     to_jax,
     to_numpy,
-    torch_device,
 )
 from decentral.model.torch_identity import identifier_of
 from decentral.pytrees import PyTree
@@ -82,6 +84,7 @@ class TorchModel(Model):
         conventions.check_function("loss", loss, "module", "batch")
         conventions.check_function("evaluate", evaluate, "module", "batch")
         _check_module(module)
+        torch_devices.check_placement(module)
         self._loss, self._evaluate = loss, evaluate
         dtypes = {parameter.dtype for parameter in module.parameters()}
         self.dtype = check_dtype("float64" if torch.float64 in dtypes else "float32")
@@ -111,6 +114,8 @@ class TorchModel(Model):
                 )
             self._trainable[name], self._params[name] = parameter, jnp.array(to_numpy(parameter))
             parameter.data = torch.empty(0, dtype=self._float)
+
+        torch_devices.warn_of_preallocation(default_device())
 
         self.parameter_names = {
             identifier_of(parameter): name.replace("_orig_mod.", "")  # torch.compile adds this prefix.
@@ -149,22 +154,48 @@ class TorchModel(Model):
     def gradient(  # noqa: D102
         self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
     ) -> tuple[Any, PyTree, PyTree]:
-        target = torch_device(device)
-        with self._bound(params, state or {}, target, int(seed_of(key)), training=True):
-            total = self._accumulate(batches, target)
-            gradient = self._gradients(self._trainable, device)
-            new_state = {name: self._stored(name, self._buffer(name)) for name in self._state}
-        return self.dtype.type(float(total)), gradient, jax.device_put(new_state, device) or None
+        loss, gradient, new_state = self.packed_gradient(
+            Packed.of(params), Packed.of(state), batches, key, device
+        )
+        return loss, gradient.unpack(), new_state.unpack()
 
-    def _gradients(self, params: Mapping[str, Any], device: Any) -> dict[str, jax.Array]:
-        """Return the gradients that a backward pass has left in the named parameters, and record which it has reached."""
-        used = {name for name in params if self._trainable[name].grad is not None}
+    def packed_gradient(  # noqa: D102
+        self, params: Packed, state: Packed, batches: Sequence[PyTree], key: jax.Array, device: Any
+    ) -> tuple[Any, Packed, Packed]:
+        with self._bound(params, state, device, int(seed_of(key)), training=True) as target:
+            loss = self._accumulate(batches, target)
+            gradient = self._gradients(params.packing, device)
+            new_state = self._new_state(state.packing, device)
+        return self.dtype.type(float(loss)), gradient, new_state
+
+    def _gradients(self, packing: Packing, device: Any) -> Packed:
+        """Take the gradients that a backward pass has left in the parameters, and record which it has reached."""
+        used = []
+        unused = []
+
+        def take(name: str) -> torch.Tensor:
+            parameter = self._trainable[name]
+            (unused if parameter.grad is None else used).append(name)
+            gradient = dense_gradient(parameter)
+            parameter.grad = None
+            return gradient
+
+        buffers = [to_jax(buffer, device) for buffer in joined(packing, take)]
         if used:  # A batch without weight has no backward pass.
             self.used_parameters = self.used_parameters.union(used)
-            self.unused_parameters = self.unused_parameters.union(params.keys() - used)
-        return {name: to_jax(dense_gradient(self._trainable[name]), device) for name in params}
+            self.unused_parameters = self.unused_parameters.union(unused)
+        return Packed(buffers, packing)
 
-    def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> float:
+    def _new_state(self, packing: Packing, device: Any) -> Packed:
+        """Return copies of the module's current buffers as a worker's non-trainable state."""
+        arrays = []
+        for tensor in joined(packing, lambda name: self._checked_buffer(name, self._buffer(name))):
+            if _exceeds_int32(tensor):
+                raise _overflow(next(name for name in self._state if _exceeds_int32(self._buffer(name))))
+            arrays.append(to_jax(tensor.to(self._stored_dtype(tensor), copy=True), device))
+        return Packed(arrays, packing)
+
+    def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> torch.Tensor | float:
         """Backpropagate the weighted mean of the micro-batches' losses, and return that mean."""
         total = 0.0
         weight = 0.0
@@ -181,15 +212,14 @@ class TorchModel(Model):
                 share.backward()
             total += share.detach()
         if weight == expected_weight:
-            return float(total)
+            return total
         for parameter in self._trainable.values():
             if parameter.grad is not None:
                 parameter.grad.mul_(expected_weight / weight)
         return float(total) * expected_weight / weight
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
-        target = torch_device(device)
-        with self._bound(params, state or {}, target, 0, training=False):
+        with self._bound(params, state or {}, device, 0, training=False) as target:
             return self._metrics(self._tensors(batch, target), target)
 
     def _autocast(self, device: torch.device) -> Any:
@@ -228,7 +258,7 @@ class TorchModel(Model):
                 dtype = np.int64 if leaf.dtype.kind in "iu" and leaf.dtype != np.uint8 else leaf.dtype
             else:
                 return leaf
-            return torch.from_numpy(np.array(leaf, dtype, order="C")).to(device)
+            return torch.from_numpy(np.array(leaf, dtype, order="C")).to(device, non_blocking=True)
 
         return jax.tree.map(converted, batch)
 
@@ -236,31 +266,42 @@ class TorchModel(Model):
 
     @contextlib.contextmanager
     def _bound(
-        self, params: PyTree, state: Mapping[str, Any], device: torch.device, seed: int, *, training: bool
-    ) -> Iterator[dict[str, torch.Tensor]]:
-        """Return a context manager that temporarily loads one worker's model into the PyTorch module, which all workers share.
+        self,
+        params: Packed | Mapping[str, Any],
+        state: Packed | Mapping[str, Any] | None,
+        device: Any,
+        seed: int,
+        *,
+        training: bool,
+    ) -> Iterator[torch.device]:
+        """Load one worker's model into the module, which all workers share, and yield its PyTorch device.
 
         Args:
-            params: The worker's parameters as JAX arrays. The module uses their memory without copying it.
-            state: The worker's buffers (non-trainable tensors) by name. They are copied.
-            device: The PyTorch device on which the module runs.
+            params: The worker's parameters by name. The module uses their memory without copying it.
+            state: The worker's buffers by name, or None for the initial values of all buffers. They are copied.
+            device: The JAX device on which the module runs.
             seed: The seed of the global random generators inside the context, for example for dropout.
             training: True for training mode with gradients, and False for evaluation mode.
-
-        Yields:
-            A dict of all the module's buffers by name.
         """
-        with torch.inference_mode(False), torch.set_grad_enabled(training), seeded(seed, device):
-            frozen, constants = self._constants(device)
-            buffers = constants | {
-                name: torch.from_numpy(np.array(value)).to(device, self._buffers[name].dtype)
-                for name, value in state.items()
-            }
-            versions = {name: buffer._version for name, buffer in buffers.items() if name not in state}
+        with (
+            torch_devices.borrowed(device) as target,
+            torch.inference_mode(False),
+            torch.set_grad_enabled(training),
+            seeded(seed, target),
+        ):
+            frozen, constants = self._constants(target)
+            if state is None:
+                own = {name: buffer.clone() for name, buffer in constants.items()}
+            else:
+                # Without .data, autograd would take a change of one view for a change of all of them.
+                own = {
+                    name: view.data.to(target, constants[name].dtype)
+                    for name, view in tensors_by_name(state, copy=True).items()
+                }
+            buffers = constants | own
+            versions = {name: buffer._version for name, buffer in constants.items() if name not in own}
             try:
-                # PyTorch reads the memory directly, so JAX must have finished writing it.
-                for name, array in jax.block_until_ready(params).items():
-                    self._trainable[name].data = torch.from_dlpack(array)
+                self._load_parameters(params)
                 for name, tensor in frozen.items():
                     self._frozen[name].data = tensor
                 for name, buffer in buffers.items():
@@ -268,8 +309,8 @@ class TorchModel(Model):
                         layer._buffers[attribute] = buffer
                 # The flags are set directly, because an overridden train() may modify weights.
                 for layer, mode in self._modes:
-                    layer.training = training and mode
-                yield buffers
+                    vars(layer)["training"] = training and mode
+                yield target
                 for name, version in versions.items():
                     is_replaced = self._buffer(name) is not buffers[name] and not self._is_cache(name)
                     if is_replaced or buffers[name]._version != version:
@@ -279,11 +320,14 @@ class TorchModel(Model):
                             f"did not change in the first batch. Pass state_buffers=[{name!r}] to give each worker its own copy.",
                         )
             finally:
-                if device.type == "cuda":
-                    torch.cuda.synchronize(device)
                 empty = torch.empty(0, dtype=self._float)
                 for parameter in self._trainable.values():
-                    parameter.grad, parameter.data = None, empty
+                    parameter.grad = None
+                    parameter.data = empty
+
+    def _load_parameters(self, params: Packed | Mapping[str, Any]) -> None:
+        for name, tensor in tensors_by_name(params).items():
+            self._trainable[name].data = tensor
 
     def _constants(self, device: torch.device) -> tuple[dict, dict]:
         """Return the module's frozen parameters and its initial buffers on ``device``, as two dicts of tensors by name.
@@ -310,11 +354,8 @@ class TorchModel(Model):
         layer, attribute = self._places[name][0]
         return attribute in layer._non_persistent_buffers_set
 
-    def _stored(self, name: str, buffer: Any) -> np.ndarray:
-        """Convert a PyTorch buffer to the NumPy array that is kept in a worker's non-trainable state.
-
-        An int64 buffer, such as a step counter, becomes int32, whether or not JAX's x64 mode is enabled.
-        """
+    def _checked_buffer(self, name: str, buffer: Any) -> torch.Tensor:
+        """Return the new value of a buffer, after checking that it has kept its shape."""
         shape = self._buffers[name].shape
         if buffer is None or buffer.shape != shape:
             raise Conflict(
@@ -322,16 +363,19 @@ class TorchModel(Model):
                 f"The forward pass resizes or removes the module's buffer {name}. This is not supported, because each "
                 f"worker stores the buffer with the fixed shape {list(shape)}.",
             )
-        array = to_numpy(buffer.to(self._float) if buffer.is_floating_point() else buffer)
-        if array.dtype != np.int64:
-            return array
-        if not np.array_equal(array.astype(np.int32), array):
-            raise Conflict(
-                "module",
-                f"The module's int64 buffer {name} holds a value that does not fit in int32. Workers store such buffers as "
-                "int32, so keep the values within that range.",
-            )
-        return array.astype(np.int32)
+        return buffer
+
+    def _stored_dtype(self, buffer: torch.Tensor) -> torch.dtype:
+        """Return the dtype of a buffer in a worker's state, which does not depend on JAX's x64 mode."""
+        if buffer.is_floating_point():
+            return self._float
+        return torch.int32 if buffer.dtype == torch.int64 else buffer.dtype
+
+    def _stored(self, name: str, buffer: Any) -> np.ndarray:
+        """Convert a buffer to an array of a worker's non-trainable state."""
+        if _exceeds_int32(self._checked_buffer(name, buffer)):
+            raise _overflow(name)
+        return to_numpy(buffer.to(self._stored_dtype(buffer)))
 
     # -- examining the module ------------------------------------------------------------------------------------------
 
@@ -348,9 +392,8 @@ class TorchModel(Model):
                 if small is batch:
                     raise
                 small, probe = batch, self._probe(batch)
-            device = torch_device(default_device())
             with (
-                self._bound(self._params, self._all_buffers(), device, 0, training=False),
+                self._bound(self._params, None, default_device(), 0, training=False) as device,
                 self._profile() as profile,
             ):
                 self._metrics(self._tensors(small, device), device)
@@ -383,23 +426,14 @@ class TorchModel(Model):
         }
 
     def observe(self, params: PyTree, batch: PyTree) -> Observation:  # noqa: D102
-        device = torch_device(default_device())
-        tensors = self._tensors(batch, device)
-        with self._bound(params, self._all_buffers(), device, 0, training=False):
+        with self._bound(params, None, default_device(), 0, training=False) as device:
+            tensors = self._tensors(batch, device)
             return torch_observation.observe(
                 lambda: self._metrics(tensors, device), self._trainable, self.conventional_layouts()
             )
 
     def scale_initial_params(self, factors: PyTree) -> None:  # noqa: D102
         self._params = scaled(self._params, factors)
-
-    def _all_buffers(self) -> dict[str, np.ndarray]:
-        """Return the initial values of all buffers of the PyTorch module, as a dict of NumPy arrays by name.
-
-        Buffers are a module's non-trainable tensors, such as BatchNorm statistics. The result includes both those that change
-        during training and the constant ones.
-        """
-        return {name: buffer.cpu().numpy() for name, buffer in self._buffers.items()}
 
     def _addresses(self) -> dict[str, tuple[int, int]]:
         return {
@@ -423,11 +457,9 @@ class TorchModel(Model):
         shapes = tuple(leaf.shape for leaf in jax.tree.leaves(batch))
         if shapes in self._probes:
             return self._probes[shapes]
-        device = torch_device(default_device())
         with contextlib.ExitStack() as stack:
-            buffers = stack.enter_context(
-                self._bound(self._params, self._all_buffers(), device, 0, training=True)
-            )
+            device = stack.enter_context(self._bound(self._params, None, default_device(), 0, training=True))
+            buffers = {name: self._buffer(name) for name in self._buffers}
             before, counters = self._addresses(), _counters(self._module)
             tensors, profile = self._tensors(batch, device), self._profile()
             for parameter in self._trainable.values():
@@ -487,11 +519,20 @@ class TorchModel(Model):
 
     def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
         gradient = sum(array.nbytes for array in self._params.values())
-        if (
-            len(batches) > 1
-        ):  # From the second micro-batch on, the whole gradient exists beside the activations.
-            return gradient + self._extrapolated(batches[0], lambda probe: probe.memory - probe.gradients)
-        return max(gradient, self._extrapolated(batches[0], lambda probe: probe.memory))
+        buffers = Packing.of(self._params, self._params).segments
+        joined_size = max((segments[-1].stop for segments in buffers if len(segments) > 1), default=0)
+        while_packing = gradient + joined_size * self.dtype.itemsize
+        if len(batches) > 1:
+            # From the second micro-batch on, the whole gradient exists beside the activations.
+            activations = self._extrapolated(batches[0], lambda probe: probe.memory - probe.gradients)
+            return max(while_packing, gradient + activations)
+        return max(while_packing, self._extrapolated(batches[0], lambda probe: probe.memory))
+
+    def free_bytes(self, device: Any) -> float | None:  # noqa: D102
+        if device.platform == "cpu":
+            return None
+        self._constants(torch_devices.torch_device(device))  # The frozen weights take their memory first.
+        return torch_devices.unreserved_bytes(device)
 
     def operations(self, batch: PyTree) -> Operations:  # noqa: D102
         small = _head(batch, PROBE_SAMPLES)
@@ -509,6 +550,18 @@ class TorchModel(Model):
         for name, tensor in (self._frozen | self._buffers).items():
             digest.update(array_digest({name: tensor.detach().cpu().numpy()}).encode())
         return digest.hexdigest()
+
+
+def _exceeds_int32(tensor: torch.Tensor) -> bool:
+    return tensor.dtype == torch.int64 and not torch.equal(tensor.int().long(), tensor)
+
+
+def _overflow(name: str) -> Conflict:
+    return Conflict(
+        "module",
+        f"The module's int64 buffer {name} holds a value that does not fit in int32. Workers store such buffers as "
+        "int32, so keep the values within that range.",
+    )
 
 
 def load_into(module: Any, params: Any, state: Any) -> Any:

@@ -1,18 +1,21 @@
-"""The exchange of arrays, devices and random numbers between JAX and PyTorch."""
+"""The exchange of arrays and random numbers between JAX and PyTorch."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import Any
+import math
+from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import torch
+from torch._utils import _flatten_dense_tensors
 
 from decentral.data.datasets import seeded_globally
-from decentral.errors import InvalidInput
+from decentral.jaxpr.packing import Packed, Packing, Segment
 
 _XLA_ALIGNMENT = 64
 
@@ -24,30 +27,62 @@ def to_numpy(tensor: torch.Tensor) -> np.ndarray:
 
 def dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
     """Return the gradient of a tensor, or zeros if the backward pass has not reached it."""
-    return torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.detach().to_dense()
+    gradient = parameter.grad
+    return torch.zeros_like(parameter) if gradient is None else gradient.to_dense()
+
+
+def to_torch(array: Any) -> torch.Tensor:
+    """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
+    return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 
 
 def to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:
     """Convert a PyTorch tensor to a JAX array that shares its memory, copying only if it is non-contiguous or misaligned."""
-    flat = tensor.contiguous().view(-1)
+    flat = tensor.detach().contiguous().view(-1)
     flat = flat.clone() if flat.data_ptr() % _XLA_ALIGNMENT else flat
     return jax.dlpack.from_dlpack(flat.view(tensor.shape), device=device)
 
 
-def default_device() -> Any:
-    """Return the device on which JAX creates arrays."""
-    chosen = jax.config.jax_default_device  # pyright: ignore[reportAttributeAccessIssue]
-    return jax.local_devices(backend=chosen)[0] if chosen is None or isinstance(chosen, str) else chosen
+def tensors_by_name(arrays: Packed | Mapping[str, Any], *, copy: bool = False) -> dict[str, torch.Tensor]:
+    """Convert a dictionary of arrays, which may be packed, to views of its buffers or of copies of them."""
+
+    def imported(array: Any) -> torch.Tensor:
+        return to_torch(array).clone() if copy else to_torch(array)
+
+    if not isinstance(arrays, Packed):
+        return {name: imported(array) for name, array in arrays.items()}
+    tensors = {}
+    for buffer, views in zip(arrays.buffers, _views(arrays.packing), strict=True):
+        whole = imported(buffer)
+        tensors |= {name: whole.as_strided(*view) for name, view in views.items()}
+    return tensors
 
 
-def torch_device(device: Any) -> torch.device:
-    """Return the PyTorch device that shares its memory with a JAX device."""
-    if device.platform == "cpu":
-        return torch.device("cpu")
-    if device.platform == "gpu" and torch.cuda.is_available():
-        return torch.device("cuda", device.local_hardware_id)
-    advice = "Install PyTorch with CUDA, or set JAX_PLATFORMS=cpu."
-    raise InvalidInput("device", str(device), "a CPU, or a GPU that both JAX and PyTorch can use", advice)
+def joined(packing: Packing, tensor_of: Callable[[str], torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yield the buffers of a packed dictionary, requesting the tensors of one buffer at a time by name."""
+    for names in _views(packing):
+        tensors = [tensor_of(name) for name in names]
+        yield tensors[0] if len(tensors) == 1 else _flatten_dense_tensors(tensors)
+
+
+class _View(NamedTuple):
+    """The arguments of ``as_strided`` that select one tensor from its buffer."""
+
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    offset: int
+
+
+@lru_cache(maxsize=32)
+def _views(packing: Packing) -> list[dict[str, _View]]:
+    """Return, for each buffer of a packed dictionary, the places of its tensors by name."""
+
+    def view(segment: Segment) -> _View:
+        strides = tuple(math.prod(segment.shape[axis + 1 :]) for axis in range(len(segment.shape)))
+        return _View(segment.shape, strides, segment.start)
+
+    names = list(packing.structure.unflatten(range(packing.structure.num_leaves)) or ())
+    return [{names[segment.leaf]: view(segment) for segment in segments} for segments in packing.segments]
 
 
 @jax.jit

@@ -17,9 +17,11 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from decentral.arrays import default_device
 from decentral.errors import Conflict
 from decentral.jaxpr.external import external_call
 from decentral.jaxpr.kernel import shapes_like
+from decentral.jaxpr.packing import Packing
 from decentral.model import layer_lists, torch_profile
 from decentral.model.base import array_digest
 from decentral.model.flops import Operations
@@ -38,7 +40,7 @@ from decentral.model.stages import (
     warn_of_stale_state,
 )
 from decentral.model.torch_adapter import TorchModel
-from decentral.model.torch_arrays import default_device, dense_gradient, seed_of, seeded, to_jax, torch_device
+from decentral.model.torch_arrays import dense_gradient, seed_of, seeded, to_jax, to_torch
 from decentral.model.torch_layers import decoder_stages
 from decentral.pytrees import PyTree
 
@@ -119,8 +121,7 @@ class StagedTorchModel(TorchModel):
         self, params: Mapping[str, Any], state: Mapping[str, Any], seed: int
     ) -> Iterator[torch.device]:
         """Load some of the module's arrays for a computation in training mode, and yield its device."""
-        device = torch_device(default_device())
-        with self._bound(jax.tree.map(jnp.asarray, params), state, device, seed, training=True):
+        with self._bound(params, state, default_device(), seed, training=True) as device:
             yield device
 
     def apply(
@@ -138,11 +139,11 @@ class StagedTorchModel(TorchModel):
 
     def gradients(self, params: Mapping[str, Any]) -> dict[str, jax.Array]:
         """Return the gradients that a backward pass has left in the loaded parameters."""
-        return self._gradients(params, default_device())
+        return self._gradients(Packing.of(params), default_device()).unpack()
 
-    def new_state(self, state: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    def new_state(self, state: Mapping[str, Any]) -> dict[str, jax.Array]:
         """Return the current values of the loaded buffers."""
-        return {name: self._stored(name, self._buffer(name)) for name in state}
+        return self._new_state(Packing.of(state), default_device()).unpack()
 
     @contextlib.contextmanager
     def trial(self) -> Iterator[tuple[torch.device, torch_profile.Profile]]:
@@ -516,7 +517,7 @@ def _as_tensors(arrays: PyTree) -> PyTree:
     """Copy JAX arrays to tensors, which layers may overwrite. Indices become int64."""
 
     def converted(array: Any) -> torch.Tensor:
-        tensor = torch.from_dlpack(jnp.asarray(array).block_until_ready())
+        tensor = to_torch(array)
         return tensor.long() if tensor.dtype == torch.int32 else tensor.clone()
 
     return jax.tree.map(converted, arrays)

@@ -1,0 +1,99 @@
+"""The devices and the memory that PyTorch shares with JAX."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import warnings
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+import jax
+import jax.core
+import numpy as np
+import torch
+
+from decentral import gpus
+from decentral.arrays import default_device
+from decentral.errors import Conflict, InvalidInput
+
+# When JAX starts, it would otherwise reserve 75% of each GPU and leave too little for PyTorch's activations.
+os.environ.setdefault(gpus.PREALLOCATE, "false")
+
+
+def torch_device(device: Any) -> torch.device:
+    """Return the PyTorch device that shares its memory with a JAX device."""
+    if device.platform == "cpu":
+        return torch.device("cpu")
+    if device.platform == "gpu" and torch.cuda.is_available():
+        return torch.device("cuda", device.local_hardware_id)
+    advice = f"{gpus.INSTALL_CUDA} To train on the CPU, set JAX_PLATFORMS=cpu."
+    raise InvalidInput("device", str(device), "a CPU, or a GPU that both JAX and PyTorch can use", advice)
+
+
+def check_placement(module: torch.nn.Module) -> None:
+    """Reject a module that is on an accelerator if it would be trained on the CPU."""
+    accelerators = {parameter.device.type for parameter in module.parameters()} - {"cpu"}
+    if not accelerators or default_device().platform != "cpu":
+        return
+    remedy = "Only CUDA GPUs are supported."
+    if "cuda" in accelerators:
+        remedy = f"{gpus.INSTALL_CUDA} Then set JAX_PLATFORMS=cuda,cpu, and run decentral doctor."
+    raise Conflict(
+        "module",
+        f"The module is on a GPU ({min(accelerators)}), but it would be trained on JAX's device, which is the "
+        f"CPU. {remedy} To train on the CPU, pass module.cpu().",
+    )
+
+
+def warn_of_preallocation(device: Any) -> None:
+    """Warn if JAX has reserved most of a GPU, unless the user has asked for that."""
+    is_chosen = os.environ.get(gpus.PREALLOCATE, "false").lower() not in ("false", "0")
+    report = device.memory_stats() or {}
+    if is_chosen or gpus.has_memory_fraction() or not report.get("pool_bytes"):
+        return
+    if report["pool_bytes"] >= 0.9 * report["bytes_limit"]:
+        warnings.warn(
+            f"JAX has already reserved {report['pool_bytes'] / 2**30:.3g} GiB of the GPU, which PyTorch cannot "
+            f"use. Restart Python with the environment variable {gpus.PREALLOCATE}=false.",
+            stacklevel=5,
+        )
+
+
+def unreserved_bytes(device: Any) -> float:
+    """Return the memory of a GPU that is still available to PyTorch, or to the growth of JAX's pool."""
+    target = torch_device(device)
+    with torch.cuda.device(target):
+        torch.cuda.empty_cache()
+    free, total = torch.cuda.mem_get_info(target)
+    reserved = torch.cuda.memory_reserved(target) + (device.memory_stats() or {}).get("pool_bytes", 0)
+    # The other processes of a sweep may not have allocated their memory yet.
+    return max(0.0, min(free, total / gpus.processes_per_gpu() - reserved))
+
+
+@contextlib.contextmanager
+def borrowed(device: Any) -> Iterator[torch.device]:
+    """Let PyTorch compute on a JAX device, after JAX's earlier work and before its later work.
+
+    Each framework reuses memory as soon as its own CUDA stream no longer needs it. Their streams must therefore
+    take turns, because PyTorch reads JAX's parameters and JAX reads PyTorch's gradients.
+    """
+    target = torch_device(device)
+    if target.type != "cuda":
+        yield target
+        return
+    # PyTorch exports only tensors of the current device.
+    with torch.cuda.device(target):
+        # Importing a new result makes PyTorch's stream wait for JAX's, without blocking the host.
+        with jax.core.eval_context():
+            torch.from_dlpack(-_zero_on(device))
+        try:
+            yield target
+        finally:
+            torch.cuda.synchronize(target)
+
+
+@cache
+def _zero_on(device: Any) -> jax.Array:
+    return jax.device_put(np.zeros(1, np.float32), device)
