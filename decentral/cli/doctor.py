@@ -1,10 +1,11 @@
-"""The command ``doctor``, which checks the installation for known bugs of JAX."""
+"""The command ``doctor``, which checks the installation and trains a tiny model on every device."""
 
 from __future__ import annotations
 
 import argparse
 import os
 
+from decentral import gpus
 from decentral.cli.arguments import Commands, add_command
 
 FAULTY = {
@@ -16,11 +17,13 @@ FAULTY = {
 
 def add_commands(commands: Commands) -> None:
     """Add the subcommand ``doctor`` to the command-line parser."""
-    add_command(commands, "doctor", doctor, "print versions and devices, and check for known bugs of JAX")
+    add_command(
+        commands, "doctor", doctor, "print versions and devices, and test each framework on each device"
+    )
 
 
 def doctor(options: argparse.Namespace) -> int:
-    """Run ``decentral doctor``, which prints the package versions and the devices, and checks for known bugs of JAX.
+    """Run ``decentral doctor``, which prints the package versions and the devices, and tests them.
 
     Return the exit status, which is 1 if a bug is found and 0 otherwise.
     """
@@ -31,8 +34,10 @@ def doctor(options: argparse.Namespace) -> int:
 
 def examine() -> tuple[str, bool]:
     """Return a report on the installation, and whether it is free of known bugs."""
+    os.environ.setdefault(gpus.PREALLOCATE, "false")  # PyTorch needs memory on the same GPUs.
     import jax
 
+    from decentral.cli.trial_training import training_faults
     from decentral.results.folder import provenance
 
     try:
@@ -53,6 +58,12 @@ def examine() -> tuple[str, bool]:
         f"{'threads':<12}OMP_NUM_THREADS={os.environ.get('OMP_NUM_THREADS', 'not set')}, {facts['host']['cpus']} CPUs"
     )
     checks = {"jax and jaxlib": _versions(facts["versions"]), "batched product": _rows()}
+    if gpus.visible_gpus() and not os.environ.get("JAX_PLATFORMS") and jax.default_backend() == "cpu":
+        checks["GPU"] = (
+            f"This machine has a GPU, but JAX and PyTorch models are trained on the CPU. {gpus.INSTALL_CUDA} "
+            "If you want the CPU, set JAX_PLATFORMS=cpu."
+        )
+    checks |= training_faults()
     lines.append("")
     lines += [f"{name:<20}{'ok' if fault is None else 'FAULT: ' + fault}" for name, fault in checks.items()]
     return "\n".join(lines) + "\n", all(fault is None for fault in checks.values())

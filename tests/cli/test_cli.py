@@ -20,7 +20,7 @@ import pytest
 import tomli_w
 from matplotlib.figure import Figure
 
-from decentral.cli import doctor
+from decentral.cli import doctor, trial_training
 from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
 from decentral.results.folder import provenance
@@ -594,16 +594,46 @@ def test_list_one_category(category, decentral):
     assert all(line.startswith("  ") for line in output.out.splitlines())
 
 
+@pytest.fixture
+def without_training(monkeypatch):
+    monkeypatch.setattr(trial_training, "PROBLEMS", {})
+
+
+@pytest.mark.slow
 def test_doctor_of_a_sound_installation(decentral):
     output = decentral("doctor")
     assert output.status == 0
     assert f"jax         {jax.__version__}" in output.out
     assert "FAULT" not in output.out
-    assert output.out.count(" ok\n") == 2
+    assert "jax on cpu:0        ok" in output.out
+
+
+@pytest.mark.slow
+def test_doctor_reports_frameworks_that_fail_or_disagree(decentral, monkeypatch):
+    build = trial_training.PROBLEMS["jax"]
+    problems = {
+        "jax": build,
+        "numpy": lambda samples: build((1.1 * samples[0], samples[1])),
+        "scipy": lambda samples: 1 / 0,
+    }
+    monkeypatch.setattr(trial_training, "PROBLEMS", problems)
+    output = decentral("doctor")
+    assert output.status == 1
+    assert "numpy on cpu:0      FAULT: The loss is" in output.out
+    assert "scipy on cpu:0      FAULT: ZeroDivisionError" in output.out
+
+
+def test_doctor_reports_a_gpu_that_jax_does_not_use(decentral, monkeypatch, without_training):
+    jax.devices()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.delenv("JAX_PLATFORMS", raising=False)
+    output = decentral("doctor")
+    assert output.status == 1
+    assert "decentral[cuda,torch]" in output.out
 
 
 @pytest.mark.parametrize("version", doctor.FAULTY)
-def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch):
+def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch, without_training):
     real = provenance(None)
     real["versions"] |= {"jaxlib": version}
     monkeypatch.setattr("decentral.results.folder.provenance", lambda command: real)
@@ -613,7 +643,7 @@ def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch):
     assert "pip install --upgrade 'jax!=0.10.2" in output.out
 
 
-def test_doctor_computes_and_does_not_only_read_versions(decentral, monkeypatch):
+def test_doctor_computes_and_does_not_only_read_versions(decentral, monkeypatch, without_training):
     monkeypatch.setattr(jax, "jit", lambda function: lambda rows: jax.vmap(lambda row: row.sum() * 0)(rows))
     output = decentral("doctor")
     assert output.status == 1

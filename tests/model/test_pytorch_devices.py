@@ -72,7 +72,7 @@ def test_preallocation_is_reported_unless_it_was_requested(monkeypatch):
     assert "XLA_PYTHON_CLIENT_PREALLOCATE" in os.environ
     monkeypatch.setenv("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     torch_devices.warn_of_preallocation(gpu(pool_bytes=2, bytes_limit=75))
-    with warns_with("XLA_PYTHON_CLIENT_PREALLOCATE=false"):
+    with warns_with(UserWarning, "XLA_PYTHON_CLIENT_PREALLOCATE=false"):
         torch_devices.warn_of_preallocation(gpu(pool_bytes=75, bytes_limit=75))
     monkeypatch.setenv("XLA_PYTHON_CLIENT_PREALLOCATE", "true")
     torch_devices.warn_of_preallocation(gpu(pool_bytes=75, bytes_limit=75))
