@@ -126,3 +126,14 @@ def as_inexact(tree: Any, dtype: Any) -> Any:
         lambda leaf: leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.inexact) else jnp.asarray(leaf, dtype),
         tree,
     )
+
+
+def precise_matmul(left: jax.Array | np.ndarray, right: jax.Array | np.ndarray) -> jax.Array:
+    """Return ``left @ right`` in full precision. By default, a GPU rounds float32 operands to 10 bits of mantissa (TF32)."""
+    return jnp.matmul(left, right, precision="highest")
+
+
+def default_device() -> Any:
+    """Return the device on which JAX creates arrays."""
+    chosen = jax.config.jax_default_device  # pyright: ignore[reportAttributeAccessIssue]
+    return jax.local_devices(backend=chosen)[0] if chosen is None or isinstance(chosen, str) else chosen

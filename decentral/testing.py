@@ -582,7 +582,10 @@ def _check_conserved(bench: _Bench, samples: dict) -> None:
             weights = _stochastic() if bench.pattern == "mix" else np.full((STATES, STATES), 1 / STATES)
 
             def combine(messages):
-                return jax.tree.map(lambda leaf: jnp.tensordot(weights.astype(leaf.dtype), leaf, 1), messages)
+                return jax.tree.map(
+                    lambda leaf: jnp.tensordot(weights.astype(leaf.dtype), leaf, 1, precision="highest"),
+                    messages,
+                )
 
             def workers(function, *more):
                 return jax.vmap(lambda own, *more: function(actor(own), *more))(columns, *more)

@@ -18,6 +18,7 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 
 from decentral.algorithm.base import Algorithm, pytree, static
+from decentral.arrays import precise_matmul
 from decentral.cluster import optical_unit
 from decentral.config.kinds import made
 from decentral.errors import (
@@ -377,7 +378,8 @@ class BlockTopK(_Ordered):
         (rows, columns), (height, width) = _as_matrix(leaf.shape), self._sides(leaf.shape)
         blocks = leaf.reshape(rows // height, height, columns // width, width).swapaxes(1, 2)
         if self.transform == "dct":
-            blocks = _cosines(height, leaf.dtype) @ blocks @ _cosines(width, leaf.dtype).T
+            blocks = precise_matmul(_cosines(height, leaf.dtype), blocks)
+            blocks = precise_matmul(blocks, _cosines(width, leaf.dtype).T)
         return blocks.reshape(-1, height * width)
 
     def joined(self, blocks: jax.Array, shape: tuple[int, ...]) -> jax.Array:
@@ -388,7 +390,8 @@ class BlockTopK(_Ordered):
         (rows, columns), (height, width) = _as_matrix(shape), self._sides(shape)
         blocks = blocks.reshape(rows // height, columns // width, height, width)
         if self.transform == "dct":
-            blocks = _cosines(height, blocks.dtype).T @ blocks @ _cosines(width, blocks.dtype)
+            blocks = precise_matmul(_cosines(height, blocks.dtype).T, blocks)
+            blocks = precise_matmul(blocks, _cosines(width, blocks.dtype))
         return blocks.swapaxes(1, 2).reshape(shape)
 
 

@@ -7,6 +7,9 @@ from typing import Any
 
 import jax
 
+from decentral.arrays import default_device
+from decentral.errors import Conflict
+from decentral.executor.devices import free_device_bytes
 from decentral.host_memory import require_memory
 from decentral.model.pipeline import WithLoss
 
@@ -25,7 +28,7 @@ def check_banks(
         element_bytes: The size in bytes of one state or buffer of each kind.
 
     Raises:
-        InvalidInput: The machine has too little free memory.
+        InvalidInput: The machine or its device has too little free memory.
     """
     labels = {bank: f"{count:,} {bank} states" for bank, count in states.items()}
     labels |= {bank: f"{count:,} {bank} buffers in flight" for bank, count in slots.items()}
@@ -37,6 +40,19 @@ def check_banks(
         "raise the bandwidth or stop earlier."
     )
     require_memory(parts, advice)
+    require_device_memory(sum(parts.values()))
+
+
+def require_device_memory(needed_bytes: float) -> None:
+    """Raise :class:`InvalidInput` unless the arrays of a batched run fit on JAX's default device."""
+    free_bytes = free_device_bytes([default_device()], None)
+    if needed_bytes > free_bytes:
+        message = (
+            f"The batched executor needs about {needed_bytes / 2**30:.3g} GiB on the device, but only "
+            f"{free_bytes / 2**30:.3g} GiB are free there. Use fewer workers or seeds, or set executor to 'sequential', which "
+            "keeps states in host memory if they do not fit."
+        )
+        raise Conflict("memory", message)
 
 
 def size_of(tree: Any) -> int:

@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.arrays import precise_matmul
 from decentral.data.builtin import digits
 from decentral.data.checks import check_dtype
 from decentral.errors import check_choice, check_number
@@ -103,8 +104,9 @@ def _squared_residual(params: PyTree, sample: PyTree, classes: int, l2: float) -
         classes: The number of classes. The vector t has this length, with 1 for the correct class and -1 for the others.
         l2: The regularization strength.
     """
-    scores = sample["features"] @ params
+    scores = precise_matmul(sample["features"], params)
     targets = jnp.where(jnp.arange(classes, dtype=jnp.int32) == sample["target"], 1.0, -1.0).astype(
         scores.dtype
     )
-    return jnp.mean(jnp.sum(jnp.square(scores - targets), axis=-1)) + l2 * jnp.vdot(params, params)
+    error = jnp.mean(jnp.sum(jnp.square(scores - targets), axis=-1))
+    return error + l2 * jnp.vdot(params, params, precision="highest")

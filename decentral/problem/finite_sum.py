@@ -139,7 +139,8 @@ class FiniteSum(Problem):
             shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
         """
         losses = self._each(self.sample_loss, params, shard["samples"])
-        return jnp.vdot(present(losses, shard["count"]), losses) / shard["count"].astype(losses.dtype)
+        total = jnp.vdot(present(losses, shard["count"]), losses, precision="highest")
+        return total / shard["count"].astype(losses.dtype)
 
     def gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -220,7 +221,10 @@ class FiniteSum(Problem):
             name: value.astype(self.dtype)
             for name, value in self._each(self._scores, params, shard["samples"]).items()
         }
-        return {name: (jnp.vdot(weight(value), value), number) for name, value in scores.items()}
+        return {
+            name: (jnp.vdot(weight(value), value, precision="highest"), number)
+            for name, value in scores.items()
+        }
 
     @cached_property
     def _constants(self) -> tuple[float | None, float | None]:

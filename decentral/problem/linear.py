@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.arrays import precise_matmul
 from decentral.data.checks import check_dtype
 from decentral.data.conversion import as_array, leading_shape
 from decentral.errors import Conflict, InvalidInput, check_number
@@ -46,7 +47,7 @@ def squared_residual(params: jax.Array, sample: PyTree) -> jax.Array:
 
     The error is not multiplied by 1/2. This follows the published code of the algorithm DADAO.
     """
-    return jnp.square(sample["features"] @ params - sample["target"])
+    return jnp.square(precise_matmul(sample["features"], params) - sample["target"])
 
 
 def least_squares_dual(dual: jax.Array, shard: PyTree) -> jax.Array:
@@ -57,7 +58,7 @@ def least_squares_dual(dual: jax.Array, shard: PyTree) -> jax.Array:
     """
     features, target = shard["samples"]["features"], shard["samples"]["target"]
     weighted = features.T * (2.0 * present(target, shard["count"]) / shard["count"].astype(features.dtype))
-    return jnp.linalg.solve(weighted @ features, dual + weighted @ target)
+    return jnp.linalg.solve(precise_matmul(weighted, features), dual + precise_matmul(weighted, target))
 
 
 def logistic_loss(params: jax.Array, sample: PyTree, l2: float) -> jax.Array:
@@ -65,17 +66,19 @@ def logistic_loss(params: jax.Array, sample: PyTree, l2: float) -> jax.Array:
 
     For parameters ``x``, features ``a`` and label ``b`` (-1 or 1), it is ``log(1 + exp(-b a . x)) + (l2/2) ||x||^2``.
     """
-    return logistic_of(sample["target"] * (sample["features"] @ params)) + 0.5 * l2 * jnp.vdot(params, params)
+    margin = sample["target"] * precise_matmul(sample["features"], params)
+    return logistic_of(margin) + 0.5 * l2 * jnp.vdot(params, params, precision="highest")
 
 
 def logistic_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
     """Return whether a linear classifier predicts the label (-1 or 1) of one sample correctly."""
-    return sample["target"] * (sample["features"] @ params) > 0
+    return sample["target"] * precise_matmul(sample["features"], params) > 0
 
 
 def softmax_loss(params: jax.Array, sample: PyTree, l2: float) -> jax.Array:
     """Return the softmax cross-entropy of one sample plus ``(l2/2) ||params||^2``, for ``params`` of shape ``(d, classes)``."""
-    return cross_entropy(sample["features"] @ params, sample["target"]) + 0.5 * l2 * jnp.vdot(params, params)
+    scores = precise_matmul(sample["features"], params)
+    return cross_entropy(scores, sample["target"]) + 0.5 * l2 * jnp.vdot(params, params, precision="highest")
 
 
 def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
@@ -83,7 +86,7 @@ def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
 
     If the sample holds several feature vectors with one label each, the result is the fraction of correct predictions.
     """
-    return jnp.mean(classification_accuracy(sample["features"] @ params, sample["target"]))
+    return jnp.mean(classification_accuracy(precise_matmul(sample["features"], params), sample["target"]))
 
 
 def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any) -> FiniteSum:

@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.arrays import precise_matmul
 from decentral.data.checks import check_dtype, check_memory, random_generator
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.problem.base import Problem, starting_point, take
@@ -141,11 +142,13 @@ class Quadratic(Problem):
         return self.start(key)
 
     def loss(self, params: jax.Array, shard: PyTree) -> jax.Array:
-        return 0.5 * jnp.vdot(params - shard["center"], self.full_gradient(params, shard))
+        return 0.5 * jnp.vdot(
+            params - shard["center"], self.full_gradient(params, shard), precision="highest"
+        )
 
     def full_gradient(self, params: jax.Array, shard: PyTree) -> jax.Array:
         matrix, offset = shard["matrix"], params - shard["center"]
-        return matrix @ offset if matrix.ndim == 2 else matrix * offset
+        return precise_matmul(matrix, offset) if matrix.ndim == 2 else matrix * offset
 
     @property
     def has_dual(self) -> bool:

@@ -28,6 +28,7 @@ import numpy as np
 from decentral import files, ranks
 from decentral.errors import Conflict, InvalidInput
 from decentral.files import TEMPORARY, replacing
+from decentral.results.arithmetic import arithmetic_settings
 from decentral.version import __version__
 
 WRITTEN = (
@@ -351,9 +352,25 @@ def read_json(path: Path, what: str) -> dict[str, Any]:
     return data
 
 
-KINDS = {"flags": dict, "trace": dict, "trace_hash": dict, "steps": dict, "wall_s": dict, "tuning_wall_s": dict, "versions": dict,
-         "device": dict, "warnings": list, "resumed": list, "seeds": list, "diverged": bool, "input_hashes": dict,
-         "warning_kinds": dict, "extended": list, "titles": dict}  # fmt: skip
+KINDS = {
+    "arithmetic": dict,
+    "flags": dict,
+    "trace": dict,
+    "trace_hash": dict,
+    "steps": dict,
+    "wall_s": dict,
+    "tuning_wall_s": dict,
+    "versions": dict,
+    "device": dict,
+    "warnings": list,
+    "resumed": list,
+    "seeds": list,
+    "diverged": bool,
+    "input_hashes": dict,
+    "warning_kinds": dict,
+    "extended": list,
+    "titles": dict,
+}
 """The required type of each optional entry of a manifest."""
 
 
@@ -407,6 +424,7 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
         "versions": versions,
         "commit": _commit(),
         "command_line": command_line,
+        "arithmetic": arithmetic_settings(),
         "host": {"name": platform.node(), "system": platform.platform(), "cpus": os.cpu_count()},
     }
     if device:

@@ -8,6 +8,7 @@ from typing import Any
 
 from decentral.plotting.style import save_figure
 from decentral.plotting.tuning import plot_tuning
+from decentral.results.arithmetic import arithmetic_settings
 from decentral.results.comparison import Comparison
 from decentral.results.result import RunFolder
 from decentral.results.writer import RunWriter, event_entries
@@ -38,7 +39,8 @@ def write_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup]) -> None
     """Write the inputs of a run to its folder: the manifest, the spec with its derived values filled in, and the events."""
     text = resolved_toml(spec, setups)
     writer.manifest.setdefault("steps", step_size_origins(spec, setups))
-    writer.update(spec_hash=hash_of(text), **manifest_events(setups))
+    # The user's code may have imported and configured PyTorch since the manifest was created.
+    writer.update(spec_hash=hash_of(text), arithmetic=arithmetic_settings(), **manifest_events(setups))
     writer.write_spec(text)
     write_traces(writer, setups)
 

@@ -9,7 +9,7 @@ import jax
 from decentral.algorithm import Algorithm
 from decentral.cluster.compute import MOST_EVENTS
 from decentral.errors import Conflict, check_integer
-from decentral.executor.memory import COPIES, size_of
+from decentral.executor.memory import COPIES, require_device_memory, size_of
 from decentral.host_memory import require_memory
 from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Recorded, Stop, StopAtTime
@@ -101,6 +101,7 @@ def check_memory(
         f"{records:,} records": records * (BYTES_PER_RECORD + 8.0 * workers),
     }
     unchecked = 0.0
+    device_bytes = 0.0
     if problem is not None and algorithm is not None:
         params = jax.eval_shape(problem.initial, jax.random.key(0))
         states = (
@@ -109,7 +110,8 @@ def check_memory(
             / problem.workers_per_model
         )
         if is_batched:
-            parts[f"the state of {workers:,} workers"] = COPIES * states
+            device_bytes = COPIES * states
+            parts[f"the state of {workers:,} workers"] = device_bytes
         else:
             is_one_model = {"gradient", "batches"} & set(environment.requirements.patterns)
             unchecked = states / (n if is_one_model else 1) + COPIES * size_of(params)
@@ -120,6 +122,8 @@ def check_memory(
         "With record.trace = false, events are not kept."
     )
     needed = require_memory(parts, advice)
+    if device_bytes:
+        require_device_memory(device_bytes)
     check_integer("topology.n * seeds", workers, maximum=MOST_EVENTS)
     if events > MOST_EVENTS:
         message = (

@@ -220,6 +220,7 @@ def make_setup(
     )  # fmt: skip
     check_rescalable(algorithm, protocol, environments[0])
     warn_of_separate_pipelines(protocol, environments[0])
+    _warn_of_float64_on_gpu(problems[0])
     size = setup.checked_size(data_sets=data_sets)
     if constants == "assumed":
         _warn_of_unknown_rates(name, algorithm, protocol, problems[0], environments[0])
@@ -395,6 +396,16 @@ def hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
         found.append({k: plain(v) for k, v in values.items() if not isinstance(v, np.ndarray | jax.Array)})
     first, *others = found
     return {k: v for k, v in first.items() if v is not None and all(other.get(k) == v for other in others)}
+
+
+def _warn_of_float64_on_gpu(problem: Problem) -> None:
+    """Warn of float64 on a GPU, which is easy to overlook because it is the default of a spec's convex problems."""
+    if problem.dtype == np.float64 and jax.default_backend() == "gpu":
+        warnings.warn(
+            "The run computes in float64, which is slow on most GPUs. Set the problem's dtype to 'float32', or keep float64 and "
+            "use the CPU with JAX_PLATFORMS=cpu.",
+            stacklevel=5,
+        )
 
 
 def _warn_of_unknown_rates(

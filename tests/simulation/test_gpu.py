@@ -13,9 +13,12 @@ import pytest
 
 import decentral
 from decentral import topology
+from decentral.executor.batched.rows import group_step
 from decentral.problem import Quadratic
+from decentral.simulation.api import prepare
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
 
@@ -41,6 +44,48 @@ def test_rows_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
     on_gpu = rows()
     assert max(on_gpu.widths) > 5  # Only the ring limits the width.
     assert on_gpu.n_rows < on_cpu.n_rows
+
+
+def test_a_batched_run_must_fit_on_the_device(monkeypatch):
+    problem = Quadratic.of(np.ones(4), np.zeros((4, 1024)), dtype="float32")
+    gossip = decentral.Gossip({"learning_rate": 0.1})
+    trace = prepare(problem, "ring", gossip, stop=2.0).trace
+    statistics = {"bytes_limit": 2**20, "bytes_in_use": 2**20 - 2**13}
+    monkeypatch.setattr(type(jax.devices()[0]), "memory_stats", lambda self: statistics)
+    with raises_invalid("memory", "device", "sequential"):
+        decentral.simulate(problem, "ring", gossip, stop=2.0)
+    with raises_invalid("memory", "device", "sequential"):
+        decentral.replay(trace, problem, gossip)
+
+
+@pytest.mark.parametrize("kind", ["quadratic", "least_squares", "logistic"])
+def test_convex_gradients_and_their_mean_avoid_tf32(kind):
+    problem = getattr(decentral.problem, kind)(n=3, d=2)
+    run = prepare(problem, "ring", decentral.SGD({"learning_rate": 0.1}), decentral.AllReduce(), stop=2.0)
+    row = jax.tree.map(lambda column: column[0], run.executor.plan.group_rows(0, 1, 1, run.dtype))
+    lowered = jax.jit(group_step, static_argnums=0).lower(run.program, run.executor.banks, row, run.context)
+    products = [line for line in lowered.as_text().splitlines() if "dot_general" in line]
+    assert products
+    assert all("HIGHEST" in product for product in products)
+
+
+@pytest.mark.slow
+def test_a_run_on_a_gpu_warns_of_slow_or_inexact_arithmetic(monkeypatch, tmp_path):
+    spec = {
+        "name": "tiny",
+        "topology": {"kind": "ring", "n": 3},
+        "problem": {"kind": "quadratic", "d": 2},
+        "algorithm": [{"kind": "gossip"}],
+        "stop": {"kind": "time", "time_s": 4.0},
+    }
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    with pytest.warns(UserWarning, match="float64"):
+        decentral.run(spec, out=tmp_path / "float64", plot=False)
+    runs = decentral.run(spec, problem={"dtype": "float32"}, out=tmp_path / "float32", plot=False)
+    with pytest.warns(UserWarning, match="not deterministic"):
+        decentral.resume(runs.folder, stop=6.0)
+    with jax.default_matmul_precision("highest"), pytest.warns(UserWarning, match="jax_matmul_precision"):
+        decentral.resume(runs.folder, stop=8.0)
 
 
 @pytest.mark.slow

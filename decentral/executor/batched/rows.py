@@ -227,8 +227,9 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, load
                 return actor.oracle(point, actor.stream(Draw.GRADIENT), number)
 
             def mean(leaf):
-                is_number = jnp.issubdtype(leaf.dtype, jnp.inexact)
-                return jnp.tensordot(weight.astype(leaf.dtype), leaf, 1) if is_number else largest(leaf)
+                if not jnp.issubdtype(leaf.dtype, jnp.inexact):
+                    return largest(leaf)
+                return jnp.tensordot(weight.astype(leaf.dtype), leaf, 1, precision="highest")
 
             gradients = accumulated_gradients(one, point, sender, entry_count, weight > 0, program.n_workers)
             return jax.tree.map(mean, gradients)
