@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from decentral import files, ranks
-from decentral.errors import Conflict, RunFailed
+from decentral.errors import Conflict
 from decentral.files import LazyArrays
 from decentral.results import folder as folders
 
@@ -29,17 +29,13 @@ _SHARDS = "shards"
 
 
 def write_checkpoint(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
-    """Replace a checkpoint atomically. Every rank must call this function with the arrays that it holds.
-
-    Raises:
-        RunFailed: The ranks do not share the folder.
-    """
+    """Replace a checkpoint atomically. Every rank must call this function with the arrays that it holds."""
     suffixes = []
     if ranks.count() > 1:
         # New names keep the shards of the previous checkpoint intact.
         version = ranks.broadcast(secrets.token_hex(4), "the start of a checkpoint")
         suffixes = [f".{version}-{rank}.shard" for rank in range(ranks.count())]
-        common = _write_shards([path.with_suffix(suffix) for suffix in suffixes], arrays)
+        common = _write_shard(path.with_suffix(suffixes[ranks.rank()]), arrays)
         arrays = LazyArrays.merge(common, {_SHARDS: np.array(suffixes)})
     if ranks.is_first():
         folders.write_arrays(path, arrays)
@@ -48,21 +44,13 @@ def write_checkpoint(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
             outdated.unlink()
 
 
-def _write_shards(shards: list[Path], arrays: Mapping[str, np.ndarray]) -> LazyArrays:
+def _write_shard(shard: Path, arrays: Mapping[str, np.ndarray]) -> LazyArrays:
     """Write this rank's shard, wait for the other shards, and return the arrays that all ranks hold."""
     names_by_rank = ranks.all_gather(list(arrays), "the contents of a checkpoint")
     common = set(arrays).intersection(*names_by_rank)
     elsewhere = common.union(*names_by_rank[: ranks.rank()])
-    folder = shards[0].parent
-    if folder.is_dir():
-        folders.write_arrays(shards[ranks.rank()], LazyArrays.merge(arrays, without=elsewhere))
+    folders.write_arrays(shard, LazyArrays.merge(arrays, without=elsewhere))
     ranks.barrier("the end of a checkpoint")
-    for rank, shard in enumerate(shards):
-        if ranks.is_first() and not shard.is_file():
-            raise RunFailed(
-                f"Rank {rank} cannot write its part of a checkpoint, because it does not share the folder "
-                f"{folder} with rank 0. Put the run folder on a file system that all machines share."
-            )
     return LazyArrays.merge(arrays, without=set(arrays) - common)
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import numpy as np
 
 from decentral import ranks
-from decentral.errors import InvalidInput
+from decentral.errors import Conflict, InvalidInput
+from decentral.executor.sequential.checkpoint import is_sequential
 from decentral.files import LazyArrays
 from decentral.results.checkpoint import damaged_checkpoint, read_checkpoint, write_checkpoint
 from decentral.simulation.simulation import Simulation
@@ -79,6 +80,12 @@ class Checkpoints:
         if not path.exists():
             return False
         arrays = read_checkpoint(path)
+        if ranks.count() > 1 and not is_sequential(arrays):
+            message = (
+                f"The batched executor wrote {path}, and it cannot use several ranks. Resume the run in a single "
+                "process, or start a new run."
+            )
+            raise Conflict("checkpoint", message, got=str(path))
         try:
             simulation.restore(arrays)
             for stage in simulation.wall_s:

@@ -123,7 +123,7 @@ def resume(
                 on_interrupt(advice)
             else:
                 spec = _extend(writer, spec, stop)
-            trials = None if tuning is None else trial_setups(spec, tuning)
+            trials = None if tuning is None else trial_setups(_as_executed(spec, manifest), tuning)
             setups = _setups(writer, spec, is_new=stop is not None) if trials is None else []
             simulations = _restored(writer, setups, is_new=stop is not None) if setups else None
             # Everything above only reads, so a rejected run is left as it was.
@@ -141,7 +141,7 @@ def resume(
                 writer.update()
                 if trials is not None:
                     spec = tuned(spec, trials, tuning or {}, writer, progress=progress)
-                    setups = checked_setups(spec)
+                    setups = checked_setups(_as_executed(spec, manifest))
                 if trials is None and not manifest.get("extended"):
                     write_traces(writer, setups)  # The first start may have ended before it wrote them.
                 else:
@@ -337,6 +337,14 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
     return longer
 
 
+def _as_executed(spec: Spec, manifest: Mapping[str, Any]) -> Spec:
+    """Keep the sequential executor for a run that has used several ranks, even if one process would batch it."""
+    starts = [manifest, *manifest.get("resumed", [])]
+    if any(isinstance(start, dict) and "ranks" in start for start in starts):
+        return validate(spec.as_dict() | {"executor": "sequential"}, "spec.toml")
+    return spec
+
+
 def _distinct_rows(times_s: Any) -> list[list[float]]:
     return list(map(list, dict.fromkeys(map(tuple, times_s.tolist()))))
 
@@ -350,7 +358,8 @@ def _setups(writer: RunWriter, spec: Spec, *, is_new: bool) -> list[Setup]:
     * If it is false, an interrupted run is being finished. An error is raised if the hashes of the rebuilt events differ from
       those in the manifest.
     """
-    manifest, setups = writer.manifest, build_setups(spec, may_stream=spec.devices is None)
+    manifest = writer.manifest
+    setups = build_setups(_as_executed(spec, manifest), may_stream=spec.devices is None)
     if manifest.get("extended"):
         with files.blaming(writer.path / "manifest.json", "manifest", advice=folders.DAMAGED):
             earlier = [manifest["extended"][-1]["algorithms"][setup.name] for setup in setups]

@@ -1,63 +1,173 @@
-"""The conversion between the sequential executor's store and the arrays of a checkpoint."""
+"""The conversion between the sequential executor's store and the arrays of a checkpoint.
+
+A checkpoint holds tensors instead of packed buffers, so it does not depend on the devices that wrote it:
+
+* ``state_K`` is tensor number ``K``. A tensor that several states or devices share is stored once.
+* ``elements_BANK`` has one row per state or message: its index, followed by the numbers of its tensors.
+* ``owners_BANK`` has the device of each of these tensors, and ``devices`` is the number of devices.
+
+Each rank provides and loads only the tensors of its own device, so nothing is sent between ranks.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
 
 import jax
 import numpy as np
 
-from decentral.arrays import is_key, unwrap_keys, wrap_keys
-from decentral.executor.base import (
-    RunLayout,
-    other_states,
-    stored_array,
-)
-from decentral.executor.devices import fetched
-from decentral.executor.sequential.interpreter import START, EventInterpreter
+from decentral.arrays import host_device, is_key, unwrap_keys, wrap_keys
+from decentral.executor.base import RunLayout, other_states, stored_array
+from decentral.executor.sequential.interpreter import EventInterpreter
+from decentral.executor.sequential.store import START, Buffer, Element, Place
+from decentral.files import LazyArrays
+from decentral.jaxpr.packing import Packing, Segment, join, split
+
+_EVERY_RANK = -1
+"""The owner of a tensor that all ranks have."""
 
 
-def checkpoint_arrays(interpreter: EventInterpreter) -> dict[str, np.ndarray]:
-    """Return all states, and all gradients and messages in flight, as named NumPy arrays for a checkpoint.
-
-    An array that several states share is stored once. Index tables record which arrays make up each state and each buffer.
-    """
-    store, numbers, tables = interpreter.store, {}, {}
+def checkpoint_arrays(layout: RunLayout, interpreter: EventInterpreter) -> LazyArrays:
+    """Return this rank's arrays of a checkpoint. They can be read until the next event is executed."""
+    store = interpreter.store
+    banks = {bank for bank, _ in store.elements}
+    packings = {bank: _packing(layout, interpreter, bank) for bank in banks}
+    fetcher = _Fetcher()
+    numbers: dict[tuple[Buffer, int, tuple[int, ...]], int] = {}
+    loaders: dict[str, Callable[[], np.ndarray]] = {}
+    tables = defaultdict(list)
     for (bank, index), element in sorted(store.elements.items()):
-        row = [index, *(numbers.setdefault(buffer, len(numbers)) for buffer in element)]
-        tables.setdefault(f"elements_{bank}", []).append(row)
-    arrays = {f"state_{number}": fetched(buffer.value) for buffer, number in numbers.items()}
-    return arrays | {name: np.array(rows) for name, rows in tables.items()} | interpreter.clock.arrays()
+        packing = packings[bank]
+        row = np.zeros(packing.structure.num_leaves, int)
+        owners = np.zeros_like(row)
+        for buffer, segments in zip(element, packing.segments, strict=True):
+            for position, segment in enumerate(segments):
+                number = numbers.setdefault((buffer.original, segment.start, segment.shape), len(numbers))
+                row[segment.leaf] = number
+                owners[segment.leaf] = _EVERY_RANK if buffer.owner is None else buffer.owner
+                if buffer.value is not None:
+                    loaders[f"state_{number}"] = partial(fetcher.tensor, buffer.value, segments, position)
+        tables[f"elements_{bank}"].append([index, *row])
+        tables[f"owners_{bank}"].append(owners)
+    arrays = {name: np.array(rows) for name, rows in tables.items()}
+    arrays["devices"] = np.array(len(store.devices))
+    return LazyArrays.merge(LazyArrays(loaders), arrays, interpreter.clock.arrays())
 
 
 def load_checkpoint(
     layout: RunLayout, interpreter: EventInterpreter, arrays: Mapping[str, np.ndarray]
 ) -> None:
-    """Replace the states and the messages in flight with those of a checkpoint."""
-    store, clock = interpreter.store, interpreter.clock
-    tables = {
-        name.removeprefix("elements_"): rows for name, rows in arrays.items() if name.startswith("elements_")
-    }
+    """Replace the states and the messages in flight with those of a checkpoint from any number of devices."""
+    store = interpreter.store
+    tables = {name.removeprefix("elements_"): arrays[name] for name in arrays if name.startswith("elements_")}
     if any(len(tables.get(bank, ())) != count for bank, count in layout.state_banks.items()):
         raise other_states()
-    elements, buffers = {}, {}
-    for bank, rows in tables.items():
-        shapes = interpreter.packing(layout.elements["worker" if bank == START else bank]).buffer_shapes
-        plain = jax.eval_shape(unwrap_keys, shapes)
-        if rows.shape[1] != 1 + len(shapes):
-            raise other_states()
-        for index, *numbers in rows.tolist():
-            for number, shape, like in zip(numbers, shapes, plain, strict=True):
-                value = stored_array(arrays, f"state_{number}", like.dtype)
-                if value.shape != like.shape:
-                    raise other_states()
-                buffers[number] = wrap_keys(value, shape) if is_key(shape) else value
-            elements[bank, index] = numbers
     # A shorter run without outages has no states to reset to, so this run keeps its own.
     for place in [place for place in store.elements if place[0] != START]:
         store.release(store.elements.pop(place))
-    adopted = {number: store.adopt(value)[0] for number, value in buffers.items()}
-    for place, numbers in elements.items():
-        store.put(place, store.hold(adopted[number] for number in numbers))
-    store.release(adopted.values())
-    clock.load(arrays)
+    loader = _Loader(interpreter, arrays)
+    for bank, rows in tables.items():
+        packing = _packing(layout, interpreter, bank)
+        if rows.shape[1] != 1 + packing.structure.num_leaves:
+            raise other_states()
+        # Earlier versions did not store the owners.
+        owners = arrays.get(f"owners_{bank}", np.zeros_like(rows[:, 1:]))
+        for (index, *numbers), row_owners in zip(rows.tolist(), owners.tolist(), strict=True):
+            store.put((bank, index), loader.element((bank, index), packing, numbers, row_owners))
+    interpreter.clock.load(arrays)
+
+
+def is_sequential(arrays: Mapping[str, np.ndarray]) -> bool:
+    """Return whether the sequential executor wrote a checkpoint."""
+    return any(name.startswith("elements_") for name in arrays)
+
+
+def _packing(layout: RunLayout, interpreter: EventInterpreter, bank: str) -> Packing:
+    return interpreter.packing(layout.elements["worker" if bank == START else bank])
+
+
+class _Fetcher:
+    """Copies buffers from their devices to the host, and keeps only the latest one there."""
+
+    def __init__(self) -> None:
+        self._value: Any = None
+        self._segments: tuple[Segment, ...] = ()
+        self._tensors: list[np.ndarray] = []
+
+    def tensor(self, value: Any, segments: tuple[Segment, ...], position: int) -> np.ndarray:
+        if value is not self._value or segments is not self._segments:
+            array = unwrap_keys(value)
+            if isinstance(array, jax.Array):
+                # An array on an accelerator would cache its NumPy copy for as long as it lives.
+                array = jax.device_put(array, host_device())
+            self._tensors = split(np.asarray(array), segments)
+            self._value = value
+            self._segments = segments
+        return self._tensors[position]
+
+
+class _Loader:
+    """Packs the tensors of a checkpoint into buffers, which are shared wherever the tensors are."""
+
+    def __init__(self, interpreter: EventInterpreter, arrays: Mapping[str, np.ndarray]) -> None:
+        self._store = interpreter.store
+        self._placement = interpreter.placement
+        self._arrays = arrays
+        self._stored_devices = max(1, int(arrays.get("devices", 1)))
+        self._buffers: dict[tuple[tuple[int, ...], int | None], Buffer] = {}
+        self._originals: dict[tuple[int, ...], Buffer] = {}
+
+    def element(
+        self, place: Place, packing: Packing, numbers: Sequence[int], owners: Sequence[int]
+    ) -> Element:
+        """Return the held buffers of a state or message, given the number and former device of each tensor."""
+        element = []
+        for segments, shape in zip(packing.segments, packing.buffer_shapes, strict=True):
+            tensors = tuple(numbers[segment.leaf] for segment in segments)
+            owner = self._owner(place, max(owners[segment.leaf] for segment in segments))
+            if (tensors, owner) in self._buffers:
+                self._store.hold([self._buffers[tensors, owner]])
+            else:
+                self._buffers[tensors, owner] = self._new_buffer(tensors, segments, shape, owner)
+            element.append(self._buffers[tensors, owner])
+        return element
+
+    def _owner(self, place: Place, stored_owner: int) -> int | None:
+        if not _EVERY_RANK <= stored_owner < self._stored_devices:
+            raise other_states()
+        if stored_owner == _EVERY_RANK:
+            return None
+        n_devices = len(self._store.devices)
+        home = self._placement.of_place(place)
+        if home is None or n_devices == self._stored_devices:
+            return stored_owner * n_devices // self._stored_devices
+        return home
+
+    def _new_buffer(
+        self, tensors: tuple[int, ...], segments: tuple[Segment, ...], shape: Any, owner: int | None
+    ) -> Buffer:
+        store = self._store
+        value = shape
+        if owner is None or store.is_local(owner):
+            shapes = [jax.ShapeDtypeStruct(segment.shape, shape.dtype) for segment in segments]
+            value = join(list(map(self._tensor, tensors, shapes)))
+        (buffer,) = store.adopt(value, owner)
+        if owner is None:
+            return buffer
+        original = self._originals.setdefault(tensors, buffer)
+        if original is not buffer:
+            store.mark_replicas([buffer], [original])
+        # The host may have less memory than the devices.
+        if store.resident_bytes[owner] + buffer.nbytes <= store.capacity_bytes:
+            store.values([buffer], owner)
+        return buffer
+
+    def _tensor(self, number: int, shape: Any) -> Any:
+        stored = jax.eval_shape(unwrap_keys, shape) if is_key(shape) else shape
+        value = stored_array(self._arrays, f"state_{number}", stored.dtype)
+        if value.shape != stored.shape:
+            raise other_states()
+        return wrap_keys(value, shape)

@@ -84,7 +84,7 @@ class SequentialExecutor(Executor):
         return self._recorder.final(models, algorithms, elapsed)
 
     def arrays(self) -> Mapping[str, np.ndarray]:  # noqa: D102
-        return checkpoint_arrays(self.interpreter)
+        return checkpoint_arrays(self.layout, self.interpreter)
 
     def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:  # noqa: D102
         load_checkpoint(self.layout, self.interpreter, arrays)
