@@ -133,7 +133,7 @@ def gradient(worker: Actor) -> tuple[Any]:
     return (algorithm.update(state, grad, worker.draw(Draw.UPDATE)),)
 
 
-def _send(actor: Actor) -> tuple[Any, Any]:
+def send_message(actor: Actor) -> tuple[Any, Any]:
     """Return the message that a worker sends now, and the worker's state after sending.
 
     The state is also advanced to the current time by the algorithm's continuous dynamics (``Algorithm.flow``).
@@ -147,15 +147,15 @@ def _send(actor: Actor) -> tuple[Any, Any]:
     return message, state
 
 
-def _offer(actor: Actor) -> tuple[Any, Any]:
+def offer_message(actor: Actor) -> tuple[Any, Any]:
     """Return one worker's message in a pairwise exchange, and its state after sending."""
-    message, state = _send(actor)
+    message, state = send_message(actor)
     if actor.weight_to is None:
         return message, state
     return FromWorker(message, jnp.asarray(actor.number, jnp.int32)), state
 
 
-def _receive(actor: Actor, state, theirs, mine):
+def apply_message(actor: Actor, state, theirs, mine):
     """Decode the incoming message and the worker's own message, and return the state after the algorithm's ``receive``."""
     algorithm, weight = actor.algorithm, 1.0
     if isinstance(theirs, FromWorker) and actor.weight_to is not None:
@@ -168,8 +168,8 @@ def exchange(first: Actor, second: Actor) -> tuple[Any, Any]:
 
     The result is the new states of the two workers.
     """
-    (ours, state), (theirs, other) = _offer(first), _offer(second)
-    return _receive(first, state, theirs, ours), _receive(second, other, ours, theirs)
+    (ours, state), (theirs, other) = offer_message(first), offer_message(second)
+    return apply_message(first, state, theirs, ours), apply_message(second, other, ours, theirs)
 
 
 def gradient_start(worker: Actor, slot: None) -> tuple[None, Any]:
@@ -215,7 +215,7 @@ def exchange_start(first: Actor, second: Actor, a: None, b: None) -> tuple[Any, 
         The new states of the two workers, followed by one pair (incoming message, own message) for each worker. The pairs are
         kept until the messages arrive and :func:`exchange_commit` applies them.
     """
-    (ours, state), (theirs, other) = _offer(first), _offer(second)
+    (ours, state), (theirs, other) = offer_message(first), offer_message(second)
     return state, other, Pair(theirs, ours), Pair(ours, theirs)
 
 
@@ -228,7 +228,7 @@ def offer(worker: Actor, slot: None) -> tuple[Any, Pair]:
         The worker's new state, and a :class:`Pair` with one field for the worker's message and one for the partner's. Until
         :func:`match` fills in the partner's message, both fields hold the worker's own.
     """
-    message, state = _offer(worker)
+    message, state = offer_message(worker)
     return state, Pair(message, message)
 
 
@@ -252,12 +252,12 @@ def exchange_commit(worker: Actor, pair: Pair) -> tuple[Any, None]:
     worker's current state.
     """
     state = worker.algorithm.flow(worker.state, worker.elapsed)
-    return _receive(worker, state, pair.theirs, pair.mine), None
+    return apply_message(worker, state, pair.theirs, pair.mine), None
 
 
 def send(worker: Actor, slot: None) -> tuple[Any, Any]:
     """Compute a worker's one-sided message, and return the worker's new state and the message."""
-    message, state = _send(worker)
+    message, state = send_message(worker)
     return state, message
 
 
@@ -271,7 +271,7 @@ def receive(worker: Actor, message) -> tuple[Any, None]:
     state = algorithm.flow(worker.state, worker.elapsed)
     unsent = worker.forked(Draw.UNSENT_MESSAGE)
     mine, _ = algorithm.message(state, Local(unsent), unsent.draw(Draw.MESSAGE))
-    return _receive(worker, state, message, mine), None
+    return apply_message(worker, state, message, mine), None
 
 
 def nothing(*operands) -> tuple[None, ...]:
@@ -316,10 +316,9 @@ def push(worker: Actor, server: Actor, grad) -> tuple[None, Any, None]:
 
 def sync(worker: Actor, server: Actor) -> tuple[Any, Any]:
     """Send a worker's message to a server, and apply the server's reply to the worker, all at one instant."""
-    message, state = _send(worker)
-    mine = worker.algorithm.decode(message)
-    served, reply = _serve(worker, server, mine)
-    return worker.algorithm.receive(state, reply, mine, 1.0), served
+    message, state = send_message(worker)
+    served, reply = serve_message(worker, server, message)
+    return apply_reply(worker, state, reply, message), served
 
 
 def answer(worker: Actor, server: Actor, message, slot: None) -> tuple[None, Any, None, Pair]:
@@ -327,13 +326,20 @@ def answer(worker: Actor, server: Actor, message, slot: None) -> tuple[None, Any
 
     The reply is stored together with the worker's message, because ``Algorithm.receive`` needs both when the reply arrives.
     """
-    served, reply = _serve(worker, server, worker.algorithm.decode(message))
+    served, reply = serve_message(worker, server, message)
     return None, served, None, Pair(reply, message)
 
 
-def _serve(worker: Actor, server: Actor, message) -> tuple[Any, Any]:
+def serve_message(worker: Actor, server: Actor, message) -> tuple[Any, Any]:
+    """Return a server's state after it has applied a worker's message, and its reply."""
+    decoded = worker.algorithm.decode(message)
     state = server.algorithm.flow(server.state, server.elapsed)
-    return server.algorithm.serve(state, message, worker.draw(Draw.SERVED))
+    return server.algorithm.serve(state, decoded, worker.draw(Draw.SERVED))
+
+
+def apply_reply(worker: Actor, state, reply, message):
+    """Return a worker's state after it has received a server's reply to its message."""
+    return worker.algorithm.receive(state, reply, worker.algorithm.decode(message), 1.0)
 
 
 def collect(worker: Actor, server: Actor, message, slot: None) -> tuple[None, Any, None, Any]:
@@ -358,7 +364,7 @@ def respond(worker: Actor, server: Actor, message, slot: None) -> tuple[None, An
 
 def deliver(worker: Actor, server: Actor, message) -> tuple[None, Any, None]:
     """Apply a worker's message at the server, without a reply."""
-    return None, _serve(worker, server, worker.algorithm.decode(message))[0], None
+    return None, serve_message(worker, server, message)[0], None
 
 
 def download(worker: Actor, server: Actor, slot: None) -> tuple[None, None, Pair]:
@@ -371,7 +377,7 @@ def download(worker: Actor, server: Actor, slot: None) -> tuple[None, None, Pair
     Returns:
         A tuple ``(None, None, Pair(reply, message))``. The two Nones mean that neither the worker nor the server changes yet.
     """
-    algorithm, (message, _) = server.algorithm, _send(worker)
+    algorithm, (message, _) = server.algorithm, send_message(worker)
     state = algorithm.without_pending(algorithm.flow(server.state, server.elapsed))
     _, reply = algorithm.respond(state, algorithm.decode(message))
     return None, None, Pair(reply, message)
@@ -381,7 +387,7 @@ def accept(worker: Actor, pair: Pair) -> tuple[Any, None]:
     """Apply a server's reply to the worker's current state."""
     algorithm = worker.algorithm
     state = algorithm.flow(worker.state, worker.elapsed)
-    return algorithm.receive(state, pair.theirs, algorithm.decode(pair.mine), 1.0), None
+    return apply_reply(worker, state, pair.theirs, pair.mine), None
 
 
 def relay(worker: Actor, server: Actor, slot: None) -> tuple[None, Any, Any]:
@@ -485,9 +491,12 @@ def update(worker: Actor, stage: Actor, error, stash) -> tuple[Any, ...]:
 
 def exchange_stages(worker: Actor, first: Actor, second: Actor) -> tuple[None, Any, Any]:
     """Execute an instantaneous gossip exchange between the same stage of two data-parallel pipelines."""
-    # Both stages have the key of the event's worker, which all stages of its model share, so their streams are forked.
-    ends = (end.forked(Draw.STAGE_MESSAGE, 2 * worker.number + k) for k, end in enumerate((first, second)))
-    return None, *exchange(*ends)
+    return None, *exchange(exchanging_stage(first, 0), exchanging_stage(second, 1))
+
+
+def exchanging_stage(stage: Actor, side) -> Actor:
+    """Give side 0 or 1 of an exchange its own random stream, since both stages have the key of the event's worker."""
+    return stage.forked(Draw.STAGE_MESSAGE, 2 * stage.number + side)
 
 
 STAGE_INSTRUCTIONS: dict[str, Callable] = {
@@ -573,7 +582,7 @@ def contribute(actor: Actor) -> tuple[Any, Any]:
 
     The result is the decoded message and the worker's state after sending.
     """
-    message, state = _send(actor)
+    message, state = send_message(actor)
     return summand(actor, message), state
 
 

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import itertools
+from collections.abc import Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import jax
 import numpy as np
 
 from decentral.arrays import wrap_keys
-from decentral.executor.base import (
-    RunLayout,
-)
+from decentral.executor.base import RunLayout
 from decentral.executor.sequential.clock import EventClock
-from decentral.executor.sequential.interpreter import START, EventInterpreter, scalars
-from decentral.executor.sequential.store import Element, Place, Store
+from decentral.executor.sequential.interpreter import EventInterpreter
+from decentral.executor.sequential.runner import Routine
+from decentral.executor.sequential.store import START, Element, Place, Store
+from decentral.executor.sequential.workspace import Workspace, scalars
 from decentral.executor.start import checked_states, initial_state, server_key
 from decentral.model.pipeline import stage_banks
 from decentral.problem import Problem
@@ -24,117 +26,129 @@ from decentral.trace.trace import Trace
 
 
 def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventInterpreter:
-    """Put the initial states of all workers and servers into ``store``, and return an object that executes events on them."""
-    trace = layout.trace
+    """Fill a store with the initial states, each on its device, and return an interpreter for them."""
     is_model = layout.program.problem.model is not None
     gradient = partial(_model_gradient, layout.problems) if is_model else None
     clock = EventClock(events, layout.unit_s)
     interpreter = EventInterpreter(layout.program, layout.context, layout.elements, store, clock, gradient)
-    n, per_model = trace.n_workers, layout.program.problem.workers_per_model
-    for replica, root in enumerate(layout.roots):
-        workers = range(0, n, 1 if layout.served else n // layout.models)
-        if store.is_dry:
-            points = [
-                store.adopt(interpreter.packed(layout.parameter_shapes))
-                for _ in (workers if layout.start.differs_by_worker else [0])
-            ]
-        else:
-            points = [
-                store.adopt(interpreter.packed(point))
-                for point in layout.start.points_of(replica, root, workers)
-            ]
-        own = [points[k if len(points) > 1 else 0] for k in range(len(workers))]
-        states = _initial(layout, interpreter, "init", replica, own, [(worker, 0) for worker in workers])
-        for worker, state in zip(workers, states, strict=True):
-            if layout.served or layout.holder == "worker":
-                store.put(("worker", replica * n + worker), state)
-            else:
-                _put_model(layout, interpreter, replica * layout.models + worker // per_model, state)
-        if layout.served:
-            count = trace.persistent["server"]
-            states = _initial(
-                layout, interpreter, "init_server", replica, own[:1] * count, [(0, k) for k in range(count)]
-            )
-            for k, state in enumerate(states):
-                store.put(("server", replica * count + k), state)
-        store.release(buffer for point in points for buffer in point)
-    if layout.initial_states is not None:
+    if layout.initial_states is None:
+        for replica in range(layout.replicas):
+            _initialize_seed(layout, interpreter, replica)
+    else:
         _put_given_states(layout, interpreter)
-    for worker in range(trace.total_workers) if RESET.name in layout.program.occurs else ():
-        store.put((START, worker), store.hold(store.elements["worker", worker]))
+    if RESET.name in layout.program.occurs:
+        for worker in range(layout.trace.total_workers):
+            store.put((START, worker), store.hold(store.elements["worker", worker]))
     return interpreter
 
 
-def _initial(
-    layout: RunLayout,
-    interpreter: EventInterpreter,
-    name: str,
-    replica: int,
-    points: list[Element],
-    owners: list[tuple[int, int]],
-) -> Iterator[Element]:
-    """Create the initial states of one seed's workers or servers, and yield them one at a time.
+def _state_counts(layout: RunLayout) -> dict[str, int]:
+    """Return the number of the algorithm's states per seed, by bank. A whole pipeline is one state in ``"stage"``."""
+    if layout.served:
+        return {bank: layout.state_banks[bank] // layout.replicas for bank in ("worker", "server")}
+    return {layout.holder: layout.models}
 
-    Args:
-        layout: The description of the run.
-        interpreter: The object that runs the compiled code.
-        name: The algorithm's method that creates a state, which is ``"init"`` for workers and ``"init_server"`` for servers.
-        replica: The position of the seed in the run.
-        points: The initial parameters of each state.
-        owners: A pair of indices ``(worker, server)`` for each state, which selects its random key. A worker's state uses the
-            key of ``worker``. A server's state uses a key that is derived from that key and from ``server``.
-    """
-    program, first = layout.program, replica * layout.trace.n_workers
+
+def _device_of(layout: RunLayout, workspace: Workspace, place: Place) -> int:
+    """Return the device that creates a state, which for a pipeline is that of its first stage."""
+    bank, index = place
+    if bank == "stage":
+        return workspace.placement.of_worker(index * layout.program.problem.workers_per_model)
+    return workspace.placement.of_state(place)
+
+
+def _initialize_seed(layout: RunLayout, workspace: Workspace, replica: int) -> None:
+    """Compute and store the initial states of one seed."""
+    n_workers = layout.trace.n_workers
+    workers = range(0, n_workers, 1 if layout.served else n_workers // layout.models)
+    points = _initial_points(layout, workspace, replica, workers)
+    seed = scalars([replica], np.int32)
+    for bank, count in _state_counts(layout).items():
+        is_server = layout.served and bank == "server"
+        rows = []
+        for index in range(count):
+            # A server starts from the first worker's parameters, and derives its key from that worker's.
+            source = 0 if is_server else index
+            numbers = scalars([replica * n_workers + workers[source], index], np.int32)
+            rows.append([workspace.context, [*seed, *numbers], points[source % len(points)]])
+        places = [(bank, replica * count + index) for index in range(count)]
+        devices = [_device_of(layout, workspace, place) for place in places]
+        routine = _initial_routine(workspace, "init_server" if is_server else "init")
+        for place, (state,) in zip(places, workspace.runner.run_each(routine, rows, devices), strict=True):
+            _put_state(layout, workspace, place, state)
+    workspace.store.release(buffer for point in points for buffer in point)
+
+
+def _initial_points(layout: RunLayout, workspace: Workspace, replica: int, workers: range) -> list[Element]:
+    """Return the initial parameters of each worker on its device, or the common ones, which every rank has."""
+    store = workspace.store
+
+    def adopt(worker: int, owner: int | None) -> Element:
+        point = layout.parameter_shapes
+        if not store.is_dry and (owner is None or store.is_local(owner)):
+            (point,) = layout.start.points_of(replica, layout.roots[replica], [worker])
+        return store.adopt(workspace.packed(point), owner)
+
+    if not layout.start.differs_by_worker:
+        return [adopt(0, None)]
+    first = replica * layout.trace.n_workers
+    return [adopt(worker, workspace.placement.of_worker(first + worker)) for worker in workers]
+
+
+def _initial_routine(workspace: Workspace, method: str) -> Routine:
+    """Return the routine that calls the algorithm's ``init`` or ``init_server``."""
 
     def compute(context, numbers, params):
-        replica, worker, number = numbers
-        key = context.keys[worker] if name == "init" else server_key(context.keys[worker], number)
-        return (initial_state(program.algorithm_of(context, replica), name, params, key),)
+        replica, worker, server = numbers
+        key = context.keys[worker] if method == "init" else server_key(context.keys[worker], server)
+        return (initial_state(workspace.program.algorithm_of(context, replica), method, params, key),)
 
-    routine = interpreter.routine(
-        name, compute, [[interpreter.scalar_shapes()[0]] * 3, layout.parameter_shapes]
-    )
-    common = scalars([replica], np.int32)
-    rows = [
-        [interpreter.context, [*common, *scalars([first + worker, number], np.int32)], point]
-        for (worker, number), point in zip(owners, points, strict=True)
-    ]
-    devices = [interpreter.placement.of_worker(first + worker) for worker, _ in owners]
-    return (state for (state,) in interpreter.runner.run_each(routine, rows, devices))
+    index = workspace.scalar_shapes()[0]
+    return workspace.routine(method, compute, [[index] * 3, workspace.parameter_shapes])
 
 
-def _put_model(layout: RunLayout, interpreter: EventInterpreter, model: int, state: Element) -> None:
-    """Store the state of one model. The state of a pipelined model is split into its stages."""
-    store = interpreter.store
-    if layout.holder != "stage":
-        store.put((layout.holder, model), state)
-        return
-    tree = interpreter.packing(layout.state_shapes).unpack([buffer.value for buffer in state])
-    banks = stage_banks(layout.program.problem.stages, tree)
-    for bank, places in stage_places(layout, model).items():
-        for k, place in enumerate(places):
-            store.put(
-                place, store.adopt(interpreter.packed(jax.tree.map(lambda leaf, k=k: leaf[k], banks[bank])))
+def _put_state(layout: RunLayout, workspace: Workspace, place: Place, state: Element) -> None:
+    """Store one of the algorithm's states. That of a pipeline is split into its stages."""
+    store = workspace.store
+    parts = {place: state}
+    if place[0] == "stage":
+        stages = stage_places(layout, place[1])
+
+        def split(context, state):
+            banks = stage_banks(layout.program.problem.stages, state)
+            return tuple(
+                jax.tree.map(itemgetter(k), banks[bank]) for bank in stages for k in range(len(stages[bank]))
             )
-    store.release(state)
+
+        routine = workspace.routine("split into stages", split, [layout.state_shapes], {1: None})
+        states = workspace.runner.run(
+            routine, [workspace.context, state], _device_of(layout, workspace, place)
+        )
+        parts = dict(zip(itertools.chain(*stages.values()), states, strict=True))
+    for part, element in parts.items():
+        store.put(part, store.move_to(element, workspace.placement.of_state(part)))
 
 
-def _put_given_states(layout: RunLayout, interpreter: EventInterpreter) -> None:
-    store = interpreter.store
-    banks = layout.state_banks if layout.served else {layout.holder: layout.models * layout.replicas}
-    shapes = {bank: layout.elements[bank] if layout.served else layout.state_shapes for bank in banks}
+def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
+    """Store the initial states that the user has given, stacked over the workers."""
+    counts = {bank: count * layout.replicas for bank, count in _state_counts(layout).items()}
     like = {
         bank: jax.tree.map(
-            lambda leaf, n=count: jax.ShapeDtypeStruct((n, *leaf.shape), leaf.dtype), shapes[bank]
+            lambda leaf, n=count: jax.ShapeDtypeStruct((n, *leaf.shape), leaf.dtype), layout.elements[bank]
         )
-        for bank, count in banks.items()
+        for bank, count in counts.items()
     }
-    given = checked_states(layout.initial_states, like if layout.served else like[layout.holder])
-    for bank, count in banks.items():
-        for k in range(count):
-            own = jax.tree.map(lambda leaf, k=k: np.array(leaf[k]), given[bank] if layout.served else given)
-            state = store.adopt(interpreter.packed(wrap_keys(own, shapes[bank])))
-            store.put((bank, k), state) if layout.served else _put_model(layout, interpreter, k, state)
+    if layout.served:
+        given = checked_states(layout.initial_states, like)
+    else:
+        given = {layout.holder: checked_states(layout.initial_states, like[layout.holder])}
+    for bank, count in counts.items():
+        for index in range(count):
+            place = (bank, index)
+            state = jax.tree.map(lambda leaf, k=index: np.array(leaf[k]), given[bank])
+            arrays = workspace.packed(wrap_keys(state, layout.elements[bank]))
+            element = workspace.store.adopt(arrays, _device_of(layout, workspace, place))
+            _put_state(layout, workspace, place, element)
 
 
 def stage_places(layout: RunLayout, model: int) -> dict[str, list[Place]]:

@@ -1,0 +1,92 @@
+"""The early transfer of stored messages and gradients to the device that reads them next."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from decentral.executor.sequential.store import Element, Place
+from decentral.executor.sequential.workspace import Workspace
+from decentral.trace.ops import Op
+from decentral.trace.trace import Trace
+
+_NO_READER = -1
+
+
+class Deliveries:
+    """Sends a message when it is created, so that its reader need not wait for the sender to catch up.
+
+    This only saves time. A message that was not sent, such as one from a checkpoint, is fetched when it is read.
+    """
+
+    def __init__(self) -> None:
+        self._trace: Trace | None = None
+        self._next_reader = np.zeros((0, 0), np.int64)
+        self._needed_buffers: dict[tuple[str, int], list[int]] = {}
+        self._server_copies: dict[Place, Element] = {}
+
+    def after(self, workspace: Workspace, event: int, places: Sequence[Place]) -> None:
+        """Send the slots that an event has just used to their next readers."""
+        if self._trace is not workspace.clock.trace:
+            self._trace = workspace.clock.trace
+            self._next_reader = _next_readers(workspace)
+        used_copies = [buffer for place in places for buffer in self._server_copies.pop(place, ())]
+        for place, reader in zip(places, self._next_reader[event].tolist(), strict=False):
+            if reader != _NO_READER:
+                self._deliver(workspace, place, reader)
+        workspace.store.release(used_copies)
+
+    def _deliver(self, workspace: Workspace, slot: Place, reader: int) -> None:
+        store = workspace.store
+        trace = workspace.clock.trace
+        op = trace.ops[trace.op[reader]]
+        places = workspace.places(op, reader)
+        device = workspace.placement.of_event(op, places)
+        key = (op.name, places.index(slot))
+        if key not in self._needed_buffers:
+            self._needed_buffers[key] = _needed_buffers(workspace, op, places.index(slot))
+        positions = self._needed_buffers[key]
+        element = store.elements[slot]
+        buffers = [element[k] for k in positions]
+        if op.reads("server") and op.opens_slots:
+            # The sender keeps its message, because it needs it again when the server's reply arrives.
+            self._server_copies[slot] = store.copy_to(buffers, device)
+            return
+        for k, buffer in zip(positions, store.move_to(buffers, device), strict=True):
+            element[k] = buffer
+
+
+def _next_readers(workspace: Workspace) -> np.ndarray:
+    """Return, for each event and each of its slots, the next event that reads the slot's value."""
+    trace = workspace.clock.trace
+    operands = workspace.clock.operands
+    states = workspace.program.persistent
+    slots_of = [
+        [] if op.is_mark or op.is_group else [k for k, operand in enumerate(op.operands) if operand.bank not in states]
+        for op in trace.ops
+    ]
+    readers = np.full(operands.shape, _NO_READER)
+    upcoming: dict[Place, int] = {}
+    for event in reversed(range(len(trace))):
+        code = trace.op[event]
+        for position in slots_of[code]:
+            operand = trace.ops[code].operands[position]
+            slot = (operand.bank, int(operands[event, position]))
+            readers[event, position] = upcoming.pop(slot, _NO_READER)
+            if operand.reads:
+                upcoming[slot] = event
+    return readers
+
+
+def _needed_buffers(workspace: Workspace, op: Op, position: int) -> list[int]:
+    """Return the buffers of an operand that an event needs on its device, and does not merely pass to a slot."""
+    routine = workspace.event_routine(op)
+    kernel = routine.kernel
+    outputs = set(range(len(kernel.output_shapes)))
+    for operand, result in zip(op.operands, routine.results, strict=True):
+        if operand.bank not in workspace.program.persistent:
+            outputs -= kernel.forwarded.keys() & result
+    needed = kernel.inputs_of(outputs)
+    inputs = kernel.argument_inputs[position - len(op.operands)]
+    return [k for k, index in enumerate(inputs) if needed >> index & 1]

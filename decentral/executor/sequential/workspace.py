@@ -1,0 +1,254 @@
+"""The states of a sequential run, and the routines that compute with them."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache, partial
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.arrays import host_device
+from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
+from decentral.executor.sequential.clock import EventClock, GroupEvent
+from decentral.executor.sequential.placement import Placement
+from decentral.executor.sequential.runner import Routine, Runner, supplied_gradient
+from decentral.executor.sequential.store import Buffer, Element, Place, Store
+from decentral.jaxpr.external import Cut, external_call
+from decentral.jaxpr.kernel import shapes_like
+from decentral.jaxpr.packing import Packed, Packing
+from decentral.model.state import ModelTensors
+from decentral.trace.ops import Op
+
+HostGradient = Callable[[Any, int, Any, Any, Any], Any]
+"""A function ``(point, shard, stream, count, device)`` that computes a gradient outside the compiled code of an event."""
+
+
+@lru_cache(maxsize=KEPT_PROGRAMS)
+def _routines(program: Program, signature: Any) -> dict[Any, Routine]:
+    """Return the dictionary in which the sequential executor caches the JAX functions that it has traced.
+
+    There is one dictionary for each combination of a run configuration (``program``) and array shapes (``signature``). Runs that
+    agree in both get the same dictionary, so their functions are compiled only once.
+    """
+    return {}
+
+
+class Workspace:
+    """Turns JAX functions into routines, and runs them on the states in a :class:`Store`.
+
+    Args:
+        program: The static configuration of the run, with its event types and its problem.
+        context: The hyperparameters, random keys and data.
+        shapes: The shapes and dtypes of each type of state, such as one worker's state or one message.
+        store: The storage of the states, which the caller has to fill before the first event.
+        clock: The object that holds the trace and tracks when each state was last written.
+        gradient: A function that computes gradients separately from the rest of an event. If it is None, each gradient
+            computation is compiled as a part of its event.
+    """
+
+    def __init__(
+        self,
+        program: Program,
+        context: ExecutionContext,
+        shapes: Mapping[str, Any],
+        store: Store,
+        clock: EventClock,
+        gradient: HostGradient | None = None,
+    ) -> None:
+        self.program = program
+        self.shapes = shapes
+        self.store = store
+        self.clock = clock
+        self.runner = Runner(store)
+        self.dtype = np.dtype(program.problem.dtype)
+        self._gradient = gradient
+        self.context = [Buffer(leaf, is_constant=True) for leaf in jax.tree.leaves(context)]
+        self.context_packing = Packing.of(context)
+        self.parameter_shapes = shapes_like(jax.eval_shape(program.problem.initial, jax.random.key(0)))
+        leaves, structure = jax.tree.flatten(shapes_like((context, dict(shapes))))
+        # No routine depends on which ops occur, so a run shares them with the observer that has generated its events.
+        self._routines = _routines(
+            dataclasses.replace(program, occurs=()),
+            (structure, tuple(leaves), jax.config.read("jax_enable_x64")),
+        )
+        stage_kinds = program.problem.stages.kinds if program.problem.workers_per_model > 1 else ()
+        self.placement = Placement(clock.trace, len(store.devices), stage_kinds)
+        self._sources: dict[Any, list[np.ndarray]] = {}
+
+    def packing(self, shapes: Any) -> Packing:
+        """Return how the store's buffers hold a pytree of the given shapes."""
+        return Packing.of(shapes, self.parameter_shapes)
+
+    def packed(self, tree: Any) -> list[Any]:
+        """Return the arrays in which the store holds a pytree of tensors."""
+        return self.packing(tree).pack(tree)
+
+    def routine(
+        self,
+        key: Any,
+        function: Callable,
+        arguments: Sequence[Any],
+        consumed: Mapping[int, int | None] | None = None,
+    ) -> Routine:
+        """Return a JAX function as a :class:`Routine`, which can be called on stored states.
+
+        The function is traced only the first time that ``key`` is used. Later calls return the cached result.
+
+        Args:
+            key: The cache key.
+            function: A function ``function(context, *arguments)``, where ``context`` holds the run's data and hyperparameters.
+            arguments: The shapes and dtypes of the arguments after ``context``.
+            consumed: The arguments that the caller gives up, with ``context`` counted as argument 0. For example,
+                ``{1: 0, 4: None}`` means that result 0 may overwrite argument 1, and that argument 4 is simply released.
+        """
+        if key not in self._routines:
+            gradient = None if self._gradient is None else self._external_gradient
+
+            def with_context(context: ExecutionContext, *values: Any) -> tuple:
+                return function(context._replace(gradient=gradient or context.gradient), *values)
+
+            self._routines[key] = Routine(
+                with_context, [self.context_packing, *arguments], consumed or {}, self.parameter_shapes
+            )
+        return self._routines[key]
+
+    def _external_gradient(
+        self, point: ModelTensors, shards: Any, shard: Any, stream: Any, count: Any
+    ) -> Any:
+        """Stand for the gradient oracle of a model, which takes and returns whole buffers."""
+        packed = point._replace(
+            tensors=Packed.of(point.tensors, self.parameter_shapes),
+            model_state=Packed.of(point.model_state, self.parameter_shapes),
+        )
+        gradient = external_call(supplied_gradient, packed, packed, (shard, stream), count)
+        return gradient._replace(tensors=gradient.tensors.unpack(), model_state=gradient.model_state.unpack())
+
+    def scalar_shapes(self) -> tuple[Any, Any, Any]:
+        """Return the shapes and dtypes of an event's three scalar inputs: a worker index, an elapsed time and a counter."""
+        index, elapsed, count = (
+            jax.ShapeDtypeStruct((), dtype) for dtype in (np.int32, self.dtype, np.uint32)
+        )
+        return index, elapsed, count
+
+    def places(self, op: Op, event: int) -> list[Place]:
+        """Return the place of each operand of an event."""
+        numbers = self.clock.operands[event].tolist()
+        return [(operand.bank, number) for operand, number in zip(op.operands, numbers, strict=False)]
+
+    def event_routine(self, op: Op) -> Routine:
+        """Return the routine ``(context, indices, elapsed, counts, *operands)`` that computes a whole event."""
+        if op.name in self._routines:
+            return self._routines[op.name]
+        program = self.program
+        shapes = self.shapes
+
+        def compute(context, operands, elapsed, count, *states):
+            return program.apply(op, shapes, context, states, operands, elapsed, count)
+
+        columns = [[shape] * len(op.operands) for shape in self.scalar_shapes()]
+        states = [shapes[operand.bank] if operand.reads else None for operand in op.operands]
+        consumed = {
+            1 + len(columns) + k: k if operand.writes else None
+            for k, operand in enumerate(op.operands)
+            if operand.reads and (operand.writes or operand.closes)
+        }
+        return self.routine(op.name, compute, [*columns, *states], consumed)
+
+    def actor_routine(
+        self,
+        key: Any,
+        function: Callable,
+        bank: str,
+        others: Sequence[Any] = (),
+        consumed: Mapping[int, int | None] | None = None,
+    ) -> Routine:
+        """Return the routine ``(context, scalars, state, *values)`` that computes one participant's part of an event.
+
+        Args:
+            key: The cache key.
+            function: The computation, ``function(actor, *values)``.
+            bank: The bank of the participant's state, or an empty string if the computation reads none.
+            others: The shapes and dtypes of ``values``.
+            consumed: The arguments of the routine whose memory may be reused, as in :meth:`routine`.
+        """
+        if key in self._routines:
+            return self._routines[key]
+        stage_kind = bank.partition(":")[2]
+
+        def compute(context, scalars, state, *values):
+            replica, worker, elapsed, count = scalars
+            actor = self.program.actor(context, state, worker, elapsed, count, stage_kind, replica)
+            return function(actor, *values)
+
+        index, elapsed, count = self.scalar_shapes()
+        arguments = [[index, index, elapsed, count], self.shapes.get(bank), *others]
+        return self.routine(key, compute, arguments, consumed)
+
+    def actor_scalars(self, worker: int, elapsed: float, count: int) -> Element:
+        """Return the argument ``scalars`` of an :meth:`actor_routine` for a worker, which is counted over all seeds."""
+        indices = scalars([worker // self.program.n_workers, worker], np.int32)
+        return [*indices, *scalars([elapsed], self.dtype), *scalars([count], np.uint32)]
+
+    def group_scalars(self, group: GroupEvent) -> list[Element]:
+        """Return :meth:`actor_scalars` for each worker of a seed in an average or a mixing step."""
+        # Equal values share a buffer, so that results which are equal for all workers are computed only once.
+        (replica,) = scalars([group.replica], np.int32)
+        (count,) = scalars([group.count], np.uint32)
+        times = {value: scalars([value], self.dtype)[0] for value in set(group.elapsed.tolist())}
+        first = group.replica * self.program.n_workers
+        return [
+            [replica, *scalars([worker], np.int32), times[elapsed], count]
+            for worker, elapsed in enumerate(group.elapsed.tolist(), first)
+        ]
+
+    def run(self, routine: Routine, arguments: Sequence[Element], worker: int, device: int) -> list[Element]:
+        """Run a routine on the arguments after the context, and compute the worker's gradients that it needs."""
+        gradient_for = partial(self._compute_gradient, worker, device)
+        return self.runner.run(routine, [self.context, *arguments], device, gradient_for)
+
+    def _compute_gradient(
+        self, worker: int, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
+    ) -> Element:
+        """Compute a gradient that an event needs, in a separate call before the rest of the event is executed.
+
+        Args:
+            worker: The worker, under whose index the data shard and the random key are cached.
+            device: The index of the device that computes the gradient.
+            routine: The function that computes the rest of the event. It supplies the parameters at which to differentiate.
+            cut: The external call that stands for the gradient.
+            inputs: The input arrays of ``routine``.
+
+        Returns:
+            The leaves of the gradient, as reference-counted arrays (buffers).
+        """
+        store = self.store
+        runner = self.runner
+        point = runner.evaluate(routine, cut.argument(0), inputs, device)
+        # The shard and the key never change. With a copy on the CPU, reading data does not wait for an accelerator.
+        if (cut, worker) not in self._sources:
+            source = runner.evaluate(routine, cut.argument(1), inputs, device)
+            values = [buffer.value for buffer in source]
+            cpu = host_device()
+            self._sources[cut, worker] = jax.device_put(values, cpu) if store.computes_on(device) else values
+            store.release(source)
+        count = runner.evaluate(routine, cut.argument(2), inputs, device)
+
+        def compute(leaves: list) -> list:
+            assert self._gradient is not None
+            shard, stream = self._sources[cut, worker]
+            tree = cut.callee.argument_structure.children()[0].unflatten(leaves[:-1])
+            step = np.asarray(leaves[-1])
+            return jax.tree.leaves(self._gradient(tree, int(shard), stream, step, store.devices[device]))
+
+        return runner.call_external(cut, compute, point + count, device)
+
+
+def scalars(values: Iterable[Any], dtype: Any) -> Element:
+    """Wrap scalar values in buffers, so that they can be passed to a traced function like the stored arrays.
+
+    They stay in host memory, and do not count toward the memory that the executor tracks.
+    """
+    return [Buffer(np.asarray(value, dtype)) for value in values]
