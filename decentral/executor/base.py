@@ -10,26 +10,22 @@ import abc
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache, partial
+from functools import cached_property
 from typing import Any, ClassVar
 
 import jax
 import numpy as np
 
 from decentral.algorithm import Algorithm
-from decentral.arrays import wrap_keys
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.batched.schedule import BatchShapes
-from decentral.executor.devices import Devices, fetched
-from decentral.executor.evaluation import AT_ONCE, with_worker_metrics
-from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
-from decentral.executor.sequential.runner import jit_between_calls
+from decentral.executor.devices import Devices
+from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.start import Start
 from decentral.executor.targets import Targets
 from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
-from decentral.problem.pipelining import example_batch
-from decentral.results.model import FinalModels, average
+from decentral.results.model import FinalModels
 from decentral.results.record import Record
 from decentral.trace.stream import Window
 from decentral.trace.trace import Trace
@@ -141,6 +137,26 @@ class RunLayout:
         has_local_state = rule is not None and (rule.local_state or not rule.is_averaged)
         return "worker" if self.served and has_local_state else self.holder
 
+    @property
+    def model_state_bank(self) -> str | None:
+        """The ``bank`` of :meth:`Executor.states` that has the evaluated non-trainable states."""
+        return "worker" if self.model_state_holder == "worker" else None
+
+    @property
+    def log_bank(self) -> str | None:
+        """The ``bank`` of :meth:`Executor.states` that has the losses of the latest batches."""
+        return "worker" if self.served else None
+
+
+def whole_state(state: Any) -> Any:
+    """Select all of a state."""
+    return state
+
+
+def model_state_of(state: Any) -> Any:
+    """Select the non-trainable part of a model's state."""
+    return state.model_state
+
 
 class Executor(abc.ABC):
     """The base class of executors, which hold the workers' states, apply events to them and compute their metrics.
@@ -183,7 +199,9 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def advance(self, first: int, last: int, section: int, end: int) -> None:
-        """Apply the next part of the run's events to the states, and wait until the device has finished.
+        """Apply the next part of the run's events to the states.
+
+        The devices may still be computing afterward, unless a record or the end of the run follows.
 
         The arguments are index ranges that :meth:`plan_window` has computed. The plan groups independent events into batches. It
         groups consecutive batches into sections, each of which ends with collective operations such as an all-reduce.
@@ -218,7 +236,7 @@ class Executor(abc.ABC):
         return self.measure(elapsed, None)
 
     @abc.abstractmethod
-    def states(self, select: Callable[[Any], Any] = lambda state: state, bank: str | None = None) -> Any:
+    def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:
         """Return the algorithm's current states as one pytree of NumPy arrays, stacked along a leading axis.
 
         Args:
@@ -233,17 +251,19 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def final(
-        self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray
-    ) -> tuple[Callable[[], Any], Callable[[], FinalModels]]:
+        self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray, members: np.ndarray | None
+    ) -> tuple[Callable[[], Any] | None, Callable[[], FinalModels]]:
         """Return two functions with which a ``Result`` fetches the final states and the final parameters on demand.
 
-        The functions take no arguments. They do not refer to this executor, so its memory can be freed.
+        The functions take no arguments. They do not refer to this executor, so its memory can be freed. The first
+        is None if the states are too large to keep.
 
         Args:
             models: The models to include, as a slice of the list of all models of all seeds.
             algorithms: The algorithm of each included seed.
             elapsed: The time from each model's last update to the end of the run. It matters for algorithms whose state changes
                 continuously between updates.
+            members: A mask ``(seeds, models)`` of the models that count in the average, or None for all.
         """
 
     @abc.abstractmethod
@@ -276,108 +296,7 @@ class Executor(abc.ABC):
         The first axis of each leaf indexes the seeds, and the second the workers or servers that hold a state.
         """
         layout = self.layout
-        bank = "worker" if layout.model_state_holder == "worker" else None
-        return _by_replica(self.states(lambda state: state.model_state, bank), layout.replicas)
-
-    def model_metrics(
-        self,
-        models: Callable[[int], Iterable[tuple[int | np.ndarray | None, Any]]],
-        members: np.ndarray | None,
-        device: Any,
-    ) -> dict[str, np.ndarray]:
-        """Compute the loss and the other metrics that need data, for a problem that wraps a user's model (``ModelProblem``).
-
-        Args:
-            models: A function that provides the parameters to evaluate. Given the index of a seed, it yields pairs
-                ``(worker, parameters)``, in which ``worker`` is None for the average of the workers' parameters. It may
-                also be an array of workers, whose parameters are stacked.
-            members: A mask ``(seeds, workers)`` of the workers that count, or None for all.
-            device: The JAX device on which the models are evaluated.
-
-        Returns:
-            A dictionary that maps the name of each metric to an array with one value per seed.
-        """
-        layout, found = self.layout, []
-        states, like = self.model_states(), layout.elements[layout.holder].model_state
-        logs = _by_replica(
-            self.states(lambda state: state.log, "worker" if layout.served else None), layout.replicas
-        )
-        model_members = layout.among_models(members)
-        state_members = layout.among_model_states(members)
-        for replica, problem in enumerate(layout.problems):
-            own_states = jax.tree.map(lambda leaf, k=replica: leaf[k], states)
-            mask = None if state_members is None else state_members[replica]
-            of_mean = {}
-            parts = []
-            for workers, params in models(replica):
-                state = wrap_keys(self._evaluated_state(own_states, workers, mask), like)
-                values = self._evaluate(problem, workers, params, state, device)
-                if workers is None:
-                    of_mean = values | self._alignments(replica, params, state)
-                    continue
-                is_up = ... if model_members is None else model_members[replica, workers]
-                parts.append({name: value[is_up].ravel() for name, value in values.items()})
-            of_workers = jax.tree.map(lambda *values: np.concatenate(values), *parts) if parts else {}
-            metrics, is_set = with_worker_metrics(of_mean, of_workers), logs.is_set[replica]
-            if members is not None and (layout.served or layout.holder == "worker"):
-                is_set = is_set & members[replica]
-            for name, latest in (("batch_loss", logs.loss), ("batch_gradient_norm", logs.gradient_norm)):
-                metrics[name] = latest[replica][is_set].mean() if is_set.any() else np.nan
-            if found and metrics.keys() != found[0].keys():
-                metric = sorted(metrics.keys() ^ found[0].keys())[0]
-                reason = f"The problems of some seeds have the metric {metric} and others do not, but all need the same metrics."
-                raise Conflict("problem", f"{reason} Simulate them in separate runs.")
-            found.append(metrics)
-        return stacked_metrics(found)
-
-    def _alignments(self, replica: int, params: Any, state: Any) -> dict[str, float]:
-        """Return the cosine between each hidden layer's update by random feedback and its exact gradient, on a fixed batch."""
-        layout = self.layout
-        feedback = layout.context.algorithm.feedback
-        if layout.context.feedback_keys is None or not feedback.is_random or layout.holder == "stage":
-            return {}
-        workers = np.asarray(layout.targets.recorded)[replica]
-        if feedback.units != "private" or not len(workers):
-            workers = [0]
-        keys = layout.context.feedback_keys.reshape(layout.replicas, -1)[replica]
-        batch = example_batch(layout.problems[replica], AT_ONCE)
-        alignment = _alignment(feedback, layout.program.problem.stages)
-        keys = wrap_keys(fetched(keys), keys)  # The keys may be spread over several devices.
-        cosines = np.mean([alignment(params, state, batch, keys[worker]) for worker in workers], axis=0)
-        return {f"alignment_{layer}": cosine for layer, cosine in enumerate(cosines)}
-
-    def _evaluated_state(
-        self, states: Any, workers: int | np.ndarray | None, members: np.ndarray | None
-    ) -> Any:
-        """Select the non-trainable state with which the workers' models, or their average, are evaluated."""
-        if workers is not None and self.layout.holder != "server":
-            return jax.tree.map(lambda leaf: leaf[workers], states)
-        leading = () if workers is None else np.shape(workers)
-        return jax.tree.map(
-            lambda leaf: np.broadcast_to(average(leaf, members=members), leading + leaf.shape[1:]), states
-        )
-
-    def _evaluate(
-        self, problem: Any, workers: int | np.ndarray | None, params: Any, state: Any, device: Any
-    ) -> dict[str, Any]:
-        is_stacked = isinstance(workers, np.ndarray)
-        if self.layout.devices is not None:
-            params = jax.device_put(params, device)
-        splits = problem.evaluated_splits(of_workers=workers is not None)
-        metrics = problem.evaluator.metrics(params, state, splits, device, is_stacked=is_stacked)
-        if workers is None and self.layout.record.gradient_norm:
-            metrics["squared_gradient_norm"] = problem.evaluator.squared_gradient_norm(params, state, device)
-        return metrics
-
-
-@lru_cache(maxsize=KEPT_PROGRAMS)
-def _alignment(feedback: Any, stages: Any) -> Callable:
-    return jit_between_calls(partial(feedback.alignment, stages))
-
-
-def stacked_metrics(of_replicas: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:
-    """Convert one dictionary of metrics per seed into a single dictionary of float64 arrays of shape ``(seeds,)``."""
-    return {name: np.array([metrics[name] for metrics in of_replicas], np.float64) for name in of_replicas[0]}
+        return _by_replica(self.states(model_state_of, layout.model_state_bank), layout.replicas)
 
 
 def _by_replica(tree: Any, replicas: int) -> Any:

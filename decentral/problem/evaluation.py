@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -11,6 +12,7 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
+from decentral import ranks
 from decentral.data.shards import Shard
 from decentral.data.stacked import chunk_rows, signature
 from decentral.jaxpr.kernel import QUICK_COMPILATION
@@ -58,6 +60,21 @@ class _Split(NamedTuple):
     weights: Any
 
 
+class _Share(NamedTuple):
+    """One of several equal ranges of batches, each of which another rank evaluates."""
+
+    part: int
+    parts: int
+
+    def of(self, batches: int) -> slice:
+        """Return this rank's range among the given number of batches."""
+        return slice(batches * self.part // self.parts, batches * (self.part + 1) // self.parts)
+
+    def exchange(self, results: list) -> list[list]:
+        """Return the results of all parts in order."""
+        return [results] if self.parts == 1 else ranks.all_gather(results, "an evaluation")
+
+
 class Evaluator:
     """The computation of a problem's metrics.
 
@@ -90,13 +107,17 @@ class Evaluator:
         # The code is stored on the model, so that its problems share it and it is freed together with the model.
         means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
         norm = jax.jit(partial(_squared_gradient_norm, model))
+        batches = jax.jit(partial(_share_of_batches, model))
         cache = vars(model) if model.is_traceable else {}
-        self._compiled_means, self._compiled_norm = cache.setdefault("_evaluation_code", (means, norm))
+        self._compiled_means, self._compiled_norm, self._compiled_batches = cache.setdefault(
+            "_evaluation_code", (means, norm, batches)
+        )
 
     def share_code_of(self, other: Evaluator) -> None:
         """Reuse the compiled functions of an evaluator whose model computes the same."""
         self._compiled_means = other._compiled_means
         self._compiled_norm = other._compiled_norm
+        self._compiled_batches = other._compiled_batches
 
     def metrics(
         self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_stacked: bool = False
@@ -105,15 +126,29 @@ class Evaluator:
         if self.is_compiled:
             data, frozen = self._inputs(splits, device)
             means = self._compiled_means(params, state, data, frozen, is_stacked=is_stacked)
-        elif is_stacked:
+            return self._fetched(means)
+        if is_stacked:
             count = len(jax.tree.leaves(params)[0])
             models = (jax.tree.map(lambda leaf, k=k: leaf[k], (params, state)) for k in range(count))
             results = [
                 self.metrics(own_params, own_state, splits, device) for own_params, own_state in models
             ]
             return {name: np.array([result[name] for result in results]) for name in results[0]}
-        else:
-            means = {split: self._streamed_means(params, state, split, device) for split in splits}
+        return self.batchwise_metrics(params, state, splits, device)
+
+    def batchwise_metrics(
+        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_shared: bool = False
+    ) -> dict[str, Any]:
+        """Return the metrics of one model, by computing those of each batch and then combining them.
+
+        With ``is_shared``, all ranks must pass the same model, and each evaluates a share of the batches. The
+        rounding does not depend on their number.
+        """
+        share = _Share(ranks.rank(), ranks.count()) if is_shared else _Share(0, 1)
+        evaluate = self._stacked_means if self.is_compiled else self._streamed_means
+        return self._fetched({split: evaluate(params, state, split, device, share) for split in splits})
+
+    def _fetched(self, means: Mapping[str, dict]) -> dict[str, Any]:
         with np.errstate(over="ignore"):
             metrics = self._reported(jax.tree.map(lambda mean: np.asarray(mean, np.float64), means), np.exp)
         return {name: np.asarray(value) for name, value in metrics.items()}
@@ -144,26 +179,53 @@ class Evaluator:
             metrics |= {f"{split}_{name}": mean for name, mean in means.items()}
         return metrics
 
-    def _batches(self, split: str) -> Iterator[tuple[int, PyTree]]:
+    def _batch_rows(self, split: str) -> Iterator[tuple[int, np.ndarray]]:
+        """Yield the index of the source and the positions of the samples for each batch."""
         for number, source in enumerate(self.sources[split]):
             rows = source.rows
             for first in range(0, len(rows), self.batch_size):
-                yield number, source.shard.read(rows[first : first + self.batch_size])
+                yield number, rows[first : first + self.batch_size]
 
     def _weights(self, split: str) -> np.ndarray:
         return np.array([source.weight for source in self.sources[split]], self.model.dtype)
 
-    def _streamed_means(self, params: PyTree, state: PyTree, split: str, device: Any) -> dict[str, jax.Array]:
-        """Evaluate a split while holding only one batch in memory."""
+    def _stacked_means(
+        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
+    ) -> dict[str, jax.Array]:
+        """Evaluate a split whose samples are on the device."""
+        splits, frozen = self._inputs([split], device)
+        data = splits[split]
+        parts = jax.device_get(self._compiled_batches(params, state, data.stacks, frozen, share))
+        if share.parts > 1:
+            leaves, structure = jax.tree.flatten(parts)
+            of_ranks = share.exchange([leaf[share.of(len(leaf))].tolist() for leaf in leaves])
+            parts = structure.unflatten(
+                np.array(list(itertools.chain(*rows)), leaf.dtype)
+                for leaf, *rows in zip(leaves, *of_ranks, strict=True)
+            )
+        columns = jax.tree.map(lambda *leaves: np.concatenate(leaves).ravel()[: len(data.source_of)], *parts)
+        return _combined_quickly(columns, data.source_of, data.weights)
+
+    def _streamed_means(
+        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
+    ) -> dict[str, jax.Array]:
+        """Evaluate a split while holding only two batches in memory."""
         params, state = jax.device_put((params, state), device)
-        source_of = []
-        results = []
-        for number, batch in self._batches(split):
-            source_of.append(number)
-            results.append(jax.device_get(self.model.evaluate(params, state, batch, device)))
+        batches = list(self._batch_rows(split))
+        source_of = [number for number, _ in batches]
+        own = []
+        for number, rows in batches[share.of(len(batches))]:
+            batch = self.sources[split][number].shard.read(rows)
+            jax.block_until_ready(own[-1:])
+            own.append(self.model.evaluate(params, state, batch, device))
+        numbers = [
+            {name: (float(mean.value), float(mean.weight)) for name, mean in result.items()}
+            for result in jax.device_get(own)
+        ]
+        results = list(itertools.chain(*share.exchange(numbers)))
         columns = {}
         for name in {name for result in results for name in result}:
-            means = [result.get(name, WeightedMean(0.0, 0.0)) for result in results]
+            means = [WeightedMean(*result.get(name, (0.0, 0.0))) for result in results]
             columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
         return _combined_quickly(columns, np.array(source_of, np.int32), self._weights(split))
 
@@ -186,7 +248,8 @@ class Evaluator:
             stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *parts)]
         else:
             by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
-            for number, batch in self._batches(split):
+            for number, rows in self._batch_rows(split):
+                batch = sources[number].shard.read(rows)
                 by_shape.setdefault(signature(batch), []).append((number, model.as_input(batch)))
             source_of = [number for group in by_shape.values() for number, _ in group]
             stacks = [
@@ -209,16 +272,41 @@ def _means(
     model: JaxModel, params: PyTree, state: PyTree, split: _Split, frozen: PyTree
 ) -> dict[str, jax.Array]:
     # A gradient of the metrics recomputes the activations instead of storing them for all batches.
-    @jax.checkpoint
-    def of_batch(batch: PyTree) -> dict[str, WeightedMean]:
-        if not model.independent_samples:
-            return model.traced_metrics(params, state, batch, frozen)
-        singletons = jax.tree.map(lambda leaf: leaf[:, None], batch)
-        return jax.vmap(model.traced_metrics, (None, None, 0, None))(params, state, singletons, frozen)
-
+    of_batch = jax.checkpoint(partial(_batch_means, model, params, state, frozen))
     parts = [jax.lax.map(of_batch, stack) for stack in split.stacks]
     columns = jax.tree.map(lambda *leaves: jnp.concatenate(leaves).ravel()[: len(split.source_of)], *parts)
     return _combined(columns, split.source_of, split.weights)
+
+
+def _batch_means(
+    model: Any, params: PyTree, state: PyTree, frozen: PyTree, batch: PyTree
+) -> dict[str, WeightedMean]:
+    if not model.independent_samples:
+        return model.traced_metrics(params, state, batch, frozen)
+    singletons = jax.tree.map(lambda leaf: leaf[:, None], batch)
+    return jax.vmap(model.traced_metrics, (None, None, 0, None))(params, state, singletons, frozen)
+
+
+def _share_of_batches(
+    model: Any, params: PyTree, state: PyTree, stacks: list[PyTree], frozen: PyTree, share: _Share
+) -> list[dict[str, WeightedMean]]:
+    """Return the stacked metrics of each stack's batches, with zeros for the batches of other ranks."""
+
+    def of_stack(stack: PyTree) -> dict[str, WeightedMean]:
+        def of_batch(index: Any) -> dict[str, WeightedMean]:
+            return _batch_means(model, params, state, frozen, jax.tree.map(lambda leaf: leaf[index], stack))
+
+        def fill(index: Any, columns: PyTree) -> PyTree:
+            return jax.tree.map(lambda column, value: column.at[index].set(value), columns, of_batch(index))
+
+        batches = len(jax.tree.leaves(stack)[0])
+        shapes = jax.eval_shape(of_batch, 0)
+        zeros = jax.tree.map(lambda leaf: jnp.zeros((batches, *leaf.shape), leaf.dtype), shapes)
+        # The bounds are traced, so that every rank of every job runs the same program.
+        own = share.of(batches)
+        return jax.lax.fori_loop(own.start, own.stop, fill, zeros)
+
+    return [of_stack(stack) for stack in stacks]
 
 
 def _combined(

@@ -4,6 +4,9 @@ The file has a tensor ``seed_S/average/NAME`` for the average model and a tensor
 axis, for every seed ``S`` and every leaf of the parameters. ``NAME`` is the leaf's path in the pytree, joined with dots.
 The sequential executor's workers are separate tensors ``seed_S/worker_W/NAME`` instead, so that they need not be stacked. The
 non-trainable state of a model is stored in the same way under the prefix ``state/``.
+
+Large models are averaged on their devices. The header then has the entry ``workers``, the number of workers whose
+own models are in the file, which may be 0.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from decentral import files
-from decentral.errors import InvalidInput, check_integer
+from decentral.errors import InvalidInput, NotHeld, check_integer
 
 BARE = "parameters"
 """The tensor name in a safetensors file for a model whose parameters are a single unnamed array."""
@@ -37,6 +40,8 @@ class FinalModels:
         structure: The same structure as a JAX ``PyTreeDef``, or None if the models were read from a file.
         state: A second ``FinalModels`` that holds the models' non-trainable variables, or None if they have none.
         members: A mask ``(seeds, workers)`` of the workers that count in the average, or None for all.
+        averages: The average models as ``averages[seed_index][leaf_index]``, if they were computed on the
+            devices. ``leaves`` may then have no workers.
     """
 
     names: Sequence[str]
@@ -45,6 +50,7 @@ class FinalModels:
     structure: Any = None
     state: FinalModels | None = None
     members: np.ndarray | None = None
+    averages: Sequence[Sequence[np.ndarray]] = ()
 
     @classmethod
     def of(cls, parameters: Sequence[Any]) -> FinalModels:
@@ -66,6 +72,14 @@ class FinalModels:
         leaves = [list(map(list, zip(*map(jax.tree.leaves, workers), strict=True))) for workers in parameters]
         return replace(cls.of(parameters[0][:1]), leaves=leaves)
 
+    @classmethod
+    def of_averages(cls, parameters: Sequence[Any]) -> FinalModels:
+        """Create final models that consist only of the average parameters of each seed."""
+        models = cls.of(parameters)
+        return replace(
+            models, leaves=[[[] for _ in models.names] for _ in parameters], averages=models.leaves
+        )
+
     def select(self, replica: int, worker: int | None, like: Any = None) -> Any:
         """Return a copy of the trained parameters of one worker, or the average of the workers that are up, as a pytree.
 
@@ -75,11 +89,16 @@ class FinalModels:
             like: An optional example pytree with the same leaf shapes. If it is given, the result has its tree structure.
         """
         stacked = self.leaves[replica]
-        if worker is not None:
+        if worker is None:
+            leaves = [self._average(replica, index) for index in range(len(stacked))]
+        elif len(stacked[0]):
             check_integer("worker", worker, 0, len(stacked[0]) - 1)
-        leaves = [
-            self._average(replica, leaf) if worker is None else np.array(leaf[worker]) for leaf in stacked
-        ]
+            leaves = [np.array(leaf[worker]) for leaf in stacked]
+        else:
+            raise NotHeld(
+                "This result has only the average model, because the workers' own models are too large. Omit the "
+                "worker. In a job with several ranks, ask for it only if decentral.ranks.is_first() is true."
+            )
         if like is None:
             return (
                 _nested(self.layout, leaves) if self.structure is None else self.structure.unflatten(leaves)
@@ -96,8 +115,10 @@ class FinalModels:
             )
         return jax.tree.unflatten(structure, leaves)
 
-    def _average(self, replica: int, leaf: Any) -> np.ndarray:
-        return average(leaf, None if self.members is None else self.members[replica])
+    def _average(self, replica: int, index: int) -> np.ndarray:
+        if self.averages:
+            return np.array(self.averages[replica][index])
+        return average(self.leaves[replica][index], None if self.members is None else self.members[replica])
 
     def save(self, path: Path, seeds: Sequence[int]) -> None:
         """Write the models of all seeds and workers, and each seed's average model, to a safetensors file atomically."""
@@ -115,7 +136,9 @@ class FinalModels:
         for prefix, models in (("", self), ("state/", self.state)):
             if models is not None:
                 header |= {f"{prefix}names": models.names, f"{prefix}layout": models.layout}
-                if models.members is not None:
+                if models.averages:
+                    header[f"{prefix}workers"] = len(models.leaves[0][0])
+                elif models.members is not None:
                     header[f"{prefix}members"] = dict(
                         zip(map(str, seeds), models.members.tolist(), strict=True)
                     )
@@ -124,13 +147,13 @@ class FinalModels:
 
     def _tensors(self, seeds: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
         for replica, (seed, leaves) in enumerate(zip(seeds, self.leaves, strict=True)):
-            for name, leaf in zip(self.names, leaves, strict=True):
+            for index, (name, leaf) in enumerate(zip(self.names, leaves, strict=True)):
                 parts = (
                     {f"worker_{k}": own for k, own in enumerate(leaf)}
                     if isinstance(leaf, list)
                     else {"workers": leaf}
                 )
-                for part, tensor in (parts | {"average": self._average(replica, leaf)}).items():
+                for part, tensor in (parts | {"average": self._average(replica, index)}).items():
                     yield f"seed_{seed}/{part}/{name}", np.asarray(tensor, order="C")
 
     @classmethod
@@ -144,6 +167,8 @@ class FinalModels:
 
         def read(prefix: str) -> FinalModels:
             def leaf(seed: int, name: str) -> Any:
+                if header.get(f"{prefix}workers") == 0:
+                    return []
                 if f"{prefix}seed_{seed}/worker_0/{name}" not in stored:
                     return file.get_tensor(f"{prefix}seed_{seed}/workers/{name}")
                 keys = (f"{prefix}seed_{seed}/worker_{k}/{name}" for k in itertools.count())
@@ -152,6 +177,12 @@ class FinalModels:
             names, layout = header[f"{prefix}names"], header[f"{prefix}layout"]
             leaves = [[leaf(seed, name) for name in names] for seed in seeds]
             _nested(layout, leaves[0])
+            if f"{prefix}workers" in header:
+                averages = [
+                    [file.get_tensor(f"{prefix}seed_{seed}/average/{name}") for name in names]
+                    for seed in seeds
+                ]
+                return cls(names, leaves, layout, averages=averages)
             if f"{prefix}members" not in header:
                 return cls(names, leaves, layout)
             members = np.array([header[f"{prefix}members"][str(seed)] for seed in seeds], bool)

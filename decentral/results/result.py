@@ -322,7 +322,8 @@ class Result:
         final = self._session("the final states").final
         if final is None:
             raise NotHeld(
-                f'The states of {self.name} were too large to keep. Run it with Record(final="checkpoint").'
+                f'The states of {self.name} were too large to keep. Run it with Record(final="checkpoint"). '
+                "In a job with several ranks, only rank 0 gets large states."
             )
         return final()
 

@@ -222,8 +222,10 @@ class RunOutcome:
         """
         run, setup = self.run, self.setup
         own = slice(self.mine.start * run.models, self.mine.stop * run.models)
-        final, models = run.executor.final(own, self.algorithms, run.elapsed_at_end())
         layout = run.executor.layout
+        final, models = run.executor.final(
+            own, self.algorithms, run.elapsed_at_end(), layout.among_models(run.members)
+        )
         members = None if run.members is None else run.members[self.mine]
         models = partial(_with_members, models, layout.among_models(members))
         if run.program.model_state is not None:

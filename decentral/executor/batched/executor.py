@@ -6,6 +6,7 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
+from operator import itemgetter
 from typing import Any, cast
 
 import jax
@@ -21,6 +22,7 @@ from decentral.executor.base import (
     cut_into_pieces,
     other_states,
     stored_array,
+    whole_state,
 )
 from decentral.executor.batched.rows import Banks, row_loops
 from decentral.executor.batched.schedule import (
@@ -32,14 +34,15 @@ from decentral.executor.batched.schedule import (
     make_plan,
 )
 from decentral.executor.devices import fetched
-from decentral.executor.evaluation import held, recorder, state_recorder
+from decentral.executor.evaluation import Models, held, recorder, state_recorder, with_worker_metrics
 from decentral.executor.memory import check_banks
+from decentral.executor.model_metrics import batch_metrics, gradient_metrics, log_of, stacked_metrics
 from decentral.executor.program import stack_algorithms
 from decentral.executor.start import checked_states
 from decentral.jaxpr.kernel import shapes_like
 from decentral.model.pipeline import for_problem, stage_banks
 from decentral.model.state import WithModelState
-from decentral.results.model import FinalModels
+from decentral.results.model import FinalModels, average
 from decentral.trace.ops import RESET
 from decentral.trace.stream import Stream, Window
 from decentral.trace.trace import Trace
@@ -253,16 +256,40 @@ class BatchedExecutor(Executor):
         recorded = self.recorder(self.banks, elapsed, self.context, targets)
         if self.program.model_state is None:
             return recorded.as_dict()
-        metrics, models = recorded[0].as_dict(), fetched(recorded[1])
+        layout = self.layout
+        metrics = recorded[0].as_dict()
+        if layout.record.evaluate:
+            inputs = fetched(
+                (recorded[1], self.model_states(), targets.recorded, layout.among_model_states(members))
+            )
+            losses = [
+                self._model_losses(replica, *jax.tree.map(itemgetter(replica), inputs))
+                for replica in range(layout.replicas)
+            ]
+            metrics |= stacked_metrics(losses)
+        return metrics | batch_metrics(layout, self.states(log_of, layout.log_bank), members)
 
-        def of_replica(replica: int) -> Iterable[tuple[np.ndarray | None, Any]]:
-            if models is not None:
-                yield None, jax.tree.map(lambda leaf: leaf[replica], models.mean)
-                workers = np.asarray(targets.recorded)[replica]
-                if len(workers):
-                    yield workers, jax.tree.map(lambda leaf: leaf[replica], models.recorded)
-
-        return metrics | self.model_metrics(of_replica, members, jax.devices()[0])
+    def _model_losses(
+        self, replica: int, models: Models, states: Any, workers: np.ndarray, members: np.ndarray | None
+    ) -> dict[str, Any]:
+        """Evaluate one seed of a ``ModelProblem``, given its non-trainable states and the mask of those that count."""
+        layout = self.layout
+        problem: Any = layout.problems[replica]
+        device = jax.local_devices()[0]
+        like = layout.state_shapes.model_state
+        mean_state = jax.tree.map(partial(average, members=members), states)
+        state = wrap_keys(mean_state, like)
+        of_mean = problem.evaluator.metrics(models.mean, state, problem.evaluated_splits(), device)
+        of_mean |= gradient_metrics(layout, replica, models.mean, state, device)
+        if not len(workers):
+            return of_mean
+        if layout.holder == "server":
+            states = jax.tree.map(lambda leaf: leaf[None], mean_state)
+        state = wrap_keys(jax.tree.map(itemgetter(workers), states), like)
+        splits = problem.evaluated_splits(of_workers=True)
+        of_workers = problem.evaluator.metrics(models.recorded, state, splits, device, is_stacked=True)
+        is_up = ... if models.is_up is None else models.is_up
+        return with_worker_metrics(of_mean, {name: values[is_up] for name, values in of_workers.items()})
 
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:  # noqa: D102
         if self.program.model_state is not None:
@@ -278,15 +305,15 @@ class BatchedExecutor(Executor):
             self.layout.models * self.layout.replicas,
         )
 
-    def states(self, select: Callable[[Any], Any] = lambda state: state, bank: str | None = None) -> Any:  # noqa: D102
+    def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102
         return fetched(select(self._held() if bank is None else self.banks[bank]))
 
     def magnitudes(self) -> np.ndarray:  # noqa: D102
         return _magnitudes(self._held())
 
     def final(  # noqa: D102
-        self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray
-    ) -> tuple[Callable[[], Any], Callable[[], FinalModels]]:
+        self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray, members: np.ndarray | None
+    ) -> tuple[Callable[[], Any] | None, Callable[[], FinalModels]]:
         algorithms = [for_problem(algorithm, self.program.problem) for algorithm in algorithms]
         states = self._held()
         if models.stop - models.start < len(elapsed):

@@ -15,11 +15,15 @@ from decentral.executor.base import (
     Piece,
     RunLayout,
     cut_into_pieces,
+    whole_state,
 )
 from decentral.executor.sequential.checkpoint import checkpoint_arrays, load_checkpoint
+from decentral.executor.sequential.final import final_models, final_states
+from decentral.executor.sequential.gathering import gather, stack
 from decentral.executor.sequential.initial import start_interpreter
-from decentral.executor.sequential.memory import MemoryCheck
-from decentral.executor.sequential.records import Recorder
+from decentral.executor.sequential.memory import guarded_store, plan_memory
+from decentral.executor.sequential.records import Measurement, model_magnitudes
+from decentral.executor.sequential.views import StateReader
 from decentral.results.model import FinalModels
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Window
@@ -41,21 +45,21 @@ class SequentialExecutor(Executor):
 
     def __init__(self, layout: RunLayout) -> None:
         super().__init__(layout)
-        self._limits = layout.devices
-        self.devices = ranks.devices() if self._limits is None else self._limits.chosen()
+        self.devices = ranks.devices() if layout.devices is None else layout.devices.chosen()
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
         self._trace = trace
         self.slots = {bank: size for bank, size in assign_slots(trace)[1].items() if bank in self.layout.used}
         rows = np.concatenate([[0], window.barriers, [len(trace)]])
+        self._stops = set(rows.tolist())
         return cut_into_pieces(window, rows, range(len(rows)), STEP_EVENTS, STEP_EVENTS)
 
     def allocate(self) -> None:  # noqa: D102
-        check = MemoryCheck(self.layout, self._trace, self.slots, self.devices, self._limits)
-        store = check.store()
-        self.estimated_bytes = check.estimated_bytes
+        plan = plan_memory(self.layout, self._trace, self.slots, self.devices)
+        self.estimated_bytes = plan.peak_bytes
+        store = guarded_store(self.layout, plan, self.devices)
         self.interpreter = start_interpreter(self.layout, self._trace, store)
-        self._recorder = Recorder(self.layout, self.interpreter)
+        self._reader = StateReader(self.layout, self.interpreter)
 
     def compile(self) -> None:
         """Do nothing, because this executor has no separate compilation phase.
@@ -65,23 +69,29 @@ class SequentialExecutor(Executor):
 
     def advance(self, first: int, last: int, section: int, end: int) -> None:  # noqa: D102
         self.interpreter.advance(first, last)
+        if last in self._stops:
+            # A record would wait anyway, and the time of the queued events would then count as its own.
+            self.interpreter.runner.wait()
 
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
         return self.interpreter.clock.last_write_s
 
     def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
-        return self._recorder.measure(elapsed, members, self.model_metrics)
+        return Measurement(self._reader, elapsed, members).metrics()
 
-    def states(self, select: Callable[[Any], Any] = lambda state: state, bank: str | None = None) -> Any:  # noqa: D102
-        return self._recorder.states(select, bank)
+    def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102
+        views = (self._reader.part(select, index, bank) for index in range(self._reader.count(bank)))
+        return stack(gather(self.interpreter.store, views))
 
     def magnitudes(self) -> np.ndarray:  # noqa: D102
-        return self._recorder.magnitudes()
+        return model_magnitudes(self._reader)
 
     def final(  # noqa: D102
-        self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray
-    ) -> tuple[Callable[[], Any], Callable[[], FinalModels]]:
-        return self._recorder.final(models, algorithms, elapsed)
+        self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray, members: np.ndarray | None
+    ) -> tuple[Callable[[], Any] | None, Callable[[], FinalModels]]:
+        indices = range(models.start, models.stop)
+        parameters = final_models(self._reader, indices, elapsed, members)
+        return final_states(self._reader, indices), lambda: parameters
 
     def arrays(self) -> Mapping[str, np.ndarray]:  # noqa: D102
         return checkpoint_arrays(self.layout, self.interpreter)

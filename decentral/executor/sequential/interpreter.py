@@ -60,7 +60,6 @@ class EventInterpreter(Workspace):
                 communicate(self, op, self.clock.tick_group(event))
             if may_offload:
                 self._prefetch(event)
-        self.runner.wait()
 
     # -- events of one or two workers ----------------------------------------------------------------------------------
 

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+import socket
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+
+from decentral import ranks
 from decentral.errors import Conflict
-from decentral.executor.base import (
-    RunLayout,
-)
-from decentral.executor.devices import Devices, free_device_bytes
+from decentral.executor.base import RunLayout
+from decentral.executor.devices import free_device_bytes
 from decentral.executor.memory import COPIES, size_of
 from decentral.executor.sequential.initial import start_interpreter
-from decentral.executor.sequential.records import Recorder
+from decentral.executor.sequential.records import Measurement
 from decentral.executor.sequential.store import Store
+from decentral.executor.sequential.views import StateReader
 from decentral.host_memory import require_memory
 from decentral.jaxpr.kernel import Call, Kernel
 from decentral.trace.slots import assign_slots
@@ -31,7 +36,7 @@ NEGLIGIBLE_BYTES = 2**26
 A run needs no dry run if its states take less than this even when they share no arrays.
 """
 EVALUATION_COPIES = 2
-"""The copies of the parameters that a record needs: the average model, and one worker's model after ``flow``."""
+"""The copies of the parameters that an evaluation needs: a model's buffers and its separate tensors."""
 _WORKING = "activations and other working memory"
 _MEMORY_ADVICE = (
     "Use fewer workers or seeds, an optimizer with less state, or smaller batches with problem.accumulate. Delete "
@@ -42,8 +47,8 @@ _MEMORY_ADVICE = (
 class _MemoryGuard:
     """A guard that stops a run before its states fill the memory and the operating system kills the process.
 
-    The memory of a run is normally estimated from its events before it starts. That is impossible if the protocol decides on its
-    events by reading the workers' states. This guard therefore checks the free memory during the run, as the states grow.
+    The memory of a run is normally estimated from its events before it starts. That is impossible if the
+    protocol reads the workers' states, so this guard checks the free memory as the states grow.
 
     Args:
         expected_bytes: The size up to which the states are known to fit.
@@ -52,7 +57,8 @@ class _MemoryGuard:
     """
 
     def __init__(self, expected_bytes: float, step_bytes: float, working_bytes: float) -> None:
-        self._checked_bytes, self._working_bytes = expected_bytes, working_bytes
+        self._checked_bytes = expected_bytes
+        self._working_bytes = working_bytes
         self._step_bytes = max(step_bytes, NEGLIGIBLE_BYTES)
 
     def __call__(self, total_bytes: int) -> None:
@@ -65,105 +71,156 @@ class _MemoryGuard:
         self._checked_bytes = total_bytes + self._step_bytes
 
 
-class MemoryCheck:
-    """The check that a run fits into memory."""
+@dataclass(frozen=True)
+class MemoryPlan:
+    """The predicted memory of this rank.
+
+    Attributes:
+        state_bytes: The peak size of the states and messages, on the devices and on the host together.
+        working_bytes: The temporary memory of the computations on all devices.
+        capacity_bytes: The size on each device beyond which states move to the host, or infinity.
+        shortage: An explanation if the run does not fit on a device even so, and otherwise an empty string.
+    """
+
+    state_bytes: float
+    working_bytes: float
+    capacity_bytes: float = math.inf
+    shortage: str = ""
+
+    @property
+    def peak_bytes(self) -> float:
+        """The peak of the memory that the run adds to the process."""
+        return self.state_bytes + self.working_bytes
+
+
+def plan_memory(
+    layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[Any]
+) -> MemoryPlan:
+    """Predict this rank's memory, given the peak number of gradients and messages in flight (``slots``).
+
+    Raises:
+        InvalidInput: The run does not fit into the memory of some rank. All ranks raise the error.
+    """
+    plan = _Planner(layout, trace, slots, devices).plan()
+    states = f"the states of {trace.total_workers:,} workers and their messages"
+    if devices[0].platform == "cpu":
+        own_parts = {states: plan.state_bytes, _WORKING: plan.working_bytes}
+    else:
+        on_devices_bytes = plan.capacity_bytes * len(devices) / ranks.count()
+        own_parts = {states: max(0.0, plan.state_bytes - on_devices_bytes)}
+    host = socket.gethostname()
+    parts: Counter[str] = Counter()
+    for other_host, other_parts in ranks.all_gather((host, own_parts), "the memory estimate"):
+        if other_host == host:
+            parts.update(other_parts)
+    shortage = plan.shortage
+    try:
+        require_memory(parts, _MEMORY_ADVICE)
+    except Conflict as error:
+        shortage = shortage or str(error).removeprefix("memory: ")
+    for rank, message in enumerate(ranks.all_gather(shortage, "the memory check")):
+        if message:
+            where = f"The machine of rank {rank} has too little memory. " if ranks.count() > 1 else ""
+            raise Conflict("memory", where + message)
+    return plan
+
+
+def guarded_store(layout: RunLayout, plan: MemoryPlan, devices: Sequence[Any]) -> Store:
+    """Return an empty store that follows the plan, and that stops the run before it fills the host's memory."""
+    store = Store(devices, plan.capacity_bytes)
+    banks = layout.state_banks.keys() | (layout.used & layout.element_bytes.keys())
+    step_bytes = max(layout.element_bytes[bank] for bank in banks)
+    working_bytes = plan.working_bytes if devices[0].platform == "cpu" else 0.0
+    store.on_peak = _MemoryGuard(max(plan.state_bytes, NEGLIGIBLE_BYTES), step_bytes, working_bytes)
+    return store
+
+
+class _Planner:
+    """Predicts the memory of one rank, without communicating with the others."""
 
     def __init__(
-        self,
-        layout: RunLayout,
-        trace: Trace,
-        slots: dict[str, int],
-        devices: Sequence[Any],
-        limits: Devices | None,
+        self, layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[Any]
     ) -> None:
-        self.layout = layout
+        self._layout = layout
         self._trace = trace
-        self.slots = slots
-        self.devices = devices
-        self._limits = limits
+        self._slots = slots
+        self._devices = devices
+        self._local_devices = [devices[index] for index in Store(devices).local_devices]
+        self._events = min(len(trace), max(DRY_RUN_EVENTS, 12 * trace.total_workers))
+        self._limit_bytes = free_device_bytes(self._local_devices, layout.devices)
+        self._gradient_bytes = layout.program.problem.working_bytes(self._local_devices[0])
+        self._temporary_bytes = 0
+        # The fraction of the workers that the busiest rank has.
+        self._fraction = math.ceil(trace.total_workers / ranks.count()) / trace.total_workers
 
-    def store(self) -> Store:  # noqa: D102
-        capacity, working = self._check_memory()
-        store, layout = Store(self.devices, capacity), self.layout
-        step = max(
-            layout.element_bytes[bank]
-            for bank in (*layout.state_banks, *layout.used & layout.element_bytes.keys())
+    def plan(self) -> MemoryPlan:
+        """Assume that no arrays are shared if the run is small or a pipeline, and otherwise make a dry run."""
+        layout = self._layout
+        counts = {**layout.state_banks, **self._slots}
+        unshared_bytes = self._fraction * sum(
+            count * layout.element_bytes[bank] for bank, count in counts.items()
         )
-        on_host = working if self.devices[0].platform == "cpu" else 0.0
-        store.on_peak = _MemoryGuard(max(self.estimated_bytes - working, NEGLIGIBLE_BYTES), step, on_host)
-        return store
+        is_small = unshared_bytes < min(NEGLIGIBLE_BYTES, (self._limit_bytes - self._gradient_bytes) / COPIES)
+        if is_small or layout.holder == "stage":
+            return MemoryPlan(unshared_bytes, self._gradient_bytes or (COPIES - 1) * unshared_bytes)
+        return self._plan_by_dry_run()
 
-    def _check_memory(self) -> tuple[float, float]:
-        """Predict the peak memory of the run, and raise an error if it does not fit.
-
-        Returns:
-            A pair ``(capacity, working)`` of sizes in bytes. ``capacity`` is the memory that states may occupy on each device, or
-            infinity if no limit is needed. ``working`` is the temporary memory of the computations, for example for activations.
-        """
-        layout, trace, problem = self.layout, self._trace, self.layout.program.problem
-        sizes, limit = layout.element_bytes, free_device_bytes(self.devices, self._limits)
-        unshared = sum(count * sizes[bank] for bank, count in (layout.state_banks | self.slots).items())
-        model_bytes = problem.working_bytes(self.devices[0])
-        if layout.holder == "stage" or unshared < min(NEGLIGIBLE_BYTES, (limit - model_bytes) / COPIES):
-            parts = {"states and messages": unshared, _WORKING: model_bytes or (COPIES - 1) * unshared}
-            self.estimated_bytes = require_memory(parts, _MEMORY_ADVICE)
-            return math.inf, parts[_WORKING]
-        copy_bytes = size_of(self.layout.parameter_shapes)
-        # The dry run counts the gradient itself.
-        working = [model_bytes - copy_bytes]
-        # A model evaluates its workers one at a time.
-        stacked_copies = layout.targets.recorded.size if problem.model is None else 0
-        working.append((EVALUATION_COPIES + stacked_copies) * copy_bytes)
-
-        def on_call(kernel: Kernel, call: Call, device: int) -> None:
-            kernel.executable(call, self.devices[device])
-            working[-1] = max(working[-1], call.temporary_bytes[self.devices[device]])
-
-        events = min(len(trace), max(DRY_RUN_EVENTS, 12 * trace.total_workers))
-        early = assign_slots(trace.part(0, events))[1]
-        # A slot of a pairwise exchange shares both of its messages with the slot at the other end.
-        later = sum(
-            (count - early.get(bank, 0)) * sizes[bank] / (1 + (bank == "pair"))
-            for bank, count in self.slots.items()
-        )
-        store = self._dry_run(events, math.inf, on_call)
-        reserve, capacity = max(working), math.inf
+    def _plan_by_dry_run(self) -> MemoryPlan:
+        limit_bytes = self._limit_bytes
+        later_bytes = self._later_bytes()
+        reader = self._dry_run(math.inf)
+        reserve_bytes = self._reserve_bytes()
+        fits = reader.store.peak_device_bytes + later_bytes + reserve_bytes <= limit_bytes
+        if self._devices[0].platform == "cpu":
+            for model in range(reader.count()):
+                reader.parameters(model, 0.0)  # The result keeps the final models.
+        state_bytes = reader.store.peak_bytes + later_bytes
+        working_bytes = reserve_bytes * len(self._local_devices)
         # Without events nothing shows how far the states will grow, so they have to be able to leave the device.
-        if store.peak_device_bytes + later + reserve > limit or (not events and limit < math.inf):
-            capacity = max(0.0, limit - reserve)
-            needed = self._dry_run(events, capacity, None).peak_device_bytes + reserve
-            if needed > limit:
-                message = (
-                    f"A single event needs about {needed / 2**30:,.3g} GiB, of which {reserve / 2**30:,.3g} are working memory, "
-                    f"but only {limit / 2**30:,.3g} GiB are free on a device."
-                )
-                raise Conflict("memory", f"{message} {_MEMORY_ADVICE}")
-        parts = {
-            f"the states of {trace.total_workers:,} workers and their messages": store.peak_bytes + later,
-            _WORKING: reserve * len(self.devices),
-        }
-        self.estimated_bytes = sum(parts.values())
-        # The host holds what does not fit on an accelerator, and at the end of the run it holds all states.
-        require_memory(
-            parts if self.devices[0].platform == "cpu" else dict([next(iter(parts.items()))]), _MEMORY_ADVICE
-        )
-        return capacity, parts[_WORKING]
+        if fits and (self._events or limit_bytes == math.inf):
+            return MemoryPlan(state_bytes, working_bytes)
+        capacity_bytes = max(0.0, limit_bytes - reserve_bytes)
+        needed_bytes = self._dry_run(capacity_bytes).store.peak_device_bytes + reserve_bytes
+        shortage = ""
+        if needed_bytes > limit_bytes:
+            shortage = (
+                f"A single event needs about {needed_bytes / 2**30:,.3g} GiB, of which {reserve_bytes / 2**30:,.3g} are "
+                f"working memory, but only {limit_bytes / 2**30:,.3g} GiB are free on a device. {_MEMORY_ADVICE}"
+            )
+        return MemoryPlan(state_bytes, working_bytes, capacity_bytes, shortage)
 
-    def _dry_run(self, events: int, capacity_bytes: float, on_call: Callable | None) -> Store:
-        """Predict the memory use of a run by executing its events on array shapes only, without any arithmetic.
+    def _later_bytes(self) -> float:
+        """Return the size of the gradients and messages that are in flight only after the events of the dry run."""
+        _, early_slots = assign_slots(self._trace.part(0, self._events))
+        total_bytes = 0.0
+        for bank, count in self._slots.items():
+            # A slot of a pairwise exchange shares both of its messages with the slot at the other end.
+            holders = 2 if bank == "pair" else 1
+            total_bytes += (count - early_slots.get(bank, 0)) * self._layout.element_bytes[bank] / holders
+        return self._fraction * total_bytes
 
-        Args:
-            events: The number of events to execute, from the start of the run.
-            capacity_bytes: The memory that states may occupy on each device.
-            on_call: An optional function that is notified of each computation that a real run would perform.
+    def _reserve_bytes(self) -> float:
+        """Return the most memory that a computation needs on a device beside the arrays that a dry run counts."""
+        layout = self._layout
+        copy_bytes = size_of(layout.parameter_shapes)
+        # A model is evaluated one worker at a time, and other problems on stacked parameters.
+        stacked_copies = layout.targets.recorded.size if layout.program.problem.model is None else 0
+        evaluation_bytes = (EVALUATION_COPIES + stacked_copies) * copy_bytes
+        return max(self._gradient_bytes - copy_bytes, evaluation_bytes, self._temporary_bytes)
 
-        Returns:
-            The ``Store`` that tracked the arrays. Its attributes ``peak_bytes`` and ``peak_device_bytes`` hold the peak memory.
-        """
-        store = Store(self.devices, capacity_bytes, is_dry=True)
-        interpreter = start_interpreter(self.layout, self._trace, store)
-        interpreter.runner.on_call = on_call
-        interpreter.advance(0, events)
-        for model in range(self.layout.models * self.layout.replicas):
-            Recorder(self.layout, interpreter)._view(interpreter, model, 0.0)  # The final models are kept.
-        return store
+    def _dry_run(self, capacity_bytes: float) -> StateReader:
+        """Execute the first events and a record on shapes only, so that the reader's store has their peak memory."""
+        store = Store(self._devices, capacity_bytes, is_dry=True)
+        interpreter = start_interpreter(self._layout, self._trace, store)
+        interpreter.runner.on_call = self._compile
+        interpreter.advance(0, self._events)
+        reader = StateReader(self._layout, interpreter)
+        measurement = Measurement(reader, np.zeros(reader.count()), None)
+        for replica in range(self._layout.replicas):
+            store.release(measurement.reduce(replica).mean.buffers)
+        return reader
+
+    def _compile(self, kernel: Kernel, call: Call, index: int) -> None:
+        device = self._devices[index]
+        kernel.executable(call, device)
+        self._temporary_bytes = max(self._temporary_bytes, call.temporary_bytes[device])

@@ -1,262 +1,240 @@
-"""The metrics and final models of a run with the sequential executor."""
+"""The metrics of a run with the sequential executor.
+
+Every rank reduces the states of its own workers and evaluates a share of the samples. All ranks end up with the
+same numbers, so they agree on whether the run has diverged.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from typing import Any
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from decentral.algorithm import Algorithm
-from decentral.executor.base import (
-    RunLayout,
-    stacked_metrics,
-)
-from decentral.executor.devices import fetched
+from decentral import ranks
+from decentral.executor.base import model_state_of
 from decentral.executor.evaluation import (
     Models,
     algorithm_metrics,
     distance_metrics,
     loss_recorder,
-    model_view,
+    with_worker_metrics,
 )
-from decentral.executor.sequential.initial import stage_places
-from decentral.executor.sequential.interpreter import EventInterpreter, scalars
-from decentral.executor.sequential.statistics import Moments, magnitude
-from decentral.executor.sequential.store import Buffer, Element, Store
-from decentral.executor.targets import Targets
-from decentral.model.pipeline import pipeline_state
-from decentral.results.model import FinalModels
+from decentral.executor.model_metrics import batch_metrics, gradient_metrics, log_of, stacked_metrics
+from decentral.executor.sequential.gathering import gather, gather_numbers, stack
+from decentral.executor.sequential.statistics import Moments, magnitudes
+from decentral.executor.sequential.views import StateReader, View
+from decentral.pytrees import PyTree
 
 
-class Recorder:
-    """A reader of the states in an interpreter's store."""
+class Reduction(NamedTuple):
+    """The summary of one seed's models.
 
-    def __init__(self, layout: RunLayout, interpreter: EventInterpreter) -> None:
-        self.layout = layout
-        self.interpreter = interpreter
-        self.devices = interpreter.store.devices
+    Attributes:
+        mean: The average parameters of the workers that are up.
+        distances: The metrics that are distances. They are empty except on the rank that holds ``mean``.
+        reported: The algorithm's own numbers for each model.
+    """
 
-    def _model(self, store: Store, model: int) -> Element:
-        """Fetch the state of one trained model from ``store``, the container of all states, as a flat sequence of arrays.
+    mean: View
+    distances: dict[str, float]
+    reported: list[View]
 
-        ``model`` is an index among the models of all seeds. Depending on the algorithm, the state is that of a worker, that of a
-        seed's first server, or the stacked states of a pipeline's stages.
 
-        The arrays are reference-counted, so the caller must pass them to ``store.release`` afterward.
-        """
-        layout = self.layout
-        if layout.holder != "stage":
-            stride = layout.trace.persistent["server"] if layout.holder == "server" else 1
-            return store.hold(store.elements[layout.holder, model * stride])
-        stages = {
-            bank: jax.tree.map(
-                lambda *leaves: jnp.stack([jax.device_put(leaf, self.devices[0]) for leaf in leaves]),
-                *(self._tree(layout.elements[bank], store.elements[place]) for place in places),
-            )
-            for bank, places in stage_places(self.layout, model).items()
-        }
-        network = layout.problems[model // layout.models].model
-        assert network is not None
-        initial = network.initial_state()
-        return store.adopt(
-            self.interpreter.packed(pipeline_state(layout.program.problem.stages, initial, stages))
-        )
+def model_magnitudes(reader: StateReader) -> np.ndarray:
+    """Return the largest absolute value in each model's state, which is infinite if any value is not finite."""
+    return magnitudes(reader.store, [reader.places(model) for model in range(reader.count())])
 
-    def _tree(self, shapes: Any, element: Iterable[Buffer]) -> Any:
-        return self.interpreter.packing(shapes).unpack([buffer.value for buffer in element])
 
-    def _view_routine(self, interpreter: EventInterpreter) -> Any:
-        program, (index, elapsed, _) = self.layout.program, interpreter.scalar_shapes()
+class Measurement:
+    """One evaluation of the metrics.
 
-        def compute(context, replica, elapsed, state):
-            return model_view(program.algorithm_of(context, replica), state, elapsed)
+    Args:
+        reader: The access to the states.
+        elapsed: The time since each model's last update.
+        members: A mask ``(seeds, workers)`` of the workers that count, or None for all.
+    """
 
-        return interpreter.routine("view", compute, [index, elapsed, self.layout.state_shapes])
+    def __init__(self, reader: StateReader, elapsed: np.ndarray, members: np.ndarray | None) -> None:
+        self._reader = reader
+        self._layout = reader.layout
+        self._store = reader.store
+        self._elapsed = elapsed
+        self._members = members
+        self._targets = self._layout.targets.among(self._layout.among_models(members))
+        self._recorded = np.asarray(self._targets.recorded)
+        # A rank evaluates on one device, which is the only one that needs the samples.
+        self._device = self._store.local_devices[0]
 
-    def _view(self, interpreter: EventInterpreter, model: int, elapsed: float) -> list[Element]:
-        """Extract from one model's state everything that the metrics need.
-
-        ``model`` is an index among the models of all seeds, and ``elapsed`` is the time since that model's last update.
-
-        Returns:
-            A list of four items, whose arrays the caller must free with ``interpreter.store.release``.
-
-            * The parameters right after the last update.
-            * The parameters at the current time. They differ only if the algorithm changes its state continuously between
-              updates.
-            * The number of messages sent.
-            * The metrics that the algorithm itself defines.
-        """
-        layout, state = self.layout, self._model(interpreter.store, model)
-        numbers = [scalars([model // layout.models], np.int32), scalars([elapsed], layout.dtype)]
-        device = interpreter.placement.of_worker(model) if layout.holder == "worker" else 0
-        view = interpreter.runner.run(
-            self._view_routine(interpreter), [interpreter.context, *numbers, state], device
-        )
-        interpreter.store.release(state)
-        return view
-
-    def measure(
-        self, elapsed: np.ndarray, members: np.ndarray | None, model_metrics: Callable
-    ) -> dict[str, np.ndarray]:
-        layout, record, summaries = self.layout, self.layout.record, []
-        targets = layout.targets.among(layout.among_models(members))
-
-        def models(replica: int) -> Iterator[tuple[int | None, Any]]:
-            return self._summarize(replica, elapsed, targets, summaries)
-
-        # Diverging states overflow, which the caller reports from the values.
-        with np.errstate(all="ignore"):
-            if layout.program.model_state is not None:
-                losses = model_metrics(models, members, self.devices[0])
-            else:
-                found = [dict(models(replica)) for replica in range(layout.replicas)]
-                losses = self._losses(found, targets) if record.evaluate else {}
-            finite = np.asarray(
-                np.isfinite(self.magnitudes()).reshape(layout.replicas, -1).all(1), np.float64
-            )
-        return stacked_metrics(summaries) | {"finite": finite} | losses
-
-    def _summarize(
-        self, replica: int, elapsed: np.ndarray, targets: Targets, summaries: list
-    ) -> Iterator[tuple[int | None, Any]]:
-        """Go through the models of one seed in order to compute its metrics, and yield those whose loss should be evaluated.
-
-        The same pass computes the metrics that need no data, such as the consensus distance. They are not yielded, but appended
-        to ``summaries`` as one dictionary.
-
-        Args:
-            replica: The position of the seed in the run.
-            elapsed: The time since the last update of each model of the run.
-            targets: The optima, the workers that are up, and those to evaluate individually.
-            summaries: The list that receives the dictionary of metrics.
-
-        Yields:
-            Pairs ``(worker, parameters)``. For the average of the workers that are up, ``worker`` is None.
-        """
-        layout = self.layout
-        store = self.interpreter.store
-        members = np.ones(layout.models, bool) if targets.members is None else targets.members[replica]
-        routine, structure = (
-            self._view_routine(self.interpreter),
-            self.interpreter.packing(self.layout.parameter_shapes),
-        )
-        stored, flowed = Moments(structure, self.devices[0]), Moments(structure, self.devices[0])
-        sources = [[routine.kernel.first_equal[k] for k in routine.results[part]] for part in (0, 1)]
-        stored = flowed if sources[0] == sources[1] else stored
-        evaluated = set(np.asarray(targets.recorded)[replica].tolist()) if layout.record.evaluate else set()
+    @np.errstate(all="ignore")  # Diverging states overflow, which the caller reports from the values.
+    def metrics(self) -> dict[str, np.ndarray]:
+        """Return all metrics by name, with one value per seed."""
+        layout = self._layout
+        is_finite = np.isfinite(model_magnitudes(self._reader)).reshape(layout.replicas, -1).all(1)
+        distances = []
         reported = []
-        for worker in range(layout.models):
-            model = replica * layout.models + worker
-            view = self._view(self.interpreter, model, elapsed[model])
-            if members[worker]:
-                flowed.add(view[1])
-                if stored is not flowed:
-                    stored.add(view[0])
-            reported.append(
-                [routine.tree(k, [np.asarray(buffer.value) for buffer in view[k]]) for k in (2, 3)]
-            )
-            if worker in evaluated and members[worker]:
-                yield worker, self._tree(self.layout.parameter_shapes, view[1])
-            store.release(buffer for part in view for buffer in part)
-        optimum = (
-            jax.tree.map(lambda leaf: leaf[replica], targets.optimum)
-            if layout.per_problem
-            else targets.optimum
+
+        def means() -> Iterator[View]:
+            """Reduce the next seed only after the caller has released the mean of the previous one."""
+            for replica in range(layout.replicas):
+                reduction = self.reduce(replica)
+                distances.append(reduction.distances)
+                reported.extend(reduction.reported)
+                yield reduction.mean
+
+        losses = self._losses(means())
+        of_ranks = ranks.all_gather(distances, "the distances between the models")
+        metrics = stacked_metrics([next(filter(None, answers)) for answers in zip(*of_ranks, strict=True)])
+        numbers = gather_numbers(self._store, reported + self._logs())
+        sent, own = jax.tree.map(
+            lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1),
+            *numbers[: len(reported)],
         )
-        weighted = jax.tree.map(lambda leaf: leaf[replica], targets.weighted_optimum)
-        sent, own = jax.tree.map(lambda *values: np.array([values], np.float64), *reported)
-        metrics = {name: values[0] for name, values in algorithm_metrics(sent, own, members[None]).items()}
-        summaries.append(distance_metrics(stored, flowed, optimum, weighted) | metrics)
-        if layout.record.evaluate:
-            yield None, flowed.mean
-
-    def _losses(self, found: Sequence[dict[int | None, Any]], targets: Targets) -> dict[str, np.ndarray]:
-        """Evaluate the loss and the other metrics that need data, and return them by name with one value per seed.
-
-        ``found`` holds the parameters to evaluate, as one dictionary per seed. Each key is the index of a worker, or None for the
-        average of the workers' parameters.
-
-        For a ``ModelProblem``, use ``model_metrics`` instead of this method.
-        """
-        layout = self.layout
-        context = layout.context
-        no_workers = jax.tree.map(
-            lambda leaf: np.zeros((0, *leaf.shape), leaf.dtype), self.layout.parameter_shapes
-        )
-        recorded = []
-        for parameters, workers in zip(found, np.asarray(targets.recorded).tolist(), strict=True):
-            # The average fills the place of a worker that is down, so that the shapes stay the same.
-            of_workers = [parameters.get(worker, parameters[None]) for worker in workers]
-            recorded.append(_stack(of_workers) if workers else no_workers)
-        means = _stack([parameters[None] for parameters in found])
-        is_up = None if targets.members is None else np.take_along_axis(targets.members, targets.recorded, 1)
-        models = Models(means, _stack(recorded), is_up)
-        problem, norm = layout.program.problem, layout.record.gradient_norm
-        metrics = loss_recorder(problem, layout.per_problem, norm)(
-            models, context.shards, targets.validation, targets.optimal_value
-        ).as_dict()
+        metrics |= algorithm_metrics(sent, own, self._targets.members)
+        metrics["finite"] = np.asarray(is_finite, np.float64)
+        metrics |= losses
+        if logs := numbers[len(reported) :]:
+            metrics |= batch_metrics(layout, stack(logs), self._members)
         return metrics
 
-    def _trees(self, bank: str | None) -> list[Any]:
-        """Return the algorithm's current states as a list of pytrees.
+    def reduce(self, replica: int) -> Reduction:
+        """Summarize the models of one seed in a single pass. This also works in a dry run."""
+        reader = self._reader
+        members = set(reader.of_replica(replica, self._targets.members))
+        flowed = Moments(reader.runner, self._layout.dtype)
+        stored = None
+        reported = []
+        for index in reader.of_replica(replica, None):
+            model = reader.model(index, self._elapsed[index])
+            reported.append(model.reported)
+            if index not in members:
+                self._store.release(model.stored.buffers + model.flowed.buffers)
+                continue
+            flowed.add(model.flowed)
+            if model.stored.buffers:
+                stored = stored or Moments(reader.runner, self._layout.dtype)
+                stored.add(model.stored)
+        distances = self._distances(replica, stored or flowed, flowed)
+        if stored is not None:
+            self._store.release(stored.finish().buffers)
+        return Reduction(flowed.finish(), distances, reported)
 
-        ``bank`` is ``"worker"`` for the states of all workers, or ``"server"`` for those of all servers. With None, the list has
-        one state per trained model, whether a worker, a server or a pipeline holds it.
-        """
-        layout, store = self.layout, self.interpreter.store
-        if bank is not None:
-            return [
-                self._tree(layout.elements[bank], store.elements[bank, k])
-                for k in range(layout.state_banks[bank])
-            ]
-        trees = []
-        for model in range(layout.models * layout.replicas):
-            state = self._model(store, model)
-            trees.append(self._tree(self.layout.state_shapes, state))
-            store.release(state)
-        return trees
+    def _distances(self, replica: int, stored: Moments, flowed: Moments) -> dict[str, float]:
+        stored.move_to(flowed.mean.device)
+        if not self._store.computes_on(flowed.mean.device):
+            return {}
+        targets = self._targets
+        optimum = _row(targets.optimum, replica) if self._layout.per_problem else targets.optimum
+        return distance_metrics(stored, flowed, optimum, _row(targets.weighted_optimum, replica))
 
-    def states(self, select: Callable[[Any], Any] = lambda state: state, bank: str | None = None) -> Any:  # noqa: D102
-        return _stack([select(tree) for tree in self._trees(bank)])
+    def _logs(self) -> list[View]:
+        if self._layout.program.model_state is None:
+            return []
+        bank = self._layout.log_bank
+        return [self._reader.part(log_of, index, bank) for index in range(self._reader.count(bank))]
 
-    def magnitudes(self) -> np.ndarray:  # noqa: D102
-        states = [jax.tree.leaves(tree) for tree in self._trees(None)]
-        found = {
-            key: magnitude(leaf)
-            for key, leaf in {id(leaf): leaf for state in states for leaf in state}.items()
-        }
-        return np.array([max((found[id(leaf)] for leaf in state), default=0.0) for state in states])
+    def _losses(self, means: Iterator[View]) -> dict[str, np.ndarray]:
+        """Compute the metrics that need data, and release the average model of each seed."""
+        if not self._layout.record.evaluate:
+            self._store.release(buffer for mean in means for buffer in mean.buffers)
+            return {}
+        if self._layout.program.model_state is None:
+            return self._objective_losses(means)
+        return stacked_metrics([self._model_losses(replica, mean) for replica, mean in enumerate(means)])
 
-    def final(  # noqa: D102
-        self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray
-    ) -> tuple[Callable[[], Any], Callable[[], FinalModels]]:
-        count, parameters = self.layout.models, []
-        for model in range(models.start, models.stop):
-            view = self._view(self.interpreter, model, elapsed[model])
-            parameters.append([buffer.value for buffer in view[1]])
-            self.interpreter.store.release(buffer for part in view for buffer in part)
-        states, parameters = _on_host((self._trees(None)[models], parameters))
-        parameters = self.interpreter.packing(self.layout.parameter_shapes).unpack_each(parameters)
-        found = FinalModels.of_workers(
-            [parameters[first : first + count] for first in range(0, len(parameters), count)]
+    def _objective_losses(self, means: Iterator[View]) -> dict[str, np.ndarray]:
+        """Evaluate a problem without a model, which rank 0 does in one call for all seeds and selected workers."""
+        layout = self._layout
+        targets = self._targets
+        indices = self._recorded + layout.models * np.arange(layout.replicas)[:, None]
+        selected = (
+            self._reader.parameters(index, self._elapsed[index]) for index in indices.ravel().tolist()
         )
-        return partial(_stack, states), lambda: found
+        trees = gather(self._store, itertools.chain(means, selected), to_all=False)
+        metrics = {}
+        if ranks.is_first():
+            stacked = stack(trees)
+            models = Models(
+                _row(stacked, slice(layout.replicas)),
+                jax.tree.map(
+                    lambda leaf: leaf[layout.replicas :].reshape(indices.shape + leaf.shape[1:]), stacked
+                ),
+                None if targets.members is None else targets.members.ravel()[indices],
+            )
+            evaluate = loss_recorder(layout.program.problem, layout.per_problem, layout.record.gradient_norm)
+            metrics = evaluate(
+                models, layout.context.shards, targets.validation, targets.optimal_value
+            ).as_dict()
+        shared = ranks.broadcast(_as_json(metrics), "the losses")
+        return {name: np.array(values, np.float64) for name, values in shared.items()}
+
+    def _model_losses(self, replica: int, mean: View) -> dict[str, Any]:
+        """Evaluate one seed of a ``ModelProblem``."""
+        state = self._on_all_ranks(self._mean_model_state(replica))
+        own = (self._evaluate_mean(replica, mean, state), self._evaluate_own_workers(replica, state))
+        of_ranks = ranks.all_gather(own, "the losses")
+        of_mean, _ = of_ranks[0]
+        by_worker = dict(entry for _, entries in of_ranks for entry in entries)
+        of_workers = stack([by_worker[index] for index in sorted(by_worker)]) if by_worker else {}
+        return with_worker_metrics(of_mean, of_workers)
+
+    def _mean_model_state(self, replica: int) -> View:
+        reader = self._reader
+        bank = self._layout.model_state_bank
+        moments = Moments(reader.runner, self._layout.dtype)
+        for index in reader.of_replica(replica, self._layout.among_model_states(self._members), bank):
+            moments.add(reader.part(model_state_of, index, bank))
+        return moments.finish()
+
+    def _evaluate_mean(self, replica: int, mean: View, state: PyTree) -> dict[str, Any]:
+        """Evaluate the average model together with the other ranks. Only rank 0 gets all of its metrics."""
+        problem: Any = self._layout.problems[replica]
+        device = self._store.devices[self._device]
+        params = self._on_all_ranks(mean)
+        splits = problem.evaluated_splits()
+        metrics = problem.evaluator.batchwise_metrics(params, state, splits, device, is_shared=True)
+        if ranks.is_first():
+            metrics |= gradient_metrics(self._layout, replica, params, state, device)
+        return _as_json(metrics)
+
+    def _evaluate_own_workers(self, replica: int, mean_state: PyTree) -> list[tuple[int, dict[str, Any]]]:
+        """Evaluate the selected models that are on this rank, and return the index and the metrics of each."""
+        layout = self._layout
+        reader = self._reader
+        problem: Any = layout.problems[replica]
+        device = self._store.devices[self._device]
+        splits = problem.evaluated_splits(of_workers=True)
+        selected = set(self._recorded[replica].tolist())
+        results = []
+        for index in reader.of_replica(replica, self._targets.members):
+            if index % layout.models not in selected:
+                continue
+            params = reader.parameters(index, self._elapsed[index])
+            own_state = reader.part(model_state_of, index)
+            if self._store.is_local(params.device):
+                state = mean_state if layout.holder == "server" else self._tensors(own_state)
+                metrics = problem.evaluator.batchwise_metrics(self._tensors(params), state, splits, device)
+                results.append((index, _as_json(metrics)))
+            self._store.release(params.buffers + own_state.buffers)
+        return results
+
+    def _on_all_ranks(self, view: View) -> PyTree:
+        """Give every rank the tensors of a view, and release it."""
+        copies = self._store.broadcast(view.buffers, [view.device, *range(ranks.count())])
+        tensors = self._tensors(view._replace(buffers=copies[self._device]))
+        self._store.release(itertools.chain(view.buffers, *copies.values()))
+        return tensors
+
+    def _tensors(self, view: View) -> PyTree:
+        """Return the tensors of one of this rank's views on the device that evaluates."""
+        return view.packing.unpack(self._store.values(view.buffers, self._device))
 
 
-def _stack(trees: Sequence[Any]) -> Any:
-    return jax.tree.map(lambda *leaves: np.stack(leaves), *fetched(list(trees)))
+def _row(tree: PyTree, index: int | slice) -> PyTree:
+    return jax.tree.map(lambda leaf: np.asarray(leaf)[index], tree)
 
 
-def _on_host(tree: Any) -> Any:
-    """Convert the leaves of a pytree to NumPy arrays, transferring an array that occurs several times only once.
-
-    On a CPU, the NumPy arrays are views and not copies.
-    """
-    distinct = {id(leaf): leaf for leaf in jax.tree.leaves(tree)}
-    found = {key: fetched(leaf) for key, leaf in distinct.items()}
-    return jax.tree.map(lambda leaf: found[id(leaf)], tree)
+def _as_json(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: np.asarray(value, np.float64).tolist() for name, value in metrics.items()}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -25,6 +26,8 @@ SMALLEST_DONATED_BYTES = 2**19
 
 For smaller arrays, allocating a new result is faster than copying the input whenever it is shared.
 """
+MAX_QUEUED_CALLS = 64
+"""The number of computations by which the host may be ahead of an accelerator."""
 
 
 class Routine:
@@ -129,7 +132,7 @@ class Runner:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self._pending: dict[int, Any] = {}
+        self._pending: defaultdict[int, deque[Any]] = defaultdict(deque)
         self.on_call: Callable[[Kernel, Call, int], Any] | None = None
 
     def run(
@@ -281,31 +284,25 @@ class Runner:
 
     def launched(self, device: int, result: Any) -> None:
         """Remember one result of the latest computation on a device, so that :meth:`wait` can block on it."""
-        self._pending[device] = result
+        # The queue must not keep large arrays alive. Waiting for a later computation covers this one too.
+        if self.store.devices[device].platform == "cpu" or size_in_bytes(result) < SMALLEST_DONATED_BYTES:
+            self._pending[device].append(result)
 
     def wait(self, device: int | None = None) -> None:
-        """Block until queued JAX computations have finished.
+        """Block until a device has room for another computation, or without one until all devices have finished.
 
-        If ``device`` is None, this waits for all devices. If it is the index of a CPU, this waits for that CPU. For the index of
-        any other device, it returns immediately.
-
-        A CPU is treated differently because it allocates the memory of a computation as soon as the computation is queued.
-        Without waiting, a long queue would fill the memory.
+        A CPU allocates the memory of a computation as soon as it is queued, so it gets only one at a time.
         """
-        if device is None:
-            jax.block_until_ready([each for each in self._pending.values() if not _is_deleted(each)])
-            self._pending.clear()
-        elif self.store.devices[device].platform == "cpu":
-            result = self._pending.pop(device, None)
-            if isinstance(result, jax.Array) and not result.is_deleted():
-                result.block_until_ready()
+        has_queue = device is not None and self.store.devices[device].platform != "cpu"
+        limit = MAX_QUEUED_CALLS if has_queue else 1
+        for queue in self._pending.values() if device is None else [self._pending[device]]:
+            while len(queue) >= limit:
+                result = queue.popleft()
+                if isinstance(result, jax.Array) and not result.is_deleted():
+                    result.block_until_ready()
 
 
 def _computing_on(device: Any) -> contextlib.AbstractContextManager:
     """Make a device JAX's default, unless it already is, because the setting makes JAX compile its functions again."""
     default = jax.config.jax_default_device or jax.local_devices()[0]  # pyright: ignore[reportAttributeAccessIssue]
     return contextlib.nullcontext() if device == default else jax.default_device(device)
-
-
-def _is_deleted(value: Any) -> bool:
-    return isinstance(value, jax.Array) and value.is_deleted()

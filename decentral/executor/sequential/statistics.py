@@ -1,84 +1,145 @@
-"""Statistics of the workers' models that are accumulated one worker at a time."""
+"""Statistics of the workers' states, which are reduced one worker at a time on that worker's device."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import is_key
-from decentral.executor.sequential.store import Buffer
+from decentral import ranks
+from decentral.executor.program import KEPT_PROGRAMS
+from decentral.executor.sequential.runner import Routine, Runner
+from decentral.executor.sequential.store import HOST, Buffer, Element, Place, Store
+from decentral.executor.sequential.views import View
+from decentral.executor.sequential.workspace import scalars
+from decentral.pytrees import PyTree
 
-
-def readable(value: Any, device: Any) -> Any:
-    """Return a version of the array ``value`` on ``device``, so that arrays from different devices can be combined there.
-
-    If the device is a CPU, the result is a NumPy view, which needs neither a copy nor a compilation.
-    """
-    return np.asarray(value) if device.platform == "cpu" else jax.device_put(value, device)
+_LARGE_BYTES = 2**18
+"""The size above which scanning an array takes longer than treating it separately."""
 
 
 class Moments:
-    """The running mean of the workers' models and their mean squared distance from that mean, by Welford's online method.
+    """The running mean of pytrees and their mean squared distance from it, by Welford's online method.
 
-    Args:
-        structure: The tree structure of a model.
-        device: The device on which the mean is kept.
+    The mean moves to the device of each new term. The terms thus stay where they are, and the order of the
+    operations does not depend on the number of devices. Integer arrays are taken from the first term.
+
+    Attributes:
+        count: The number of terms.
+        mean: Their mean, once there is one. Only the rank of its device can compute distances.
     """
 
-    def __init__(self, structure: Any, device: Any) -> None:
-        self._structure, self._device, self._count, self._squares = structure, device, 0, 0.0
-        self._leaves: list[Any] = []
-        self._common: list[Buffer | None] = []
+    mean: View
 
-    def add(self, model: list[Buffer]) -> None:
-        """Update the running mean and the sum of squared deviations with one more worker's model."""
-        self._count += 1
-        if self._count == 1:
-            self._leaves, self._common = (
-                [readable(buffer.value, self._device) for buffer in model],
-                list(model),
-            )
+    def __init__(self, runner: Runner, dtype: np.dtype) -> None:
+        self.count = 0
+        self._runner = runner
+        self._store = runner.store
+        self._dtype = jnp.promote_types(dtype, np.float32)
+        self._squares = self._store.adopt(np.zeros((), self._dtype))
+
+    def add(self, term: View) -> None:
+        """Include one more pytree, and release it."""
+        self.count += 1
+        if self.count == 1:
+            self.mean = term
             return
-        for k, buffer in enumerate(model):
-            if buffer is self._common[k]:
+        pairs = zip(term.buffers, self.mean.buffers, strict=True)
+        if all(new.original is mean.original for new, mean in pairs):
+            self._store.release(term.buffers)
+            return
+        self.move_to(term.device)
+        shapes = tuple(term.packing.buffer_shapes)
+        routine = _welford_routine(shapes, self._dtype, jax.config.read("jax_enable_x64"))
+        arguments = [self.mean.buffers, self._squares, term.buffers, scalars([self.count], self._dtype)]
+        mean, self._squares = self._runner.run(routine, arguments, term.device)
+        self.mean = term._replace(buffers=mean)
+
+    def move_to(self, device: int) -> None:
+        """Move the statistics to another device."""
+        *mean, squares = self._store.move_to(self.mean.buffers + self._squares, device)
+        self.mean = View(mean, self.mean.packing, device)
+        self._squares = [squares]
+
+    def finish(self) -> View:
+        """Hand the mean over to the caller, who must release it."""
+        self._store.release(self._squares)
+        return self.mean
+
+    def mean_distance_to(self, center: PyTree) -> float:
+        """Return the squared distance between the mean and the point ``center``."""
+        if center is self.mean:
+            return 0.0
+        values, center = jax.device_get(([buffer.value for buffer in self.mean.buffers], center))
+        differences = map(np.subtract, values, self.mean.packing.pack(center))
+        return sum(float(np.sum(np.abs(difference) ** 2)) for difference in differences)
+
+    def distance_to(self, center: PyTree) -> float:
+        """Return the mean squared distance of the terms from the point ``center``."""
+        return float(self._squares[0].value) / self.count + self.mean_distance_to(center)
+
+
+@lru_cache(maxsize=KEPT_PROGRAMS)
+def _welford_routine(shapes: tuple[jax.ShapeDtypeStruct, ...], dtype: np.dtype, has_x64: bool) -> Routine:
+    """Return the update of :class:`Moments`, which all algorithms share. ``has_x64`` is only a cache key."""
+
+    def update(means, squares, terms, count):
+        new_means = list(means)
+        increase = jnp.zeros((), dtype)
+        for index, (mean, term) in enumerate(zip(means, terms, strict=True)):
+            if jnp.issubdtype(mean.dtype, jnp.inexact):
+                difference = term.astype(jnp.promote_types(term.dtype, dtype)) - mean
+                increase += jnp.sum(jnp.abs(difference) ** 2).astype(dtype)
+                new_means[index] = (mean + difference / count).astype(mean.dtype)
+        return new_means, squares + increase * (1 - 1 / count)
+
+    number = jax.ShapeDtypeStruct((), dtype)
+    return Routine(update, [shapes, number, shapes, number], {0: 0, 1: None, 2: None})
+
+
+def magnitudes(store: Store, models: Sequence[Sequence[Place]]) -> np.ndarray:
+    """Return the largest absolute value at each model's places, or infinity if any is not finite, on all ranks."""
+    largest: dict[Buffer, float] = {}
+    groups: list[Element] = []
+    for place in (place for places in models for place in places):
+        by_location: dict[int, Element] = {}
+        for buffer in filter(_has_local_floats, store.elements[place]):
+            is_large = buffer.nbytes > _LARGE_BYTES
+            # Small arrays are scanned even if they are shared, so that all workers use the same program.
+            if is_large and buffer in largest:
                 continue
-            self._common[k], difference = None, readable(buffer.value, self._device) - self._leaves[k]
-            self._squares += _squared_norm(difference) * (1 - 1 / self._count)
-            difference /= self._count
-            difference += self._leaves[k]
-            self._leaves[k] = difference
-
-    @property
-    def mean(self) -> Any:
-        """The mean of the models that have been added so far, as a pytree of parameters."""
-        return self._structure.unpack(self._leaves)
-
-    def mean_distance_to(self, center: Any) -> float:
-        """Return the squared distance between the average of the workers' models and the point ``center``."""
-        pairs = zip(self._leaves, self._structure.pack(center), strict=True)
-        return sum(
-            _squared_norm(mean - readable(leaf, self._device)) for mean, leaf in pairs if mean is not leaf
-        )
-
-    def distance_to(self, center: Any) -> float:
-        """Return the squared distance of each worker's model from the point ``center``, averaged over the workers."""
-        return self._squares / self._count + self.mean_distance_to(center)
+            if buffer.location == HOST or (is_large and store.devices[buffer.location].platform == "cpu"):
+                largest[buffer] = _host_magnitude(np.asarray(buffer.value))
+            else:
+                largest[buffer] = math.nan
+                by_location.setdefault(buffer.location, []).append(buffer)
+        groups += by_location.values()
+    results = [_device_magnitudes([buffer.value for buffer in group]) for group in groups]
+    for group, values in zip(groups, jax.device_get(results), strict=True):
+        largest.update(zip(group, values.tolist(), strict=True))
+    own = [
+        max((largest.get(buffer, 0.0) for place in places for buffer in store.elements[place]), default=0.0)
+        for places in models
+    ]
+    return np.max(ranks.all_gather(own, "the check for divergence"), axis=0)
 
 
-def _squared_norm(leaf: Any) -> float:
-    return float((jnp.vdot(leaf, leaf) if isinstance(leaf, jax.Array) else np.vdot(leaf, leaf)).real)
+def _has_local_floats(buffer: Buffer) -> bool:
+    value = buffer.value
+    return value is not None and value.size > 0 and jnp.issubdtype(value.dtype, jnp.inexact)
 
 
-def magnitude(value: Any) -> float:
-    """Return the largest absolute value in a floating-point array, or infinity if any is not finite. Other arrays give 0."""
-    if is_key(value) or not jnp.issubdtype(value.dtype, jnp.inexact) or not value.size:
-        return 0.0
-    if isinstance(value, jax.Array) and next(iter(value.devices())).platform == "cpu":
-        value = np.asarray(value)
-    value = abs(value) if jnp.issubdtype(value.dtype, jnp.complexfloating) else value
-    largest = max(float(value.max()), -float(value.min()))
+@jax.jit
+def _device_magnitudes(arrays: list[Any]) -> jax.Array:
+    return jnp.stack([jnp.where(jnp.isnan(array), jnp.inf, jnp.abs(array)).max() for array in arrays])
+
+
+def _host_magnitude(array: np.ndarray) -> float:
+    real = np.abs(array) if np.iscomplexobj(array) else array
+    largest = max(float(real.max()), -float(real.min()))
     return math.inf if math.isnan(largest) else largest

@@ -1,0 +1,81 @@
+"""The metrics of a ``ModelProblem`` that both executors compute outside their compiled programs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
+from typing import Any
+
+import numpy as np
+
+from decentral.errors import Conflict
+from decentral.executor.base import RunLayout
+from decentral.executor.evaluation import AT_ONCE
+from decentral.executor.program import KEPT_PROGRAMS
+from decentral.executor.sequential.runner import jit_between_calls
+from decentral.model.state import BatchLog, TrainingState
+from decentral.problem.pipelining import example_batch
+from decentral.pytrees import PyTree
+
+
+def log_of(state: TrainingState) -> BatchLog:
+    """Select the loss and the gradient norm of a state's latest update."""
+    return state.log
+
+
+def batch_metrics(layout: RunLayout, logs: BatchLog, members: np.ndarray | None) -> dict[str, np.ndarray]:
+    """Average the stacked logs of ``layout.log_bank`` over the workers that are up, for each seed."""
+    is_set = logs.is_set.reshape(layout.replicas, -1)
+    if members is not None and (layout.served or layout.holder == "worker"):
+        is_set = is_set & members
+    metrics = {}
+    for name, latest in (("batch_loss", logs.loss), ("batch_gradient_norm", logs.gradient_norm)):
+        rows = zip(latest.reshape(is_set.shape), is_set, strict=True)
+        metrics[name] = np.array(
+            [row[mask].mean() if mask.any() else np.nan for row, mask in rows], np.float64
+        )
+    return metrics
+
+
+def gradient_metrics(
+    layout: RunLayout, replica: int, params: PyTree, state: PyTree, device: Any
+) -> dict[str, float]:
+    """Return the metrics of one seed's average model that need gradients."""
+    problem: Any = layout.problems[replica]
+    metrics = {}
+    if layout.record.gradient_norm:
+        metrics["squared_gradient_norm"] = problem.evaluator.squared_gradient_norm(params, state, device)
+    return metrics | _alignments(layout, replica, params, state)
+
+
+def _alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) -> dict[str, float]:
+    """Return the cosine between each hidden layer's update by random feedback and its gradient, on a fixed batch."""
+    feedback = layout.context.algorithm.feedback
+    if layout.context.feedback_keys is None or not feedback.is_random or layout.holder == "stage":
+        return {}
+    workers = np.asarray(layout.targets.recorded)[replica]
+    if feedback.units != "private" or not len(workers):
+        workers = [0]
+    keys = layout.context.feedback_keys.reshape(layout.replicas, -1)[replica]
+    batch = example_batch(layout.problems[replica], AT_ONCE)
+    alignment = _alignment(feedback, layout.program.problem.stages)
+    cosines = np.mean([alignment(params, state, batch, keys[worker]) for worker in workers], axis=0)
+    return {f"alignment_{layer}": cosine for layer, cosine in enumerate(cosines)}
+
+
+@lru_cache(maxsize=KEPT_PROGRAMS)
+def _alignment(feedback: Any, stages: Any) -> Callable:
+    return jit_between_calls(partial(feedback.alignment, stages))
+
+
+def stacked_metrics(of_replicas: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:
+    """Convert one dictionary of metrics per seed into a dictionary of float64 arrays of shape ``(seeds,)``."""
+    names = of_replicas[0].keys()
+    for metrics in of_replicas:
+        if differing := metrics.keys() ^ names:
+            message = (
+                f"The problems of some seeds have the metric {min(differing)} and others do not, but all need the "
+                "same metrics. Simulate them in separate runs."
+            )
+            raise Conflict("problem", message)
+    return {name: np.array([metrics[name] for metrics in of_replicas], np.float64) for name in names}

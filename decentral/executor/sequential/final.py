@@ -1,0 +1,85 @@
+"""The final states and models that the result of a run with the sequential executor keeps in host memory."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+
+import jax
+import numpy as np
+
+from decentral import host_memory, ranks
+from decentral.executor.base import whole_state
+from decentral.executor.memory import size_of
+from decentral.executor.sequential.gathering import gather, stack
+from decentral.executor.sequential.statistics import Moments
+from decentral.executor.sequential.store import Store
+from decentral.executor.sequential.views import StateReader, View
+from decentral.pytrees import PyTree
+from decentral.results.model import FinalModels
+from decentral.results.result import KEPT_STATE_BYTES
+
+REPLICATED_BYTES = 2**28
+"""The size up to which every rank gets all workers' final states or models. Above it, only rank 0 does."""
+
+
+def final_states(reader: StateReader, models: range) -> Callable[[], PyTree] | None:
+    """Return a function that stacks the states of the given models, or None if this rank does not keep them."""
+    layout = reader.layout
+    total_bytes = len(models) * size_of(layout.state_shapes)
+    if total_bytes > KEPT_STATE_BYTES and layout.record.final != "checkpoint":
+        return None
+    views = (reader.part(whole_state, index) for index in models)
+    states = _gather_if_possible(reader.store, views, total_bytes, "final states")
+    return partial(stack, states) if states else None
+
+
+def final_models(
+    reader: StateReader, models: range, elapsed: np.ndarray, members: np.ndarray | None
+) -> FinalModels:
+    """Return the average model of each seed, and the workers' own models if this rank keeps them."""
+    layout = reader.layout
+    total_bytes = len(models) * size_of(layout.parameter_shapes)
+    averages = []
+    # This does not depend on the number of ranks, so the rounding of the average does not either.
+    if total_bytes > REPLICATED_BYTES:
+        replicas = [index // layout.models for index in models[:: layout.models]]
+        averages = gather(reader.store, (_average(reader, replica, elapsed, members) for replica in replicas))
+        if layout.models == 1:
+            return FinalModels.of_workers([[average] for average in averages])
+    parameters = []
+    if total_bytes <= KEPT_STATE_BYTES or layout.record.final != "none":
+        views = (reader.parameters(index, elapsed[index]) for index in models)
+        parameters = _gather_if_possible(reader.store, views, total_bytes, "own models")
+    if not parameters:
+        return FinalModels.of_averages(averages)
+    by_seed = [parameters[first : first + layout.models] for first in range(0, len(models), layout.models)]
+    return replace(FinalModels.of_workers(by_seed), averages=[jax.tree.leaves(tree) for tree in averages])
+
+
+def _average(reader: StateReader, replica: int, elapsed: np.ndarray, members: np.ndarray | None) -> View:
+    moments = Moments(reader.runner, reader.layout.dtype)
+    for index in reader.of_replica(replica, members):
+        moments.add(reader.parameters(index, elapsed[index]))
+    return moments.finish()
+
+
+def _gather_if_possible(store: Store, views: Iterable[View], total_bytes: int, name: str) -> list[PyTree]:
+    """Return the views as NumPy arrays on the ranks that keep them, and an empty list on the others."""
+    is_in_place = ranks.count() == 1 and store.devices[0].platform == "cpu"
+    if is_in_place or total_bytes <= REPLICATED_BYTES:
+        return gather(store, views)
+    free_bytes = ranks.broadcast(host_memory.available_bytes(), "the end of a run")
+    # The margin is for the messages, and for writing the results.
+    if 1.25 * total_bytes <= free_bytes:
+        return gather(store, views, to_all=False)
+    if ranks.is_first():
+        message = (
+            f"The workers' {name} take {total_bytes / 2**30:,.3g} GiB, which is too much for the "
+            f"{free_bytes / 2**30:,.3g} GiB of free host memory. The result omits them, but has the average model. "
+            "Use a machine with more memory to keep them."
+        )
+        warnings.warn(message, stacklevel=2)
+    return []

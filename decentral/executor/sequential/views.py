@@ -1,0 +1,140 @@
+"""Functions of the stored states, each of which is computed on the device that holds the state."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Hashable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.executor.base import RunLayout
+from decentral.executor.evaluation import model_view
+from decentral.executor.sequential.initial import stage_places
+from decentral.executor.sequential.interpreter import EventInterpreter
+from decentral.executor.sequential.store import Element, Place
+from decentral.executor.sequential.workspace import scalars
+from decentral.jaxpr.packing import Packing
+from decentral.model.pipeline import pipeline_state
+from decentral.pytrees import PyTree
+
+
+class View(NamedTuple):
+    """A pytree in the buffers of one device. Whoever receives a view must release its buffers."""
+
+    buffers: Element
+    packing: Packing
+    device: int
+
+
+class ModelView(NamedTuple):
+    """What the metrics need from the state of one model.
+
+    Attributes:
+        stored: The parameters after the last update. It has no buffers if they never differ from ``flowed``.
+        flowed: The parameters at the current time.
+        reported: A pair of the number of messages sent and the algorithm's own metrics.
+    """
+
+    stored: View
+    flowed: View
+    reported: View
+
+
+class StateReader:
+    """Reads the states in an interpreter's store. All ranks must make the same calls.
+
+    States are counted over all seeds. ``bank`` is ``"worker"`` or ``"server"``, or None for the trained models,
+    whether workers, servers or pipelines hold them.
+    """
+
+    def __init__(self, layout: RunLayout, interpreter: EventInterpreter) -> None:
+        self.layout = layout
+        self.store = interpreter.store
+        self.runner = interpreter.runner
+        self._interpreter = interpreter
+
+    def count(self, bank: str | None = None) -> int:
+        """Return the number of states."""
+        layout = self.layout
+        return layout.models * layout.replicas if bank is None else layout.state_banks[bank]
+
+    def of_replica(self, replica: int, members: np.ndarray | None, bank: str | None = None) -> list[int]:
+        """Return the indices of one seed's states that are in the mask ``members``, or all if it is None."""
+        indices = np.arange(self.count(bank)).reshape(self.layout.replicas, -1)[replica]
+        return (indices if members is None else indices[members[replica]]).tolist()
+
+    def places(self, index: int, bank: str | None = None) -> list[Place]:
+        """Return the place of a state, or the places of a pipeline's stages."""
+        layout = self.layout
+        if bank is not None:
+            return [(bank, index)]
+        if layout.holder == "stage":
+            return [place for places in stage_places(layout, index).values() for place in places]
+        # The first server of a seed holds the model.
+        stride = layout.trace.persistent["server"] if layout.holder == "server" else 1
+        return [(layout.holder, index * stride)]
+
+    def part(self, select: Callable[[PyTree], PyTree], index: int, bank: str | None = None) -> View:
+        """Return the part of a state that ``select`` picks. Each such function is traced once."""
+        return self._read(select, lambda algorithm, state, elapsed: (select(state),), index, bank, 0.0)[0]
+
+    def model(self, index: int, elapsed: float) -> ModelView:
+        """Return a model as it is ``elapsed`` units of time after its last update."""
+        return ModelView(*self._read(_model_view, _model_view, index, None, elapsed))
+
+    def parameters(self, index: int, elapsed: float) -> View:
+        """Return only the current parameters of :meth:`model`."""
+        model = self.model(index, elapsed)
+        self.store.release(model.stored.buffers + model.reported.buffers)
+        return model.flowed
+
+    def _read(
+        self, key: Hashable, function: Callable, index: int, bank: str | None, elapsed: float
+    ) -> list[View]:
+        """Compute the results of ``function(algorithm, state, elapsed)``."""
+        layout = self.layout
+        interpreter = self._interpreter
+        program = layout.program
+        places = self.places(index, bank)
+        banks = [name for name, _ in places]
+        is_pipeline = bank is None and layout.holder == "stage"
+
+        def compute(context, replica, elapsed, *states):
+            state = states[0]
+            if is_pipeline:
+                # Only the arrays that the function reads leave the devices of the stages.
+                initial = jax.tree.map(lambda leaf: leaf[replica], context.model_state)
+                state = pipeline_state(program.problem.stages, initial, _stacked_by_bank(banks, states))
+            return function(program.algorithm_of(context, replica), state, elapsed)
+
+        shapes = [*interpreter.scalar_shapes()[:2], *(layout.elements[name] for name in banks)]
+        routine = interpreter.routine((key, bank or layout.holder), compute, shapes)
+        replica = index * layout.replicas // self.count(bank)
+        arguments = [interpreter.context, scalars([replica], np.int32), scalars([elapsed], layout.dtype)]
+        arguments += [self.store.elements[place] for place in places]
+        device = interpreter.placement.of_state(places[0])
+        results = self.runner.run(routine, arguments, device)
+        return [
+            View(self.store.move_to(buffers, device), packing, device)
+            for buffers, packing in zip(results, routine.result_packings, strict=True)
+        ]
+
+
+def _model_view(algorithm: Any, state: PyTree, elapsed: jax.Array) -> tuple[PyTree, PyTree, PyTree]:
+    stored, flowed, sent, metrics = model_view(algorithm, state, elapsed)
+    is_constant = _is_same(stored, flowed) or _is_same(state, algorithm.flow(state, elapsed))
+    return None if is_constant else stored, flowed, (sent, metrics)
+
+
+def _is_same(first: PyTree, second: PyTree) -> bool:
+    return all(map(operator.is_, jax.tree.leaves(first), jax.tree.leaves(second)))
+
+
+def _stacked_by_bank(banks: list[str], states: tuple[PyTree, ...]) -> dict[str, PyTree]:
+    groups: dict[str, list[PyTree]] = {}
+    for bank, state in zip(banks, states, strict=True):
+        groups.setdefault(bank, []).append(state)
+    return {bank: jax.tree.map(lambda *leaves: jnp.stack(leaves), *group) for bank, group in groups.items()}
