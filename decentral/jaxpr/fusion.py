@@ -2,6 +2,7 @@
 
 An optimizer's step applies the same elementwise operations to every tensor. XLA would compile them once per
 tensor and concatenate the results. On whole buffers, they are one loop that can overwrite its input.
+Likewise, a sum over all tensors, such as a squared norm, becomes one reduction per buffer.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from jax.core import ShapedArray
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, new_jaxpr_eqn, no_effects
 
 from decentral.jaxpr.external import needed_equations, rewired
 from decentral.jaxpr.packing import join_p, split_p
@@ -21,6 +22,7 @@ _FUNCTIONS = {"square", "sqrt", "rsqrt", "pow", "integer_pow", "exp", "expm1", "
 _LOGIC = {"eq", "ne", "lt", "le", "gt", "ge", "and", "or", "not", "is_finite", "select_n"}
 _ELEMENTWISE = _ARITHMETIC | _FUNCTIONS | _LOGIC | {"convert_element_type", "stop_gradient"}
 _BROADCAST = "broadcast_in_dim"
+_SHAPE_PARAMETERS = {"shape", "axes", "sharding", "out_sharding"}
 _LONGEST_CHAIN = 100
 """The number of consecutive operations that are fused, which keeps the recursion within Python's limit."""
 
@@ -32,15 +34,17 @@ def fuse_tensors(jaxpr: Jaxpr) -> Jaxpr:
 
     In particular, a buffer whose tensors are all unchanged is returned itself.
     """
-    if not any(equation.primitive is join_p for equation in jaxpr.eqns):
+    if not any(equation.primitive in (join_p, split_p) for equation in jaxpr.eqns):
         return jaxpr
     fusion = _Fusion()
     renamed: dict[Var, Atom] = {}
     for equation in _inlined(jaxpr, renamed):
         if equation.primitive is join_p:
-            renamed[equation.outvars[0]] = fusion.buffer_of(equation.invars, equation).variable
+            renamed[equation.outvars[0]] = fusion.buffer_of(equation.invars).variable
         else:
             fusion.add(equation)
+        if equation.primitive.name == "add" and not _shape(equation.outvars[0]):
+            renamed[equation.outvars[0]] = fusion.sum_of(equation)
     outputs = _substituted(jaxpr.outvars, renamed)
     equations = needed_equations(fusion.equations, outputs, keep_effects=True)
     return rewired(jaxpr, jaxpr.invars, equations, outputs)
@@ -53,6 +57,13 @@ class _Fused(NamedTuple):
     joins: frozenset[Var] = frozenset()
 
 
+class _Origin(NamedTuple):
+    """The tensor from which a value is computed, as a position among the outputs of a split."""
+
+    split: JaxprEqn
+    position: int
+
+
 class _Fusion:
     """A program under construction, to which equations on whole buffers are added on demand."""
 
@@ -62,53 +73,114 @@ class _Fusion:
         self._buffers: dict[tuple[Hashable, ...], _Fused] = {}
         self._scalars: dict[Hashable, Var] = {}
         self._first_equal: dict[Var, Var] = {}
+        self._origins: dict[Hashable, _Origin] = {}
+        self._reshaped: dict[Var, Atom] = {}
+        self._reductions: dict[Hashable, JaxprEqn] = {}
+        self._summands: dict[Var, list[Atom]] = {}
 
     def add(self, equation: JaxprEqn) -> None:
         """Append an equation of the original program."""
         self.equations.append(equation)
         if equation.primitive is split_p:
             self._buffers[tuple(equation.outvars)] = _Fused(equation.invars[0])
+            for position, tensor in enumerate(equation.outvars):
+                self._origins[tensor] = _Origin(equation, position)
+        elif equation.primitive.name == "reshape" and equation.params["dimensions"] is None:
+            self._reshaped[equation.outvars[0]] = equation.invars[0]
+        elif _sums_all_entries(equation):
+            reduction = equation.replace(invars=_substituted(equation.invars, self._reshaped))
+            self._reductions[equation.outvars[0]] = reduction
+            self._inherit_origin(reduction)
         elif _is_elementwise(equation):
             (output,) = equation.outvars
             self._producers[output] = equation
-            # A scalar such as 1 - beta is often computed again for each tensor.
-            if not _shape(output):
+            if _shape(output):
+                self._inherit_origin(equation)
+            else:
+                # A scalar such as 1 - beta is often computed again for each tensor.
                 expression = (_operation(equation), self._identities(equation.invars))
                 self._first_equal[output] = self._scalars.setdefault(expression, output)
 
-    def buffer_of(self, tensors: Sequence[Atom], join: JaxprEqn, depth: int = 0) -> _Fused:
-        """Return the concatenation of tensors that have the shapes of the inputs of ``join``."""
+    def _inherit_origin(self, equation: JaxprEqn) -> None:
+        for key in self._identities(equation.invars):
+            if key in self._origins:
+                self._origins.setdefault(equation.outvars[0], self._origins[key])
+
+    def _reduced_split(self, atom: Atom) -> JaxprEqn | None:
+        """Return the split behind a value that sums the entries of one tensor, or None for other values."""
+        if isinstance(atom, Var) and atom in self._reductions and atom in self._origins:
+            return self._origins[atom].split
+        return None
+
+    def sum_of(self, addition: JaxprEqn) -> Atom:
+        """Return a running sum of scalars, regrouped as soon as it has one term for each tensor of a buffer."""
+        previous, last = addition.invars
+        (total,) = addition.outvars
+        earlier = self._summands.get(previous) if isinstance(previous, Var) else None
+        summands = [*(earlier or [previous]), last]
+        self._summands[total] = summands
+        split = self._reduced_split(last)
+        terms = [summand for summand in summands if self._reduced_split(summand) is split]
+        if split is None or len(terms) != len(split.outvars):
+            return total
+        terms.sort(key=lambda term: self._origins[term].position)
+        fused = self._fuse_reductions([self._reductions[term] for term in terms])
+        if fused is None:
+            return total
+        others = [summand for summand in summands if self._reduced_split(summand) is not split]
+        total = fused
+        for summand in others:
+            total = self._append(addition.replace(invars=[total, summand]), ())
+        self._summands[total] = [fused, *others]
+        return total
+
+    def _fuse_reductions(self, reductions: Sequence[JaxprEqn]) -> Var | None:
+        """Return the sum of the reductions' results, if whole buffers give it without a concatenation."""
+        if len(set(map(_operation, reductions))) > 1:
+            return None
+        columns = zip(*(reduction.invars for reduction in reductions), strict=True)
+        operands = [self.buffer_of(tensors) for tensors in columns]
+        if any(operand.joins for operand in operands):
+            return None
+        return self._append(reductions[0].replace(invars=[operand.variable for operand in operands]), ())
+
+    def _append(self, equation: JaxprEqn, shape: tuple[int, ...]) -> Var:
+        """Append a copy of an equation whose inputs have become flat, and return its new output."""
+        output = Var(ShapedArray(shape, _array_type(equation.outvars[0]).dtype))
+        flat = {"shape": shape, "axes": (0,), "sharding": None, "out_sharding": None}
+        parameters = {name: flat.get(name, value) for name, value in equation.params.items()}
+        self.equations.append(equation.replace(outvars=[output], params=parameters))
+        return output
+
+    def buffer_of(self, tensors: Sequence[Atom], depth: int = 0) -> _Fused:
+        """Return the concatenation of the tensors, computed from whole buffers if possible."""
         key = self._identities(tensors)
         if key not in self._buffers:
-            fused = self._fuse(tensors, join, depth) if depth < _LONGEST_CHAIN else None
+            fused = self._fuse(tensors, depth) if depth < _LONGEST_CHAIN else None
             # Concatenating the results is cheaper than concatenating several operands.
             if fused is None or len(fused.joins) > 1:
-                variable = _buffer_variable(tensors[0], join)
-                self.equations.append(join.replace(invars=list(tensors), outvars=[variable]))
+                variable = Var(ShapedArray(_flat_shape(tensors), _array_type(tensors[0]).dtype))
+                self.equations.append(new_jaxpr_eqn(list(tensors), [variable], join_p, {}, no_effects))
                 fused = _Fused(variable, frozenset([variable]))
             self._buffers[key] = fused
         return self._buffers[key]
 
-    def _fuse(self, tensors: Sequence[Atom], join: JaxprEqn, depth: int) -> _Fused | None:
+    def _fuse(self, tensors: Sequence[Atom], depth: int) -> _Fused | None:
         """Apply the operation that produces all the tensors to whole buffers, if there is such an operation."""
         producers = [self._producers[key] for key in self._identities(tensors) if key in self._producers]
         if len(producers) < len(tensors) or len(set(map(_operation, producers))) > 1:
             return None
+        has_axes = any(map(_shape, tensors))
         operands = []
         for atoms in zip(*(producer.invars for producer in producers), strict=True):
-            if not _shape(atoms[0]) and len(set(self._identities(atoms))) == 1:
+            if has_axes and not _shape(atoms[0]) and len(set(self._identities(atoms))) == 1:
                 operands.append(_Fused(atoms[0]))
             elif list(map(_shape, atoms)) == list(map(_shape, tensors)):
-                operands.append(self.buffer_of(atoms, join, depth + 1))
+                operands.append(self.buffer_of(atoms, depth + 1))
             else:
                 return None
-        variable = _buffer_variable(tensors[0], join)
-        equation = producers[0].replace(invars=[operand.variable for operand in operands], outvars=[variable])
-        if equation.primitive.name == _BROADCAST:
-            equation = equation.replace(
-                params=equation.params | {"shape": _shape(variable), "sharding": None}
-            )
-        self.equations.append(equation)
+        equation = producers[0].replace(invars=[operand.variable for operand in operands])
+        variable = self._append(equation, _flat_shape(tensors))
         return _Fused(variable, frozenset().union(*(operand.joins for operand in operands)))
 
     def _identities(self, atoms: Iterable[Atom]) -> tuple[Hashable, ...]:
@@ -125,7 +197,7 @@ def _inlined(jaxpr: Jaxpr, renamed: dict[Var, Atom]) -> Iterator[JaxprEqn]:
     """Yield the equations with renamed inputs, and with functions such as ``jnp.where`` expanded in place."""
     for equation in jaxpr.eqns:
         inputs = _substituted(equation.invars, renamed)
-        if not _is_elementwise_call(equation):
+        if not _is_simple_call(equation):
             outputs = _substituted(equation.outvars, renamed)
             yield equation.replace(invars=inputs, outvars=outputs)
             continue
@@ -137,23 +209,30 @@ def _inlined(jaxpr: Jaxpr, renamed: dict[Var, Atom]) -> Iterator[JaxprEqn]:
         renamed.update(zip(equation.outvars, _substituted(body.outvars, local), strict=True))
 
 
-def _is_elementwise_call(equation: JaxprEqn) -> bool:
+def _is_simple_call(equation: JaxprEqn) -> bool:
     if equation.primitive.name not in ("jit", "pjit") or equation.params["jaxpr"].consts:
         return False
     return all(
-        _is_elementwise(inner) or _is_elementwise_call(inner) for inner in equation.params["jaxpr"].eqns
+        _is_elementwise(inner) or _sums_all_entries(inner) or _is_simple_call(inner)
+        for inner in equation.params["jaxpr"].eqns
     )
 
 
 def _is_elementwise(equation: JaxprEqn) -> bool:
     if equation.primitive.name == _BROADCAST:
-        return not _shape(equation.invars[0])
+        return not _shape(equation.invars[0]) and bool(_shape(equation.outvars[0]))
     return equation.primitive.name in _ELEMENTWISE
 
 
+def _sums_all_entries(equation: JaxprEqn) -> bool:
+    if equation.primitive.name not in ("reduce_sum", "dot_general") or _shape(equation.outvars[0]):
+        return False
+    return equation.primitive.name == "reduce_sum" or len(_shape(equation.invars[0])) == 1
+
+
 def _operation(equation: JaxprEqn) -> Hashable:
-    """Return what an elementwise equation computes, regardless of the shapes."""
-    parameters = [item for item in equation.params.items() if item[0] not in ("shape", "sharding")]
+    """Return what an equation computes, regardless of the shapes."""
+    parameters = [item for item in equation.params.items() if item[0] not in _SHAPE_PARAMETERS]
     return equation.primitive, *parameters, *(_array_type(atom).dtype for atom in equation.invars)
 
 
@@ -161,8 +240,8 @@ def _substituted(atoms: Iterable[Atom], renamed: dict[Var, Atom]) -> list[Any]:
     return [renamed.get(atom, atom) if isinstance(atom, Var) else atom for atom in atoms]
 
 
-def _buffer_variable(tensor: Atom, join: JaxprEqn) -> Var:
-    return Var(ShapedArray(_shape(join.outvars[0]), _array_type(tensor).dtype))
+def _flat_shape(tensors: Sequence[Atom]) -> tuple[int]:
+    return (sum(_array_type(tensor).size for tensor in tensors),)
 
 
 def _array_type(atom: Atom) -> ShapedArray:

@@ -149,9 +149,12 @@ class JaxModel(Model):
         return loss, gradient, state
 
     def _gradient_of_buffers(
-        self, params: Packed, state: Packed, *rest: Any
+        self, params: Packed, state: Packed, batches: PyTree, key_data: jax.Array, frozen: PyTree
     ) -> tuple[jax.Array, Packed, Packed]:
-        loss, gradient, new_state = self._jitted_gradient(params.unpack(), state.unpack(), *rest)
+        key = jax.random.wrap_key_data(key_data)
+        loss, gradient, new_state = self._jitted_gradient(
+            params.unpack(), state.unpack(), batches, key, frozen
+        )
         return loss, params.with_tensors(gradient), state.with_tensors(new_state)
 
     def _batch_gradient(
@@ -297,7 +300,8 @@ class JaxModel(Model):
     def packed_gradient(  # noqa: D102
         self, params: Packed, state: Packed, batches: Sequence[PyTree], key: jax.Array, device: Any
     ) -> tuple[Any, Packed, Packed]:
-        inputs = (self._stacked(batches), jax.device_put(key, device))
+        # Moving a typed key to a device takes longer than the whole call.
+        inputs = (self._stacked(batches), np.asarray(jax.random.key_data(key)))
         return self._run(self._jitted_packed, params, state, inputs, device)
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
@@ -378,8 +382,9 @@ class JaxModel(Model):
             self._params = scaled(self._params, factors)
 
     def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
-        params, state, *inputs = self._abstract_arguments(batches)
-        arguments = (Packed.of(params, params), Packed.of(state, params), *inputs)
+        params, state, stacked, key = self._abstract_arguments(batches)
+        key_data = jax.eval_shape(jax.random.key_data, key)
+        arguments = (Packed.of(params, params), Packed.of(state, params), stacked, key_data)
         executable = self._executable(self._jitted_packed, arguments, device)
         analysis = executable.memory_analysis()
         return 0.0 if analysis is None else float(analysis.temp_size_in_bytes + analysis.output_size_in_bytes)
