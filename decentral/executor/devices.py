@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from decentral import ranks
-from decentral.arrays import unwrap_keys
+from decentral.arrays import default_device, unwrap_keys
 from decentral.config.kinds import made
 from decentral.errors import InvalidInput, check_integer, check_number
 
@@ -89,6 +89,13 @@ def as_devices(value: Any) -> Devices | None:
             "devices", value, "a number of devices, a decentral.Devices, or a dictionary of its arguments"
         )
     return Devices(int(value))
+
+
+def devices_of_run(devices: Devices | None) -> list[Any]:
+    """Return the JAX devices of a run. Without a choice, these are one per rank, or else JAX's default device."""
+    if devices is not None:
+        return devices.chosen()
+    return ranks.devices() if ranks.count() > 1 else [default_device()]
 
 
 def free_device_bytes(chosen: Sequence[Any], devices: Devices | None) -> float:

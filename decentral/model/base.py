@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import jax
@@ -90,7 +90,13 @@ class Model(abc.ABC):
         """
 
     def packed_gradient(
-        self, params: Packed, state: Packed, batches: Sequence[PyTree], key: jax.Array, device: Any
+        self,
+        params: Packed,
+        state: Packed,
+        batches: Sequence[PyTree],
+        key: jax.Array,
+        device: Any,
+        meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
         """Compute :meth:`gradient` for tensors in flat buffers, which is how the sequential executor stores them.
 
@@ -102,6 +108,7 @@ class Model(abc.ABC):
             batches: The micro-batches, each a pytree of NumPy arrays.
             key: The JAX random key of this gradient, which may be on the host.
             device: The JAX device on which to compute.
+            meanwhile: Optional work for the host. A model that has to wait for the device should call it first.
 
         Returns:
             The loss, the gradient packed like ``params``, and the new state packed like ``state``.
@@ -120,6 +127,10 @@ class Model(abc.ABC):
             batch: The samples to evaluate.
             device: The JAX device on which to compute.
         """
+
+    def for_evaluation(self, arrays: PyTree) -> PyTree:
+        """Convert ``arrays``, the parameters and the state, once for many calls of :meth:`evaluate`."""
+        return arrays
 
     @abc.abstractmethod
     def check(self, batch: PyTree) -> None:

@@ -298,7 +298,13 @@ class JaxModel(Model):
         return self._run(self._jitted_gradient, params, state, inputs, device)
 
     def packed_gradient(  # noqa: D102
-        self, params: Packed, state: Packed, batches: Sequence[PyTree], key: jax.Array, device: Any
+        self,
+        params: Packed,
+        state: Packed,
+        batches: Sequence[PyTree],
+        key: jax.Array,
+        device: Any,
+        meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
         # Moving a typed key to a device takes longer than the whole call.
         inputs = (self._stacked(batches), np.asarray(jax.random.key_data(key)))

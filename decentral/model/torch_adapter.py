@@ -36,6 +36,7 @@ from decentral.model.torch_arrays import (
     tensors_by_name,
     to_jax,
     to_numpy,
+    to_torch,
 )
 from decentral.model.torch_identity import identifier_of
 from decentral.pytrees import PyTree
@@ -160,11 +161,19 @@ class TorchModel(Model):
         return loss, gradient.unpack(), new_state.unpack()
 
     def packed_gradient(  # noqa: D102
-        self, params: Packed, state: Packed, batches: Sequence[PyTree], key: jax.Array, device: Any
+        self,
+        params: Packed,
+        state: Packed,
+        batches: Sequence[PyTree],
+        key: jax.Array,
+        device: Any,
+        meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
         with self._bound(params, state, device, int(seed_of(key)), training=True) as target:
             loss = self._accumulate(batches, target)
             gradient = self._gradients(params.packing, device)
+            if meanwhile is not None:
+                meanwhile()
             new_state = self._new_state(state.packing, device)
         return self.dtype.type(float(loss)), gradient, new_state
 
@@ -221,6 +230,9 @@ class TorchModel(Model):
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
         with self._bound(params, state or {}, device, 0, training=False) as target:
             return self._metrics(self._tensors(batch, target), target)
+
+    def for_evaluation(self, arrays: PyTree) -> PyTree:  # noqa: D102
+        return jax.tree.map(to_torch, arrays)
 
     def _autocast(self, device: torch.device) -> Any:
         return torch.autocast(device.type, torch.bfloat16, enabled=self.compute_dtype == jnp.bfloat16)

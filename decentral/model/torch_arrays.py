@@ -33,6 +33,8 @@ def dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
 
 def to_torch(array: Any) -> torch.Tensor:
     """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
+    if isinstance(array, torch.Tensor):
+        return array
     return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 
 

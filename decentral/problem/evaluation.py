@@ -211,6 +211,7 @@ class Evaluator:
     ) -> dict[str, jax.Array]:
         """Evaluate a split while holding only two batches in memory."""
         params, state = jax.device_put((params, state), device)
+        params, state = self.model.for_evaluation((params, state))
         batches = list(self._batch_rows(split))
         source_of = [number for number, _ in batches]
         own = []

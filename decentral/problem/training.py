@@ -631,7 +631,12 @@ class ModelProblem(Problem):
             A ``ModelTensors`` tuple with the gradient, the updated non-trainable state and the mini-batch loss.
         """
         batches, key = self._read(worker, stream, step)
-        compute = self.model.packed_gradient if isinstance(point.tensors, Packed) else self.model.gradient
+        compute = self.model.gradient
+        if isinstance(point.tensors, Packed):
+            dataset = self.data[worker].dataset
+            runs_user_code = dataset.array_bytes is None and not dataset.prefetch
+            read_next = partial(self._read_next, worker, stream, step) if runs_user_code else None
+            compute = partial(self.model.packed_gradient, meanwhile=read_next)
         loss, gradient, state = compute(point.tensors, point.model_state, batches, key, device)
         return ModelTensors(gradient, state, loss, np.ones((), self.dtype))
 

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 import pytest
 
-from decentral import Problem
+from decentral import Gossip, Problem, Record, simulate
 from decentral.jaxpr.packing import Packed
 from tests.helpers.errors import raises_invalid, warns_with
 
@@ -84,3 +84,39 @@ def test_free_memory_accounts_for_other_processes(cuda, monkeypatch):
     assert torch_devices.unreserved_bytes(gpu(pool_bytes=10)) == 60
     monkeypatch.setenv("DECENTRAL_PROCESSES_PER_GPU", "2")
     assert torch_devices.unreserved_bytes(gpu(pool_bytes=10)) == 35
+
+
+def train(problem, **options):
+    return simulate(
+        problem, "complete", Gossip({"learning_rate": 0.1}), stop=3.0, record=Record(count=1), **options
+    )
+
+
+def test_states_leave_room_for_the_memory_of_pytorch(monkeypatch):
+    problem = Problem.from_torch(nn.Linear(3, 512), DATA, n=16, batch_size=2)
+    gradient_bytes = problem.working_bytes(CPU)
+    monkeypatch.setattr(problem.model, "free_bytes", lambda device: gradient_bytes - 1)
+    with raises_invalid("memory", "outside JAX's memory pool"):
+        train(problem)
+    monkeypatch.setattr(problem.model, "free_bytes", lambda device: gradient_bytes + 1)
+    with raises_invalid("memory", "single event"):
+        train(problem)
+
+
+def test_reading_ahead_changes_neither_augmentation_nor_dropout():
+    def collate(samples):
+        inputs, labels = torch.utils.data.default_collate(samples)
+        return inputs + torch.randn_like(inputs), labels
+
+    module = nn.Sequential(nn.Dropout(0.3), nn.Linear(3, 2))
+    problem = Problem.from_torch(module, DATA, n=2, batch_size=4, collate=collate)
+    with mock.patch("decentral.data.prefetch.Prefetcher.start") as skipped:
+        expected = train(problem).model()
+    assert skipped.called
+    jax.tree.map(np.testing.assert_array_equal, train(problem).model(), expected)
+
+
+def test_several_devices_in_one_process_are_pointed_to_torchrun(monkeypatch):
+    monkeypatch.setattr("decentral.Devices.chosen", lambda self: [CPU, CPU])
+    with warns_with(UserWarning, "torchrun --nproc-per-node 2"):
+        train(Problem.from_torch(nn.Linear(3, 2), DATA, n=2), devices=2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,7 @@ from decentral.executor.base import (
     cut_into_pieces,
     whole_state,
 )
+from decentral.executor.devices import devices_of_run
 from decentral.executor.sequential.checkpoint import checkpoint_arrays, load_checkpoint
 from decentral.executor.sequential.final import final_models, final_states
 from decentral.executor.sequential.gathering import gather, stack
@@ -45,7 +47,14 @@ class SequentialExecutor(Executor):
 
     def __init__(self, layout: RunLayout) -> None:
         super().__init__(layout)
-        self.devices = ranks.devices() if layout.devices is None else layout.devices.chosen()
+        self.devices = devices_of_run(layout.devices)
+        model = layout.program.problem.model
+        if len(self.devices) > ranks.count() and model is not None and not model.is_traceable:
+            warnings.warn(
+                f"The {len(self.devices)} devices take turns, because one process computes one PyTorch gradient at a time. "
+                f"To use them in parallel, start the script with torchrun --nproc-per-node {len(self.devices)}.",
+                stacklevel=2,
+            )
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
         self._trace = trace

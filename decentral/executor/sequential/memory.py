@@ -156,6 +156,8 @@ class _Planner:
     def plan(self) -> MemoryPlan:
         """Assume that no arrays are shared if the run is small or a pipeline, and otherwise make a dry run."""
         layout = self._layout
+        if shortage := self._set_aside_framework_memory():
+            return MemoryPlan(0.0, self._gradient_bytes, shortage=shortage)
         counts = {**layout.state_banks, **self._slots}
         unshared_bytes = self._fraction * sum(
             count * layout.element_bytes[bank] for bank, count in counts.items()
@@ -164,6 +166,29 @@ class _Planner:
         if is_small or layout.holder == "stage":
             return MemoryPlan(unshared_bytes, self._gradient_bytes or (COPIES - 1) * unshared_bytes)
         return self._plan_by_dry_run()
+
+    def _set_aside_framework_memory(self) -> str:
+        """Leave room outside JAX's pool for a framework with its own allocator, or explain why there is none."""
+        model = self._layout.program.problem.model
+        for device in self._local_devices:
+            free_bytes = None if model is None else model.free_bytes(device)
+            if free_bytes is None:
+                return ""
+            report = device.memory_stats() or {}
+            idle_pool_bytes = max(0, report.get("pool_bytes", 0) - report.get("bytes_in_use", 0))
+            usable_bytes = free_bytes + idle_pool_bytes
+            if (limits := self._layout.devices) and limits.memory_gib is not None:
+                usable_bytes = min(usable_bytes, limits.memory_gib * 2**30)
+            if self._gradient_bytes > min(free_bytes, usable_bytes):
+                return (
+                    f"One gradient needs about {self._gradient_bytes / 2**30:,.3g} GiB outside JAX's memory pool, but "
+                    f"only {min(free_bytes, usable_bytes) / 2**30:,.3g} GiB are available on {device}. Use smaller "
+                    "batches with problem.accumulate, or keep your own module and other processes off the GPU."
+                )
+            self._limit_bytes = min(self._limit_bytes, usable_bytes - self._gradient_bytes)
+        # The framework keeps this memory between gradients, so JAX's computations cannot share it.
+        self._gradient_bytes = 0.0
+        return ""
 
     def _plan_by_dry_run(self) -> MemoryPlan:
         limit_bytes = self._limit_bytes
