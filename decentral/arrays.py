@@ -11,12 +11,6 @@ import numpy as np
 from decentral.errors import InvalidInput
 
 
-def default_device() -> Any:
-    """Return the device on which JAX creates arrays."""
-    chosen = jax.config.jax_default_device  # pyright: ignore[reportAttributeAccessIssue]
-    return jax.local_devices(backend=chosen)[0] if chosen is None or isinstance(chosen, str) else chosen
-
-
 def host_device() -> Any:
     """Return this process's CPU, or its first accelerator if ``JAX_PLATFORMS`` excludes the CPU."""
     try:
