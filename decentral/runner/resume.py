@@ -16,6 +16,7 @@ from decentral.errors import Conflict, InvalidInput, RunWarning
 from decentral.protocol import AnyStop
 from decentral.protocol.base import STOPS, as_stop
 from decentral.results import folder as folders
+from decentral.results.arithmetic import warn_of_inexact_resumption
 from decentral.results.checkpoint import read_checkpoint, verify_checkpoint
 from decentral.results.comparison import Comparison
 from decentral.results.result import Callback, Result, RunFolder
@@ -133,6 +134,7 @@ def resume(
                     ranks.on_first(lambda: folders.prepare_extension(path), "the extension of a run")
                 # The first manifest that mentions the extension must have everything that is needed to resume it.
                 manifest |= manifest_events(setups)
+            warn_of_inexact_resumption(manifest)
             mark_resumed(manifest)
             if log:
                 manifest["log"] = list(dict.fromkeys([*folders.logs_of(manifest), *log]))
