@@ -124,6 +124,7 @@ def _run_command(arguments: list[str]) -> int:
 
             for module in modules:
                 import_module(module)
+        ranks.initialize()  # Connected ranks report an invalid spec only once.
         status = options.function(options) or 0
     sys.stdout.flush()  # Flush here, so that main() can handle a pipe that was closed by head or less.
     return status
