@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib.util
 import itertools
 import json
 import os
@@ -82,12 +83,11 @@ def initialize() -> None:
         _check_started_devices()
         _start_watchdog()
     else:
+        _configure_gpus()
         if launch is not None and not jax.distributed.is_initialized():
             _connect(launch)
         _start_watchdog()
         _configure_transfers()
-        # NCCL and PyTorch need memory of their own on the GPU.
-        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     _initialized.set()
     jax.devices()  # The ranks can only start their devices together.
 
@@ -241,6 +241,16 @@ def _check_port(interface: str, port: int) -> None:
             "ranks, with the name of rank 0's machine and a free port."
         )
         raise Conflict("JAX_COORDINATOR_ADDRESS", message) from None
+
+
+def _configure_gpus() -> None:
+    """Change the defaults of JAX's GPU backend that do not suit a job."""
+    # NCCL and PyTorch need memory of their own on the GPU.
+    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+    # XLA divides the tuning of kernels among all processes, and hangs unless they all compile the same programs.
+    flags = os.environ.get("XLA_FLAGS", "")
+    if importlib.util.find_spec("jax_plugins") and "xla_gpu_shard_autotuning" not in flags:
+        os.environ["XLA_FLAGS"] = f"{flags} --xla_gpu_shard_autotuning=false".strip()
 
 
 def _configure_transfers() -> None:

@@ -19,6 +19,7 @@ import jax
 jax.distributed.initialize(f"127.0.0.1:{os.environ['MASTER_PORT']}", 2, int(os.environ["RANK"]))
 jax.numpy.zeros(1)
 decentral.ranks.initialize()
+assert "--xla_gpu_shard_autotuning=false" in os.environ["XLA_FLAGS"]
 print(decentral.ranks.rank(), jax.process_count())
 """
 
@@ -54,6 +55,8 @@ def test_a_script_runs_on_two_ranks(tmp_path):
     assert json.loads((folder / "manifest.json").read_text())["ranks"] == 2
 
 
-def test_a_script_can_initialize_jax_distributed_itself():
-    processes = run_ranks(2, ["-c", OWN_CONNECTION])
+def test_a_script_can_initialize_jax_distributed_itself(tmp_path):
+    # As with a GPU plug-in, the ranks then set a flag, which XLA would reject if it no longer knew it.
+    (tmp_path / "jax_plugins").mkdir()
+    processes = run_ranks(2, ["-c", OWN_CONNECTION], cwd=tmp_path)
     assert [process.stdout.split() for process in processes] == [["0", "2"], ["1", "2"]]
