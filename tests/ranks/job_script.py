@@ -81,7 +81,9 @@ def main() -> None:
         "different algorithm": error_of(simulate, algorithm=gossip(0.1 + rank)),
         "different value of initial": error_of(simulate, initial=np.full(3, rank, np.float32)),
         "different value of name, record": error_of(simulate, record={"count": 2 + rank}),
-        "observes": error_of(simulate, algorithm=triggered, cluster={"links": {"bytes_per_s": 100.0}}),
+        "observes": error_of(
+            simulate, algorithm=triggered, cluster={"links": {"bandwidth_bytes_per_s": 100.0}}
+        ),
         "cannot be batched": error_of(simulate, executor="batched"),
         "would run once": error_of(decentral.sweep, "spec.toml", {"topology.n": [4, 8]}),
         "is not empty": error_of(result.save, "saved"),
