@@ -34,7 +34,7 @@ def train(method: str, folder: Path) -> decentral.Result:
     """Start or resume a tiny transformer's run with frequent checkpoints, and report its progress in a file."""
 
     def report(evaluation: decentral.Evaluation) -> None:
-        (folder / f"reached_{evaluation.index}").touch()
+        (folder / f"reached_{evaluation.record}").touch()
 
     options = {"plot": False, "progress": False, "checkpoint_every_s": 0.0, "callback": report}
     if folder.exists():

@@ -6,7 +6,6 @@ run contains the error.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import os
 import shutil
@@ -201,10 +200,11 @@ def _run_batch(
     checkpoints, results, failed = Checkpoints(place), {key: list[Result]() for key in setups}, set[str]()
     for batch in zip(*setups.values(), strict=True):
         simulation = together(batch, batch[0].name)
-        with contextlib.suppress(
-            InvalidInput
-        ):  # A damaged checkpoint only means that the batch starts again.
+        try:
             checkpoints.restore(simulation)
+        except InvalidInput:
+            # The checkpoint is damaged, and a part of it may have been loaded, so the batch starts again.
+            simulation = together(batch, batch[0].name)
         run_to_end(simulation, after_step=partial(checkpoints.after_step, simulation))
         wall_s = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
         for key, outcome in zip(setups, outcomes(simulation, batch), strict=True):
