@@ -20,12 +20,15 @@ from decentral.executor.base import (
 )
 from decentral.executor.devices import devices_of_run
 from decentral.executor.sequential.checkpoint import checkpoint_arrays, load_checkpoint
+from decentral.executor.sequential.clock import EventClock
 from decentral.executor.sequential.final import final_models, final_states
 from decentral.executor.sequential.gathering import gather, stack
 from decentral.executor.sequential.initial import start_interpreter
 from decentral.executor.sequential.memory import guarded_store, plan_memory
+from decentral.executor.sequential.order import with_consecutive_local_steps
 from decentral.executor.sequential.records import Measurement, model_magnitudes
 from decentral.executor.sequential.views import StateReader
+from decentral.files import LazyArrays
 from decentral.results.model import FinalModels
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Window
@@ -58,6 +61,7 @@ class SequentialExecutor(Executor):
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
         self._trace = trace
+        self._barriers = window.barriers
         self.slots = {bank: size for bank, size in assign_slots(trace)[1].items() if bank in self.layout.used}
         rows = np.concatenate([[0], window.barriers, [len(trace)]])
         self._stops = set(rows.tolist())
@@ -69,6 +73,18 @@ class SequentialExecutor(Executor):
         store = guarded_store(self.layout, plan, self.devices)
         self.interpreter = start_interpreter(self.layout, self._trace, store)
         self._reader = StateReader(self.layout, self.interpreter)
+        self._is_reordered = False
+        # All ranks must execute the events in the same order.
+        is_offloading = ranks.all_gather(bool(store.capacity_bytes < math.inf), name="offloading")
+        self._choose_order(is_reordered=any(is_offloading))
+
+    def _choose_order(self, *, is_reordered: bool) -> None:
+        """Select the order of time, or the one that suits offloading."""
+        if is_reordered == self._is_reordered:
+            return
+        self._is_reordered = is_reordered
+        trace = with_consecutive_local_steps(self._trace, self._barriers) if is_reordered else self._trace
+        self.interpreter.clock = EventClock(trace, self.layout.unit_s)
 
     def compile(self) -> None:
         """Do nothing, because this executor has no separate compilation phase.
@@ -103,9 +119,12 @@ class SequentialExecutor(Executor):
         return final_states(self._reader, indices), lambda: parameters
 
     def arrays(self) -> Mapping[str, np.ndarray]:  # noqa: D102
-        return checkpoint_arrays(self.layout, self.interpreter)
+        order = {"is_reordered": np.array(self._is_reordered)}
+        return LazyArrays.merge(checkpoint_arrays(self.layout, self.interpreter), order)
 
     def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:  # noqa: D102
+        # The checkpoint's position and slots refer to the order of the run that wrote it.
+        self._choose_order(is_reordered=bool(arrays.get("is_reordered", False)))
         load_checkpoint(self.layout, self.interpreter, arrays)
 
     @property

@@ -1,0 +1,67 @@
+"""An order of a trace's events in which offloaded states are fetched rarely."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import numpy as np
+
+from decentral.trace.ops import ABANDON, GRADIENT, GRADIENT_COMMIT, GRADIENT_START
+from decentral.trace.trace import Trace
+
+_LOCAL_OPS = frozenset(op.name for op in (GRADIENT, GRADIENT_START, GRADIENT_COMMIT, ABANDON))
+
+
+def with_consecutive_local_steps(trace: Trace, barriers: np.ndarray) -> Trace:
+    """Reorder the events so that each worker takes all local steps between two of its communications at once.
+
+    Each worker's events keep their order and times, so no result changes. No event crosses one of the ``barriers``, which are
+    the numbers of events before the records. The returned trace is not sorted by time, and can only be executed.
+    """
+    order = np.argsort(_first_of_streaks(trace, barriers), kind="stable")
+    return dataclasses.replace(
+        trace,
+        time_s=trace.time_s[order],
+        op=trace.op[order],
+        operands=_with_unique_gradient_ids(trace)[order],
+        duration_s=None,
+        lag_s=None,
+    )
+
+
+def _first_of_streaks(trace: Trace, barriers: np.ndarray) -> np.ndarray:
+    """Return for each local step the index at which its worker's streak of local steps began, and for other events their own."""
+    firsts = np.arange(len(trace))
+    first_by_worker: dict[int, int] = {}
+    after_records = set(barriers.tolist())
+    for event, code in enumerate(trace.op.tolist()):
+        op = trace.ops[code]
+        numbers = trace.operands[event].tolist()
+        if event in after_records:
+            first_by_worker.clear()
+        if op.name in _LOCAL_OPS:
+            firsts[event] = first_by_worker.setdefault(numbers[0], event)
+        elif op.is_group:
+            first_worker = trace.replica_of_event[event] * trace.n_workers
+            for worker in range(first_worker, first_worker + trace.n_workers):
+                first_by_worker.pop(worker, None)
+        elif not op.is_mark:
+            for operand, number in zip(op.operands, numbers, strict=False):
+                if operand.bank == "worker":
+                    first_by_worker.pop(number, None)
+    return firsts
+
+
+def _with_unique_gradient_ids(trace: Trace) -> np.ndarray:
+    """Return the operands with a new ID for each gradient, because reused IDs would collide in another order."""
+    operands = trace.operands.copy()
+    new_ids: dict[tuple[int, int], int] = {}
+    for event, code in enumerate(trace.op.tolist()):
+        for position, operand in enumerate(trace.ops[code].operands):
+            if operand.bank != "gradient":
+                continue
+            gradient = (trace.replica_of_event[event], operands[event, position])
+            if operand.opens:
+                new_ids[gradient] = event
+            operands[event, position] = new_ids[gradient]
+    return operands
