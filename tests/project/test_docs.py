@@ -36,6 +36,7 @@ NOT_RUN = {
     "docs/experiments.md": 1,
     "docs/extend.md": 2,
     "docs/getting_started.md": 1,
+    "docs/gpu.md": 3,
     "docs/leaderboard.md": 1,
     "docs/learned.md": 1,
     "docs/live.md": 1,
