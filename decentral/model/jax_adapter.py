@@ -28,6 +28,8 @@ from decentral.model.losses import WeightedMean, share_of, zero_if_weightless
 from decentral.model.stages import Stages
 from decentral.pytrees import PyTree
 
+_key_data = jax.jit(jax.random.key_data)
+
 
 class JaxModel(Model):
     """A model that is given as pure JAX functions. The arguments are those of :func:`~decentral.problem.from_loss`.
@@ -307,7 +309,7 @@ class JaxModel(Model):
         meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
         # Moving a typed key to a device takes longer than the whole call.
-        inputs = (self._stacked(batches), np.asarray(jax.random.key_data(key)))
+        inputs = (self._stacked(batches), np.asarray(_key_data(key)))
         return self._run(self._jitted_packed, params, state, inputs, device)
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
@@ -389,7 +391,7 @@ class JaxModel(Model):
 
     def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
         params, state, stacked, key = self._abstract_arguments(batches)
-        key_data = jax.eval_shape(jax.random.key_data, key)
+        key_data = jax.eval_shape(_key_data, key)
         arguments = (Packed.of(params, params), Packed.of(state, params), stacked, key_data)
         executable = self._executable(self._jitted_packed, arguments, device)
         analysis = executable.memory_analysis()

@@ -14,7 +14,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from decentral.executor.sequential.store import Buffer, Element, Store, size_in_bytes
 from decentral.jaxpr.external import Cut
@@ -201,7 +200,7 @@ class Runner:
             self.wait(device)
             with _computing_on(store.devices[device]):
                 results = function(values)
-            self.launched(device, results[int(np.argmin(sizes))])
+            self.launched(device, results[sizes.index(min(sizes))])
         buffers = store.new(results, cut.callee.result_shapes, device)
         store.release(arguments)
         return buffers
@@ -213,6 +212,8 @@ class Runner:
 
         The inputs are neither overwritten nor released. The caller must release the returned buffers later.
         """
+        if not outputs:
+            return []
         kernel = routine.kernel
         # A side effect may need the result of an external call that has not run yet.
         call = kernel.call(kernel.computed(outputs), effects=not kernel.cuts)
@@ -278,7 +279,7 @@ class Runner:
             results = [None] * len(sizes)
         else:
             results = routine.kernel.executable(call, store.devices[device])(*values)
-            self.launched(device, results[int(np.argmin(sizes))])
+            self.launched(device, results[sizes.index(min(sizes))])
         store.release(donated)
         return store.new(results, [routine.kernel.output_shapes[k] for k in call.outputs], device)
 
