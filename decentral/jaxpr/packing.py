@@ -27,6 +27,8 @@ LARGEST_BUFFER_SIZE = 2**25
 """The number of entries up to which tensors share a buffer. It bounds the temporary copies of a buffer."""
 LARGEST_PACKED_SIZE_ON_CPU = 2**16
 """The number of entries above which a CPU takes longer to copy a tensor than to pass it separately."""
+MOST_SEPARATE_SCALARS = 8
+"""The length up to which a list of scalars, such as the indices of an event, is passed item by item."""
 _ALIGNMENT = 64
 
 
@@ -200,15 +202,14 @@ def _fill_buffers(leaves: Sequence[Any], part: range) -> list[tuple[Segment, ...
     """Distribute the leaves with the indices ``part`` over as few buffers as the limits allow."""
     sizes = {index: math.prod(leaves[index].shape) for index in part}
     largest = LARGEST_PACKED_SIZE_ON_CPU if jax.default_backend() == "cpu" else LARGEST_BUFFER_SIZE
-    # Lists of scalars are the indices and times of an event, which the caller passes one by one.
-    has_tensors = any(leaves[index].shape for index in part)
+    is_worth_packing = len(part) > MOST_SEPARATE_SCALARS or any(leaves[index].shape for index in part)
     buffers: list[list[Segment]] = []
     unfilled: dict[Any, list[Segment]] = {}
     # Tensors of odd sizes come last, so that the others are aligned for vector instructions without padding.
     for index in sorted(part, key=lambda index: -math.gcd(sizes[index], _ALIGNMENT)):
         leaf = leaves[index]
         size = sizes[index]
-        is_packed = has_tensors and size <= largest and not is_key(leaf)
+        is_packed = is_worth_packing and size <= largest and not is_key(leaf)
         buffer = unfilled.get(leaf.dtype) if is_packed else None
         if buffer is None or buffer[-1].stop + size > LARGEST_BUFFER_SIZE:
             buffer = []

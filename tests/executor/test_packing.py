@@ -65,7 +65,7 @@ def unlike_tensors(x, y):
 
 @pytest.mark.parametrize(
     ("function", "shapes", "buffer_size"),
-    [(adamw_step, SHAPES, 24), (unlike_tensors, SHAPES, 64), (adamw_step, [(), (24,), ()], 24)],
+    [(adamw_step, SHAPES, 24), (unlike_tensors, SHAPES, 64), (adamw_step, [(24,), (), ()], 24)],
 )
 def test_a_function_of_buffers_equals_that_of_tensors(function, shapes, buffer_size, monkeypatch):
     monkeypatch.setattr("decentral.jaxpr.packing.LARGEST_BUFFER_SIZE", buffer_size)
