@@ -53,7 +53,8 @@ class Record:
         final: What to keep at the end of the run. ``"checkpoint"`` keeps the final models and the workers' complete states, which
             are needed to extend the run. ``"model"`` keeps only the final models. ``"none"`` writes neither models nor states to
             the run folder. The default is like ``"checkpoint"``, except that a ``Result`` in memory drops the states if they take
-            more than 1 GiB.
+            more than 1 GiB. With ``"none"``, the sequential executor also drops the workers' own models of that size, and
+            keeps their average.
 
     Raises:
         InvalidInput: A value is out of range, both ``times_s`` and ``events`` are given, or ``gradient_norm`` is set without
