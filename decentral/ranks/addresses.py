@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
+import random
 import socket
 from collections.abc import Sequence
 
 from decentral.errors import Conflict, InvalidInput
+
+PORTS = range(61440, 65536)
+"""Ports that Linux does not assign by itself, so that a free one stays free until JAX opens it."""
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -44,6 +49,16 @@ def reachable_interface(own: str, of_ranks: Sequence[str]) -> str:
     if external and own not in external:
         return interface_toward(external[0])
     return own
+
+
+def transfer_port(interface: str, rank: int, count: int) -> int:
+    """Return a free port that no other rank chooses at the same time."""
+    candidates = list(PORTS[rank::count])
+    random.SystemRandom().shuffle(candidates)  # Another job may be starting on this machine.
+    for port in candidates:
+        with contextlib.suppress(OSError):
+            return free_port(interface, port)
+    return free_port(interface)
 
 
 def free_port(interface: str, port: int = 0) -> int:

@@ -5,23 +5,18 @@ All ranks must call the functions that exchange values in the same order, and fr
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import importlib.util
 import itertools
 import json
-import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from decentral.errors import Conflict, InvalidInput, RunFailed, described
-from decentral.ranks import addresses, watchdog
+from decentral.ranks import addresses, backend, watchdog
 from decentral.ranks.launch import (
     INDEPENDENT,
-    LOOPBACK,
-    Launch,
     current_launch,
     is_independent,
     launched_count,
@@ -34,13 +29,6 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 
 _POLL_MS = 1000
-_PATIENCE_S = 60.0
-# A rank may wait for as long as another one computes. The death of a rank is detected separately.
-_TRANSFER_TIMEOUT_S = 7 * 24 * 3600
-# JAX's default stages transfers in buffers of 256 MiB.
-_TRANSFER_CHUNK_BYTES = 4 * 2**20
-_RECOVERABILITY = "jax_enable_recoverability"
-_LOG_WARNINGS = 1  # The default level of XLA's log.
 _exchanges = itertools.count()
 _initialized = threading.Event()
 
@@ -80,14 +68,14 @@ def initialize() -> None:
 
     launch = current_launch()
     if xla_bridge.backends_are_initialized():
-        _check_started_devices()
-        _start_watchdog()
+        backend.check_started_devices(count())
+        backend.start_watchdog(_connection())
     else:
-        _configure_gpus()
+        backend.configure_gpus()
         if launch is not None and not jax.distributed.is_initialized():
-            _connect(launch)
-        _start_watchdog()
-        _configure_transfers()
+            backend.connect(launch)
+        backend.start_watchdog(_connection())
+        backend.configure_transfers(_interface(), rank(), count())
     _initialized.set()
     jax.devices()  # The ranks can only start their devices together.
 
@@ -176,117 +164,11 @@ def _connection() -> Any:
     return state
 
 
-def _connect(launch: Launch) -> None:
-    import jax
-
-    coordinator = launch.require_coordinator()
-    host, port = addresses.split_address(coordinator)
-    interface = addresses.interface_toward(host)
-    if launch.rank == 0:
-        _check_port(interface, port)
-    # This service would take over SIGTERM, and the process would then ignore the signal.
-    jax.config.update("jax_enable_preemption_service", False)
-    hint = (
-        f"decentral: rank {launch.rank} of {launch.count} is waiting for the other ranks at {coordinator}. If the processes "
-        f"that {launch.launcher} started should each run their own simulations, set {INDEPENDENT}=1.\n"
-    )
-    reminder = threading.Timer(_PATIENCE_S, sys.stderr.write, [hint])
-    reminder.start()
-    try:
-        with _surviving_deaths():
-            jax.distributed.initialize(
-                coordinator,
-                launch.count,
-                launch.rank,
-                local_device_ids=None if os.environ.get("JAX_LOCAL_DEVICE_IDS") else [launch.gpu],
-                cluster_detection_method="deactivate",
-                heartbeat_timeout_seconds=watchdog.HEARTBEAT_TIMEOUT_S,
-                # The service has no authentication, so a job on one machine does not offer it to the network.
-                coordinator_bind_address=coordinator if host == LOOPBACK else None,
-            )
-    finally:
-        reminder.cancel()
-
-
-@contextlib.contextmanager
-def _surviving_deaths() -> Iterator[None]:
-    """Connect such that JAX does not abort the survivors of a dead rank, so that the watchdog can explain it."""
-    import jax
-    from jax._src.lib import utils
-
-    if _RECOVERABILITY in jax.config.values:
-        jax.config.update(_RECOVERABILITY, True)
-    # JAX warns that the ranks must then synchronize their exit, which the watchdog does.
-    has_default_level = os.environ.get("TF_CPP_MIN_LOG_LEVEL") == str(_LOG_WARNINGS)
-    with contextlib.ExitStack() as stack:
-        if has_default_level and jax.config.values["jax_logging_level"] in (None, "NOTSET"):
-            utils.absl_set_min_log_level(_LOG_WARNINGS + 1)
-            stack.callback(utils.absl_set_min_log_level, _LOG_WARNINGS)
-        yield
-
-
-def _start_watchdog() -> None:
-    import jax
-
-    watchdog.start(_connection(), detects_deaths=bool(jax.config.values.get(_RECOVERABILITY)))
-
-
-def _check_port(interface: str, port: int) -> None:
-    """Reject a port that is in use, which gRPC would silently share with another job."""
-    try:
-        addresses.free_port(interface, port)
-    except OSError as error:
-        message = (
-            f"Rank 0 cannot listen on port {port} ({error.strerror}). Set this environment variable to HOST:PORT on all "
-            "ranks, with the name of rank 0's machine and a free port."
-        )
-        raise Conflict("JAX_COORDINATOR_ADDRESS", message) from None
-
-
-def _configure_gpus() -> None:
-    """Change the defaults of JAX's GPU backend that do not suit a job."""
-    # NCCL and PyTorch need memory of their own on the GPU.
-    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
-    # XLA divides the tuning of kernels among all processes, and hangs unless they all compile the same programs.
-    flags = os.environ.get("XLA_FLAGS", "")
-    if importlib.util.find_spec("jax_plugins") and "xla_gpu_shard_autotuning" not in flags:
-        os.environ["XLA_FLAGS"] = f"{flags} --xla_gpu_shard_autotuning=false".strip()
-
-
-def _configure_transfers() -> None:
-    """Choose the sockets through which JAX copies arrays between devices that have no transport of their own."""
-    import jax
-
+def _interface() -> str:
+    """Return the IP address at which the other ranks reach this one."""
     host, _ = addresses.split_address(_connection().coordinator_address)
     own = addresses.interface_toward(host)
-    interface = addresses.reachable_interface(own, _exchange(own, "the start of the job"))
-    defaults = {
-        # JAX publishes this address as it is, so port 0 would not work.
-        "jax_cross_host_transfer_socket_address": addresses.join_address(
-            interface, addresses.free_port(interface)
-        ),
-        "jax_cross_host_transport_addresses": addresses.join_address(interface, 0),
-        "jax_cross_host_transfer_timeout_seconds": _TRANSFER_TIMEOUT_S,
-        "jax_cross_host_transfer_transfer_size": _TRANSFER_CHUNK_BYTES,
-    }
-    for option, value in defaults.items():
-        if not jax.config.read(option):
-            jax.config.update(option, value)
-
-
-def _check_started_devices() -> None:
-    """Reject devices that were started without a way to copy arrays to the other ranks."""
-    import jax
-
-    has_transport = getattr(jax.local_devices()[0].client, "supports_cross_host_transfers", False)
-    has_sockets = jax.config.read("jax_cross_host_transfer_socket_address")
-    if not (jax.distributed.is_initialized() and (has_transport or has_sockets)):
-        message = (
-            f"This process is one of {count()} ranks, but JAX started its devices before decentral could connect them. Call "
-            "decentral.ranks.initialize() before the first JAX array is created. If the processes should each run their "
-            f"own simulations, set {INDEPENDENT}=1."
-        )
-        raise Conflict("ranks", message)
+    return addresses.reachable_interface(own, _exchange(own, "the start of the job"))
 
 
 def _exchange(value: Any, name: str) -> list[Any]:

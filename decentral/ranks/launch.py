@@ -14,13 +14,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from decentral.errors import Conflict, InvalidInput
-from decentral.ranks.addresses import join_address
+from decentral.ranks.addresses import PORTS, join_address
 
 INDEPENDENT = "DECENTRAL_INDEPENDENT"
 """The environment variable that makes a process run its own simulations, whichever launcher started it."""
 LOOPBACK = "127.0.0.1"
-# Linux does not assign these ports to outgoing connections.
-_PORTS = range(61440, 65536)
 
 
 @dataclass(frozen=True)
@@ -176,7 +174,7 @@ def _coordinator(environment: Mapping[str, str], names: _Variables) -> str | Non
         return None
     # MASTER_PORT belongs to torch.distributed, and the next port often belongs to the user's next job.
     job = " ".join(environment.get(name, "") for name in names.job)
-    port = _PORTS[zlib.crc32(job.encode()) % len(_PORTS)]
+    port = PORTS[zlib.crc32(job.encode()) % len(PORTS)]
     return join_address(host.strip("[]"), port)
 
 
