@@ -67,7 +67,7 @@ def connect(launch: Launch) -> None:
 def _surviving_deaths() -> Iterator[None]:
     """Connect such that JAX does not abort the survivors of a dead rank, so that the watchdog can explain it."""
     import jax
-    from jax._src.lib import utils
+    from jax._src.lib import utils  # pyright: ignore[reportPrivateImportUsage]
 
     if _RECOVERABILITY in jax.config.values:
         jax.config.update(_RECOVERABILITY, True)

@@ -11,7 +11,7 @@ import json
 import sys
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from decentral.errors import Conflict, InvalidInput, RunFailed, described
 from decentral.ranks import addresses, backend, watchdog
@@ -21,9 +21,6 @@ from decentral.ranks.launch import (
     is_independent,
     launched_count,
 )
-
-if TYPE_CHECKING:
-    import jax
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -80,7 +77,7 @@ def initialize() -> None:
     jax.devices()  # The ranks can only start their devices together.
 
 
-def devices() -> list[jax.Device]:
+def devices() -> list[Any]:
     """Return the first JAX device of each rank, in the order of the ranks."""
     import jax
 
