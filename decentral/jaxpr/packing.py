@@ -202,7 +202,9 @@ def _fill_buffers(leaves: Sequence[Any], part: range) -> list[tuple[Segment, ...
     """Distribute the leaves with the indices ``part`` over as few buffers as the limits allow."""
     sizes = {index: math.prod(leaves[index].shape) for index in part}
     largest = LARGEST_PACKED_SIZE_ON_CPU if jax.default_backend() == "cpu" else LARGEST_BUFFER_SIZE
-    is_worth_packing = len(part) > MOST_SEPARATE_SCALARS or any(leaves[index].shape for index in part)
+    is_few_scalars = len(part) <= MOST_SEPARATE_SCALARS and not any(leaves[index].shape for index in part)
+    # If most of the work is on large tensors, packing the others would only lengthen the compilation.
+    is_worth_packing = not is_few_scalars and sum(sizes.values()) <= largest * len(part)
     buffers: list[list[Segment]] = []
     unfilled: dict[Any, list[Segment]] = {}
     # Tensors of odd sizes come last, so that the others are aligned for vector instructions without padding.
@@ -230,6 +232,18 @@ def _split(buffer: jax.Array, *, shapes: Sequence[tuple[int, ...]]) -> list[jax.
     return [lax.reshape(piece, shape) for piece, shape in zip(pieces, shapes, strict=True)]
 
 
+_compiled_split = jax.jit(_split, static_argnames="shapes")
+
+
+def _split_eagerly(buffer: jax.Array, *, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
+    (device,) = buffer.devices()
+    if device.platform != "cpu":
+        return _compiled_split(buffer, shapes=shapes)
+    # NumPy saves the compilation of one loop per tensor. It makes a copy, because the buffer may be overwritten.
+    pieces = np.split(np.array(buffer), np.cumsum([math.prod(shape) for shape in shapes[:-1]]))
+    return jax.device_put(list(map(np.reshape, pieces, shapes)), device)
+
+
 # As primitives, these two steps can be recognized in a traced program, and removed where they cancel.
 join_p = Primitive("join_tensors")
 join_p.def_impl(jax.jit(_join))
@@ -240,6 +254,6 @@ mlir.register_lowering(join_p, mlir.lower_fun(_join, multiple_results=False))
 
 split_p = Primitive("split_buffer")
 split_p.multiple_results = True
-split_p.def_impl(jax.jit(_split, static_argnames="shapes"))
+split_p.def_impl(_split_eagerly)
 split_p.def_abstract_eval(lambda buffer, *, shapes: [ShapedArray(shape, buffer.dtype) for shape in shapes])
 mlir.register_lowering(split_p, mlir.lower_fun(_split, multiple_results=True))

@@ -30,8 +30,8 @@ def test_parts_that_change_separately_have_their_own_buffers(as_array):
     jax.tree.map(np.testing.assert_array_equal, packed.unpack(), state)
 
 
-@pytest.mark.parametrize(("platform", "count"), [("cpu", 49), ("gpu", 3)])
-def test_large_tensors_share_buffers_only_on_accelerators(platform, count, monkeypatch):
+@pytest.mark.parametrize(("platform", "count"), [("cpu", 144), ("gpu", 3)])
+def test_large_models_are_packed_only_on_accelerators(platform, count, monkeypatch):
     monkeypatch.setattr(jax, "default_backend", lambda: platform)
     params = [jax.ShapeDtypeStruct(shape, np.float32) for shape in [(768, 2304), (7,), (768,)] * 48]
     packing = Packing.of(params, params)
