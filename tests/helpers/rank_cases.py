@@ -45,7 +45,7 @@ def quadratic():
 
 @functools.cache
 def staged():
-    return reversible_mlp(4, stages=2, hidden=2, batch_size=4)
+    return reversible_mlp(8, stages=4, hidden=2, batch_size=4)
 
 
 @functools.cache
