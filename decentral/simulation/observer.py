@@ -15,9 +15,10 @@ import numpy as np
 
 from decentral.errors import Conflict, ProtocolError
 from decentral.executor.sequential.executor import SequentialExecutor
-from decentral.executor.sequential.interpreter import EventInterpreter, scalars
+from decentral.executor.sequential.interpreter import EventInterpreter
 from decentral.executor.sequential.runner import Routine
 from decentral.executor.sequential.store import Buffer, Element
+from decentral.executor.sequential.workspace import scalars
 from decentral.jaxpr.kernel import shapes_like
 from decentral.protocol import Context, Node, NodeProtocol, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.observer import EndOfEvents

@@ -269,7 +269,10 @@ for algorithm, protocol in (
     options = {"stop": 7.0, "record": decentral.Record(count=2), "executor": "sequential"}
     run = prepare(*arguments, **options, devices=3)
     spread, alone = run_to_end(run), decentral.simulate(*arguments, **options)
-    jax.tree.map(np.testing.assert_array_equal, (spread.final, spread.metrics), (alone.final, alone.metrics))
+    # A collective adds one partial sum per device, which changes the rounding.
+    tolerance = 1e-4 if isinstance(protocol, decentral.Rounds | decentral.AllReduce) else 0
+    check = lambda ours, expected: np.testing.assert_allclose(ours, expected, tolerance, tolerance)
+    jax.tree.map(check, (spread.final, spread.metrics), (alone.final, alone.metrics))
     used = {device for element in run.executor.interpreter.store.elements.values() for buffer in element
             if isinstance(buffer.value, jax.Array) for device in buffer.value.devices()}
     assert len(used) == (1 if isinstance(algorithm, decentral.SGD) else 3), (algorithm, used)

@@ -34,8 +34,8 @@ def failing(on_return: str | None = None, loss: float = 0.0) -> dc.Cluster:
 
 
 @functools.cache
-def network(n: int = N):
-    return models.network(n)
+def network():
+    return models.network(N)
 
 
 @functools.cache
@@ -87,6 +87,7 @@ class Case:
     seeds: int = 1
     stop_s: float = 8.0
     initial: Any = None
+    devices: dc.Devices | None = None
     has_collectives: bool = False
 
 
@@ -110,6 +111,13 @@ CASES = {
     "two_workers": Case(
         functools.partial(dc.problem.quadratic, n=2, d=3), dc.Gossip(0.05), dc.Poisson(), None, "complete"
     ),
+    "offloading": Case(
+        functools.partial(dc.problem.quadratic, n=24, d=2**12),
+        dc.Gossip(ADAM),
+        dc.Rendezvous(),
+        stop_s=4.0,
+        devices=dc.Devices(memory_gib=28 * 2**15 / 2**30),
+    ),
     "pytorch_a2cid2": Case(pytorch, dc.A2CiD2(ADAM), dc.Poisson()),
     "pytorch_diloco": Case(pytorch, DILOCO, dc.Rounds(), stop_s=12.0, has_collectives=True),
 }
@@ -127,10 +135,12 @@ def run_case(case: Case) -> dict[str, np.ndarray]:
             stop=case.stop_s,
             seeds=case.seeds,
             initial=case.initial,
+            devices=case.devices,
             record=dc.Record(count=2),
             executor="sequential",
         )
         result = run_to_end(run)
+    assert case.devices is None or run.executor.interpreter.store.capacity_bytes < np.inf
     _check_store(run.executor.interpreter)
     values = {"metrics": dict(result.metrics), "final": result.final, "model": result.model()}
     return {jax.tree_util.keystr(path): np.asarray(leaf) for path, leaf in jax.tree.leaves_with_path(values)}

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from decentral.executor.sequential.store import Element, Place
+from decentral.executor.sequential.store import Place
 from decentral.executor.sequential.workspace import Workspace
 from decentral.trace.ops import Op
 from decentral.trace.trace import Trace
@@ -24,23 +24,23 @@ class Deliveries:
         self._trace: Trace | None = None
         self._next_reader = np.zeros((0, 0), np.int64)
         self._needed_buffers: dict[tuple[str, int], list[int]] = {}
-        self._server_copies: dict[Place, Element] = {}
 
     def after(self, workspace: Workspace, event: int, places: Sequence[Place]) -> None:
         """Send the slots that an event has just used to their next readers."""
         if self._trace is not workspace.clock.trace:
             self._trace = workspace.clock.trace
             self._next_reader = _next_readers(workspace)
-        used_copies = [buffer for place in places for buffer in self._server_copies.pop(place, ())]
         for place, reader in zip(places, self._next_reader[event].tolist(), strict=False):
             if reader != _NO_READER:
                 self._deliver(workspace, place, reader)
-        workspace.store.release(used_copies)
 
     def _deliver(self, workspace: Workspace, slot: Place, reader: int) -> None:
         store = workspace.store
         trace = workspace.clock.trace
         op = trace.ops[trace.op[reader]]
+        if op.reads("server") and op.opens_slots:
+            # The sender keeps its message, because it needs it again when the server's reply arrives.
+            return
         places = workspace.places(op, reader)
         device = workspace.placement.of_event(op, places)
         key = (op.name, places.index(slot))
@@ -49,10 +49,6 @@ class Deliveries:
         positions = self._needed_buffers[key]
         element = store.elements[slot]
         buffers = [element[k] for k in positions]
-        if op.reads("server") and op.opens_slots:
-            # The sender keeps its message, because it needs it again when the server's reply arrives.
-            self._server_copies[slot] = store.copy_to(buffers, device)
-            return
         for k, buffer in zip(positions, store.move_to(buffers, device), strict=True):
             element[k] = buffer
 
@@ -63,7 +59,9 @@ def _next_readers(workspace: Workspace) -> np.ndarray:
     operands = workspace.clock.operands
     states = workspace.program.persistent
     slots_of = [
-        [] if op.is_mark or op.is_group else [k for k, operand in enumerate(op.operands) if operand.bank not in states]
+        []
+        if op.is_mark or op.is_group
+        else [k for k, operand in enumerate(op.operands) if operand.bank not in states]
         for op in trace.ops
     ]
     readers = np.full(operands.shape, _NO_READER)

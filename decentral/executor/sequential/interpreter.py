@@ -45,11 +45,13 @@ class EventInterpreter(Workspace):
 
     def advance(self, first: int, last: int) -> None:
         """Execute the events with the indices ``first`` to ``last - 1`` in the current chunk of the trace, one at a time."""
-        trace, may_offload = self.clock.trace, self.store.capacity_bytes < math.inf
+        trace = self.clock.trace
+        may_offload = self.store.capacity_bytes < math.inf
         if may_offload and self._uses.trace is not trace:
             self._index_uses()
         for event in range(first, last):
-            op, self._uses.event = trace.ops[trace.op[event]], event
+            op = trace.ops[trace.op[event]]
+            self._uses.event = event
             if op.is_mark:
                 continue
             if not op.is_group:
@@ -121,13 +123,14 @@ class EventInterpreter(Workspace):
 
         The transfer then overlaps with the computation of the current event.
         """
-        store, trace = self.store, self.clock.trace
+        store = self.store
+        trace = self.clock.trace
         for later in range(event + 1, min(event + LOOKAHEAD_EVENTS, len(trace))):
             op = trace.ops[trace.op[later]]
             if op.is_group:
                 return
             buffers = [
-                each for place in self._read_places(op, later) for each in store.elements.get(place, ())
+                buffer for place in self._read_places(op, later) for buffer in store.elements.get(place, ())
             ]
             if buffers:
                 device = self.placement.of_event(op, self.places(op, later))
