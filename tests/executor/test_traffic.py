@@ -10,7 +10,7 @@ from decentral.simulation.api import prepare
 
 ADAM = {"kind": "adamw", "learning_rate": 0.01}
 LATENCY = dc.Cluster(links=dc.Links(latency_s=0.1))
-SIZE = 1000
+SIZE = 200
 
 
 @pytest.mark.parametrize(

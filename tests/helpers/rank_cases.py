@@ -112,7 +112,7 @@ CASES = {
         functools.partial(dc.problem.quadratic, n=2, d=3), dc.Gossip(0.05), dc.Poisson(), None, "complete"
     ),
     "offloading": Case(
-        functools.partial(dc.problem.quadratic, n=24, d=2**12),
+        functools.partial(models.network, 18, 2**10, batch_size=2),
         dc.Gossip(ADAM),
         dc.Rendezvous(),
         stop_s=4.0,
