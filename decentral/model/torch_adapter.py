@@ -101,6 +101,7 @@ class TorchModel(Model):
             raise Conflict("problem.compute_dtype", message, got=compute_dtype)
 
         self._module = _private_copy(module)
+        self._backbone = _backbone(self._module)
         self._modes = [(layer, layer.training) for layer in self._module.modules()]
         self._trainable, self._frozen, self._params = {}, {}, {}
         for name, parameter in self._module.named_parameters():
@@ -238,7 +239,8 @@ class TorchModel(Model):
         return torch.autocast(device.type, torch.bfloat16, enabled=self.compute_dtype == jnp.bfloat16)
 
     def _objective(self, batch: PyTree) -> Any:
-        return self._loss(self._module, batch) if self._loss else _default_output(self._module, batch)[0]
+        with torch_losses.skipping(self._backbone):
+            return self._loss(self._module, batch) if self._loss else _default_output(self._module, batch)[0]
 
     def _training_loss(self, batch: PyTree, device: torch.device) -> WeightedMean:
         with self._autocast(device):
@@ -704,6 +706,19 @@ def _uncompiled(module: Any) -> Any:
 
 def _is_hugging_face(module: Any) -> bool:
     return any(base.__name__ == "PreTrainedModel" for base in type(module).__mro__)
+
+
+def _backbone(module: Any) -> Any:
+    """Return the part of a stock Hugging Face model that precedes its head and receives no labels, or None."""
+    for layer in filter(_is_hugging_face, module.modules()):
+        is_stock = type(layer).__module__.startswith("transformers.models.")
+        if (
+            is_stock
+            and layer.base_model is layer
+            and "labels" not in conventions.argument_names(layer.forward)
+        ):
+            return layer
+    return None
 
 
 def _counters(module: Any) -> dict[str, int]:

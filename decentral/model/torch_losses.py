@@ -6,14 +6,15 @@ shifted them, together with the ignored label and the class weights.
 
 from __future__ import annotations
 
+import contextlib
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
 import torch
 from torch.nn import functional
-from torch.overrides import TorchFunctionMode
+from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
 
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.losses import (
@@ -81,6 +82,26 @@ class _CrossEntropies(TorchFunctionMode):
         return {
             name: WeightedMean(total / max(self.labeled, 1), self.labeled) for name, total in sums.items()
         }
+
+
+@contextlib.contextmanager
+def skipping(backbone: torch.nn.Module | None) -> Iterator[None]:
+    """Do not watch for cross-entropies inside a submodule that has none, because that slows down every operator."""
+    if backbone is None:
+        yield
+        return
+    pause = contextlib.ExitStack()
+
+    def before(*_: Any) -> None:
+        if isinstance(_get_current_function_mode(), _CrossEntropies):
+            pause.enter_context(_pop_mode_temporarily())
+
+    with (
+        pause,  # Ctrl-C skips the hooks.
+        backbone.register_forward_pre_hook(before),
+        backbone.register_forward_hook(lambda *_: pause.close(), always_call=True),
+    ):
+        yield
 
 
 def observed_loss(compute: Callable[[], Any]) -> torch.Tensor | WeightedMean:
