@@ -22,7 +22,7 @@ from decentral.pytrees import PyTree
 
 
 class View(NamedTuple):
-    """A pytree in the buffers of one device. Whoever receives a view must release its buffers."""
+    """A pytree in the buffers of one device. The receiver of a view must release its buffers."""
 
     buffers: Element
     packing: Packing
