@@ -48,6 +48,9 @@ class Routine:
         expired: For each external call, the intermediate values that are not needed after it, as indices of inputs.
     """
 
+    result_shapes: Sequence[Any]
+    result_packings: list[Packing]
+
     def __init__(
         self,
         function: Callable,
