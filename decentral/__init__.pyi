@@ -4,11 +4,11 @@ from . import cluster as cluster
 from . import cost as cost
 from . import errors as errors
 from . import loggers as loggers
-from . import ranks as ranks
 from . import optical as optical
 from . import plotting as plotting
 from . import problem as problem
 from . import protocol as protocol
+from . import ranks as ranks
 from . import testing as testing
 from . import topology as topology
 from .algorithm import ACCO as ACCO
@@ -85,6 +85,7 @@ from .protocol import StopAtTime as StopAtTime
 from .protocol import StopAtTokens as StopAtTokens
 from .results.comparison import Comparison as Comparison
 from .results.comparison import load as load
+from .results.record import Record as Record
 from .results.result import Evaluation as Evaluation
 from .results.result import Result as Result
 from .results.sweep import Sweep as Sweep
@@ -96,7 +97,6 @@ from .simulation.api import replay as replay
 from .simulation.api import simulate as simulate
 from .simulation.divergence import Diverged as Diverged
 from .simulation.observer import WorkerView as WorkerView
-from .results.record import Record as Record
 from .spec.registry import register as register
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology

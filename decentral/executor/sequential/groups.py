@@ -157,7 +157,9 @@ class _CommunicationStep:
         receivers = sorted(self._receivers)
         devices = [self._devices[worker] for worker in receivers]
         totals = store.broadcast(total, devices)
-        rows = [self._merge_arguments(worker, store.hold(totals[self._devices[worker]])) for worker in receivers]
+        rows = [
+            self._merge_arguments(worker, store.hold(totals[self._devices[worker]])) for worker in receivers
+        ]
         store.release(itertools.chain(total, *totals.values()))
         results = self._workspace.runner.run_each(self._merge, rows, devices)
         for worker, (state,) in zip(receivers, results, strict=True):

@@ -33,7 +33,13 @@ class WeightedSum:
         term = workspace.store.move_to(term, device)
         is_first = device not in self._partial_sums
         total = workspace.store.hold(term) if is_first else self._partial_sums[device]
-        arguments = [workspace.context, total, scalars([is_first], bool), scalars([weight], workspace.dtype), term]
+        arguments = [
+            workspace.context,
+            total,
+            scalars([is_first], bool),
+            scalars([weight], workspace.dtype),
+            term,
+        ]
         (self._partial_sums[device],) = workspace.runner.run(self._routine, arguments, device)
 
     def total(self) -> Element:
