@@ -3,8 +3,8 @@
     python benchmarks/gpu.py [--smoke] [--only NAME] [--n N ...] [--write] [--profile DIR]
 
 The script prints a Markdown table with the hardware and the date. ``--write`` stores it in docs/gpu.json under the name of the
-platform, and regenerates docs/gpu_speed.md from all stored tables. ``--profile`` saves a trace for Perfetto. Select the device with
-JAX_PLATFORMS=cpu or JAX_PLATFORMS=cuda.
+platform, and regenerates docs/gpu_speed.md from all stored tables. ``--profile`` saves a trace for Perfetto. Select the
+device with JAX_PLATFORMS=cpu or JAX_PLATFORMS=cuda.
 """
 
 from __future__ import annotations
