@@ -30,7 +30,8 @@ def test_ranks_equal_one_process(n_ranks, names, tmp_path):
 
     for name in names:
         expected = load(name, 0, 1)
-        assert np.isfinite(expected["['metrics']['loss']"][:, -1]).all(), name
+        model = [values for key, values in expected.items() if key.startswith("['model']")]
+        assert np.isfinite(np.concatenate(model, axis=None)).all(), name
         tolerance = 1e-9 if CASES[name].has_collectives else 0.0
         first = load(name, 0, n_ranks)
         assert first.keys() == expected.keys()
