@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.faults import Faults
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.cluster.saturation import SaturationMonitor
 from decentral.cluster.transport import Link, LinkTable, Transport

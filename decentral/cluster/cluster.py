@@ -12,17 +12,11 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from decentral.cluster.compute import (
-    COMPUTE,
-    LONGEST_NS,
-    WIDEST_SIGMA,
-    ComputeModel,
-    Constant,
-    log_normal,
-)
+from decentral.cluster.compute import COMPUTE, WIDEST_SIGMA, ComputeModel, Constant, log_normal
 from decentral.cluster.faults import Faults
 from decentral.cluster.hardware import Hardware
 from decentral.cluster.job import Job
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices

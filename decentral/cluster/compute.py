@@ -19,19 +19,11 @@ from scipy.special import gammaincinv, ndtri
 
 from decentral import files
 from decentral.cluster.devices import device
-from decentral.cluster.random_streams import LONGEST_S, Purpose, uniform_runs
+from decentral.cluster.limits import LONGEST_NS
+from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.config.kinds import as_tuples
 from decentral.errors import Conflict, InvalidInput, check_number
 
-LONGEST_NS = int(LONGEST_S / 2) * 10**9
-"""The upper limit on times and durations in nanoseconds (146 years), chosen so that the sum of two fits in 64 bits."""
-MOST_EVENTS = 2**31 - 1
-"""The maximum number of events in a run, because gradients and messages have 32-bit indices."""
-MAX_DRAWS = 500_000_000
-"""The maximum number of random draws in a run.
-
-More would not fit in the memory of most machines. The durations take 4 GB, and twice that while they are generated.
-"""
 MOST_SURPRISING = 4_000_000
 """The number of gradients above which a run is stopped if it has also computed more than twice the expected number."""
 WIDEST_SIGMA = 5.0
@@ -625,34 +617,6 @@ def duration_ns(seconds: np.ndarray, speed: np.ndarray | float, factor: float = 
     The result is ``factor * seconds / speed`` as int64, clipped to the range from 1 ns to the simulator's limit ``LONGEST_NS``.
     """
     return np.clip(np.rint(factor * (seconds / speed * 1e9)), 1, LONGEST_NS).astype(np.int64)
-
-
-def to_ns(name: str, seconds: float) -> int:
-    """Convert a simulated time from seconds to integer nanoseconds.
-
-    Raises:
-        InvalidInput: The time is negative or above the limit of 146 years. The error refers to the setting ``name``.
-    """
-    if not 0 <= seconds * 1e9 <= LONGEST_NS:
-        raise InvalidInput(name, seconds, f"0 to {LONGEST_NS // 10**9:,} simulated seconds")
-    return round(seconds * 1e9)
-
-
-def check_draws(name: str, got: object, draws: float, further: str = "") -> None:
-    """Raise ``InvalidInput`` if a run needs more than ``MAX_DRAWS`` random numbers, because they would not fit in memory.
-
-    Args:
-        name: The setting that the error reports as the cause.
-        got: The value of that setting.
-        draws: The number of random numbers that the run needs.
-        further: An optional sentence of advice for the end of the message.
-    """
-    if draws > MAX_DRAWS:
-        message = (
-            f"With the value {got}, the run needs {draws:,.0f} random draws, but the limit is {MAX_DRAWS:,}. Stop earlier, or "
-            f"use fewer or slower workers. {further}"
-        )
-        raise Conflict(name, message.rstrip(), got)
 
 
 def check_surprise(compute: ComputeModel, speeds: np.ndarray, gradients: float, horizon_s: float) -> None:

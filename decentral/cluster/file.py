@@ -9,32 +9,24 @@ import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import networkx as nx
 import numpy as np
-from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
-from decentral import files
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
 from decentral.cluster.compute import ComputeModel, DeviceTime, LogNormal, MeasuredTime
-from decentral.cluster.devices import HARDWARE, WIRE_FRACTION, storage
+from decentral.cluster.devices import storage
 from decentral.cluster.faults import Faults
 from decentral.cluster.graph import GraphSpec
 from decentral.cluster.hardware import hardware_from
+from decentral.cluster.inheritance import PATH_KEYS, Table, file_tables, merge_tables, subtable, with_bases
 from decentral.cluster.job import Data, Failures, Job
-from decentral.cluster.links import LINKS, LinkModel, NodeLinks, TableLinks, link_numbers
-from decentral.cluster.measurements import (
-    MOST_SITES,
-    PLAUSIBLE_BYTES_PER_S,
-    PLAUSIBLE_LATENCY_S,
-    read_bandwidths,
-    read_latencies,
-    warn_if_implausible,
-)
+from decentral.cluster.links import LINKS, LinkModel, NodeLinks, TableLinks
+from decentral.cluster.measurements import PLAUSIBLE_BYTES_PER_S, PLAUSIBLE_LATENCY_S
 from decentral.cluster.prices import Prices
+from decentral.cluster.sites import edge_indices, sites_and_links
 from decentral.cluster.spec import MOST_WORKERS, ClusterSpec, Site
-from decentral.cluster.topohub import topohub_tables
 from decentral.config.kinds import function_of, made
 from decentral.config.overrides import overridden, packaged, read_tables
 from decentral.errors import (
@@ -44,30 +36,21 @@ from decentral.errors import (
     attempt,
     check_choice,
     check_integer,
-    shown,
     suggest,
 )
 from decentral.topology import Topology, named
 from decentral.topology.graphs import TOPOLOGIES
-from decentral.topology.nodes import require_connected
 
-FIBER_KM_PER_S = 200_000.0
-"""The speed of light in optical fiber in km/s. It is two thirds of that in vacuum, because the refractive index is about 1.5."""
 TAGS = ("read", "measured", "derived", "not checked", "assumed")
 """The tags that describe the origin of a value. Every entry of the table ``sources`` starts with one of them and a colon."""
 STEP_SIGMA = 0.02
 """The default standard deviation of the logarithm of a gradient's time on real devices (assumed)."""
 LARGEST_CHECKED = 256
 """The largest graph that is validated when its file is read. Larger graphs are validated on first use."""
-Table = dict[str, Any]
 Source = str | os.PathLike | Mapping[str, Any]
 _SPEEDS = ("speeds", "slow_workers", "slow_factor", "speed_sigma")
 _SERVER = ("server_site", "server_nic_bytes_per_s")
 _GRAPH = ("kind", "n", "sites", "coordinates", "edges")
-_PATHS = (("links", "latency_s"), ("links", "bandwidth_bytes_per_s"), ("faults", "trace"))
-"""The keys whose value may be a path, or a table with the key ``file``."""
-KNOWN_CLUSTERS: dict[str, Any] = {entry["name"]: entry for entry in HARDWARE["clusters"]}
-"""The data centers of the hardware catalog, which can be named like packaged files."""
 
 
 def cluster_names() -> dict[str, Path]:
@@ -139,7 +122,7 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
         allowed = "a Cluster, the name or path of a cluster file, or a table of cluster settings"
         raise InvalidInput("cluster", source, allowed)
     top = source if isinstance(source, Mapping) else {"file": source}
-    merged, given, paths = _with_bases(read_tables(overridden(top, settings)), ())
+    merged, given, paths = with_bases(read_tables(overridden(top, settings)), ())
     check_choice("cluster.kind", merged.pop("kind", "uniform"), CLUSTERS)
     problems: list[str] = []
     spec = _spec(_check_tables(merged, problems), tuple(dict.fromkeys(given)), paths, problems)
@@ -161,7 +144,7 @@ def _spec(tables: Table, given: tuple[str, ...], paths: list[str], problems: lis
     """Convert checked tables to a spec, or append all their errors to ``problems`` and return None."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        resolved = attempt(lambda: _sites_and_links(tables, given), problems, in_cluster)
+        resolved = attempt(lambda: sites_and_links(tables, given), problems, in_cluster)
     names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
     default_site = _site("", tables, problems)
     sites = tuple(_site(name, tables, problems) for name in names)
@@ -170,7 +153,7 @@ def _spec(tables: Table, given: tuple[str, ...], paths: list[str], problems: lis
     links = attempt(lambda: _links(link_table, default_site, sites, problems), problems)
     faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
     compute = attempt(lambda: _compute(tables, derives_times), problems)
-    base = attempt(lambda: Cluster(**_entries(tables, *_SPEEDS, *_SERVER)), problems)
+    base = attempt(lambda: Cluster(**subtable(tables, *_SPEEDS, *_SERVER)), problems)
     job = attempt(lambda: _job(tables, problems), problems, in_cluster)
     if problems:
         return None
@@ -179,7 +162,7 @@ def _spec(tables: Table, given: tuple[str, ...], paths: list[str], problems: lis
         messages += _doubtful_links(
             link_table, given, has_hardware or bool(tables["graph"]), "model" in tables
         )
-    prices = Prices(**_entries(tables["prices"], "opu_hour", "kg_co2_per_kwh", "pue", "load_power_w"))
+    prices = Prices(**subtable(tables["prices"], "opu_hour", "kg_co2_per_kwh", "pue", "load_power_w"))
     graph = tables["graph"]
     model = tables.get("model")
     named_files = [model.get("name") if isinstance(model, dict) else model, getattr(compute, "path", None)]
@@ -194,36 +177,32 @@ def _spec(tables: Table, given: tuple[str, ...], paths: list[str], problems: lis
             graph.get("kind", "nodes" if getattr(links, "node_size", None) else "sites"),
             edges=edge_indices(graph, names).tolist(),
             arguments={key: value for key, value in graph.items() if key not in _GRAPH},
-            **_entries(graph, "n", "coordinates"),
+            **subtable(graph, "n", "coordinates"),
         ),
         derives_times=derives_times,
         outage_trace=tables["faults"].get("trace") if isinstance(tables.get("faults"), dict) else None,
         given=given,
         paths=(
             *paths,
-            *(table["file"] for table in _file_tables(tables)),
+            *(table["file"] for table in file_tables(tables)),
             *(path for path in named_files if path and os.path.exists(path)),
         ),
-        **_entries(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
-        **_entries(tables, "flops_per_gradient", "latency_factor", "bandwidth_factor"),
+        **subtable(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
+        **subtable(tables, "flops_per_gradient", "latency_factor", "bandwidth_factor"),
     )
-
-
-def _entries(table: Table, *keys: str) -> Table:
-    return {key: table[key] for key in keys if key in table}
 
 
 def _site(name: str, tables: Table, problems: list[str]) -> Site:
     """Return a site whose own settings override those of the whole cluster."""
     own = tables["sites"].get(name, {})
-    settings = _merge(tables["hardware"], own)
+    settings = merge_tables(tables["hardware"], own)
     key = f"cluster.sites.{name}" if own.keys() - {"workers", "prices"} else "cluster.hardware"
     was_rejected = any(problem.startswith(key) for problem in problems)
     return Site(
         name,
         hardware=None if was_rejected else attempt(lambda: hardware_from(key, settings), problems),
-        **_entries(settings, "workers", "devices_per_worker"),
-        **_entries(tables["prices"] | own.get("prices", {}), "device_hour", "traffic_gb"),
+        **subtable(settings, "workers", "devices_per_worker"),
+        **subtable(tables["prices"] | own.get("prices", {}), "device_hour", "traffic_gb"),
     )
 
 
@@ -255,7 +234,7 @@ def _known_keys(name: str, table: Table, build: Callable, problems: list[str], *
     problems += [
         f"cluster.{name}.{key}: unknown key. {suggest(key, keys)}" for key in table if key not in keys
     ]
-    return _entries(table, *keys)
+    return subtable(table, *keys)
 
 
 def _links(
@@ -322,7 +301,7 @@ def _faults(table: Any, problems: list[str]) -> Faults:
 
 
 def _job(tables: Table, problems: list[str]) -> Job:
-    settings = _entries(tables, "batch", "global_batch", "message_bits", "optimizer_bytes", "tokens")
+    settings = subtable(tables, "batch", "global_batch", "message_bits", "optimizer_bytes", "tokens")
     notes: list[str] = []
     if "model" in tables:
         from decentral.cost.workload.config import read_model  # This imports pydantic.
@@ -365,127 +344,6 @@ def in_cluster(key: str) -> str:
     return key if key.partition(".")[0] in ("cluster", "parallelism", "topology") else f"cluster.{key}"
 
 
-# -- files ---------------------------------------------------------------------------------------------------------------
-
-
-def _with_bases(tables: Table, seen: Sequence[str]) -> tuple[Table, list[str], list[str]]:
-    """Merge a dict of cluster settings with the settings of the cluster file from which it inherits.
-
-    The dict ``tables`` names that file under its optional key ``file``. The dict's other settings override those of the file. The
-    file may in turn inherit from another file. ``seen`` lists the files that are already being loaded, to detect cycles.
-
-    Returns:
-        A tuple ``(settings, given, paths)``. ``settings`` is the merged dict. ``given`` lists the names of the settings that the
-        user wrote, and ``paths`` lists the user's files that were read. Built-in clusters add nothing to these two lists.
-    """
-    name = tables.pop("file", None)
-    for parent, key in _PATHS:
-        if isinstance(table := tables.get(parent), dict) and isinstance(table.get(key), str | os.PathLike):
-            table[key] = {"file": os.fspath(table[key]), "is_bare_path": True}
-    given = list(_dotted_keys(tables))
-    if name is None:
-        return tables, given, []
-    if not isinstance(name, str | os.PathLike):
-        raise InvalidInput("cluster.file", name, "the name or path of a cluster file")
-    name, known = os.fspath(name), packaged("topologies")
-    if name.startswith("topohub:"):
-        return _merge(topohub_tables(name.removeprefix("topohub:")), tables), given, []
-    if name in KNOWN_CLUSTERS:
-        return _merge(_catalog_tables(KNOWN_CLUSTERS[name]), tables), given, []
-    if name in known:
-        return _merge(files.read_toml(known[name], "cluster.file"), tables), given, []
-    if not os.path.isfile(name):
-        allowed = "the path of an existing TOML file, the name of a built-in cluster, or topohub:GROUP/NAME"
-        raise InvalidInput("cluster.file", name, allowed, suggest(name, [*known, *KNOWN_CLUSTERS]))
-    if os.path.realpath(name) in seen:
-        message = f"{name} includes itself through the key 'file', directly or through other files. Remove this cycle."
-        raise Conflict("cluster.file", message, name)
-    inner, folder = files.read_toml(name, "cluster.file"), os.path.dirname(name)
-    if isinstance(inner.get("cluster"), dict):
-        message = (
-            f"{name} has a section [cluster], which belongs in an experiment spec but not in a cluster file. Move the keys of "
-            "that section to the top level of the file."
-        )
-        raise Conflict("cluster.file", message, name)
-    _move_paths(inner, folder)
-    base, inherited, paths = _with_bases(inner, [*seen, os.path.realpath(name)])
-    base["name"] = inner.get("name", Path(name).stem)
-    return _merge(base, tables), inherited + given, [name, *paths]
-
-
-def _move_paths(tables: Table, folder: str) -> None:
-    """Make the relative paths in a cluster file's settings usable from the working directory.
-
-    Each such path in the dict ``tables`` is prefixed, in place, with the ``folder`` that holds the cluster file.
-    """
-    for parent, key in (*_PATHS, ("compute", "path"), ("model", "name")):
-        if isinstance(table := tables.get(parent), dict):
-            if key == "name" and not str(table.get(key)).endswith(".json"):
-                continue
-            table, key = (table[key], "file") if isinstance(table.get(key), dict) else (table, key)
-            if isinstance(table.get(key), str):
-                table[key] = os.path.join(folder, table[key])
-    for key in ("file", "model"):  # These may also be names.
-        if isinstance(name := tables.get(key), str) and name.endswith((".toml", ".json")):
-            tables[key] = os.path.join(folder, name)
-
-
-def _file_tables(tables: Table) -> Iterator[Table]:
-    for parent, key in _PATHS:
-        if isinstance(table := tables.get(parent), dict) and isinstance(table.get(key), dict):
-            yield table[key]
-
-
-def _dotted_keys(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
-    for key, value in table.items():
-        if isinstance(value, Mapping) and value:
-            yield from _dotted_keys(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}"
-
-
-def _merge(base: Table, changes: Table) -> Table:
-    """Merge two nested dicts of cluster settings key by key, so that the values in ``changes`` override those in ``base``.
-
-    There are three exceptions to this rule:
-
-    - A key such as ``global_batch`` replaces its alternatives, such as ``batch``.
-    - If ``changes`` gives a section another ``kind`` (type of model), the section in ``base`` is discarded entirely.
-    - If ``changes`` names another ``device``, the specifications of the old device, such as its peak FLOP/s, are discarded.
-    """
-    if (
-        base.get("kind", changes.get("kind")) != changes.get("kind", base.get("kind"))
-        or "is_bare_path" in changes
-    ):
-        return changes
-    if changes.get("device", base.get("device")) != base.get("device"):
-        kept = ("devices_per_worker", "node_size", "node_bytes_per_s", "efficiency", "workers", "prices")
-        base = _entries(base, *kept, "count", "devices_per_unit", "serves", "latency_s")
-    merged = dict(base)
-    for alternatives in ({"batch", "global_batch"}, {"count", "devices_per_unit", "serves"}):
-        if changes.keys() & alternatives:
-            merged = {key: value for key, value in merged.items() if key not in alternatives}
-    for key, value in changes.items():
-        both = isinstance(value, dict) and isinstance(base.get(key), dict) and key != "model"
-        merged[key] = _merge(base[key], value) if both else value
-    return merged
-
-
-def _catalog_tables(entry: Mapping[str, Any]) -> Table:
-    links: Table = {"kind": "nodes", "node_size": entry["gpus_per_node"]}
-    if "measured_Gbps_per_node" in entry:
-        links["nic_bytes_per_s"] = entry["measured_Gbps_per_node"] * 1e9 / 8
-    elif isinstance(rate := entry["inter_node_Gbps_per_node"], int | float):
-        links["nic_bytes_per_s"] = rate * 1e9 / 8 * WIRE_FRACTION
-    tag = "read" if entry.get("verified") else "not checked"
-    return {
-        "name": entry["name"],
-        "hardware": {} if entry["device"] == "any" else {"device": entry["device"]},
-        "links": links,
-        "sources": {"links": f"{tag}: {entry['source']}; {entry['network']}"},
-    }
-
-
 # -- keys and types ------------------------------------------------------------------------------------------------------
 
 
@@ -515,7 +373,7 @@ def _check_tables(merged: Table, problems: list[str]) -> Table:
         )
     tables["graph"] = _check_graph(tables.get("graph", {}), problems)
     tables["sources"] = dict(_sources(tables.get("sources", {}), "", problems))
-    for parent, key in _PATHS:
+    for parent, key in PATH_KEYS:
         if isinstance(table := tables.get(parent), dict) and isinstance(table.get(key), dict):
             before, name = len(problems), f"cluster.{parent}.{key}"
             if table[key].pop("is_bare_path", False):  # The name of the key gives the unit.
@@ -558,154 +416,3 @@ def _sources(table: Mapping[str, Any], prefix: str, problems: list[str]) -> Iter
                 f"a note of the form 'TAG: where the value comes from', where TAG is one of {', '.join(TAGS)}"
             )
             problems.append(str(InvalidInput(f"cluster.sources.{prefix}{key}", value, allowed)))
-
-
-# -- sites and links -----------------------------------------------------------------------------------------------------
-
-
-def _kind_of(links: Table) -> Literal["nodes", "sites", "uniform"]:
-    """Infer the type of network from the ``[links]`` section of a cluster file that does not set ``links.kind``.
-
-    Returns:
-        ``"nodes"`` if the section has the key ``node_size``, ``"sites"`` if it gives latencies, bandwidths or distances as a list
-        or a file, and otherwise ``"uniform"``.
-    """
-    if "node_size" in links:
-        return "nodes"
-    tabular = any(
-        isinstance(links.get(key), dict | list) for key in ("latency_s", "bandwidth_bytes_per_s", "km")
-    )
-    return "sites" if tabular else "uniform"
-
-
-def _sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:
-    links, graph = tables.get("links", {}), tables["graph"]
-    if isinstance(links, LinkModel):
-        return tuple(tables["sites"]), links
-    if not isinstance(links, dict):
-        raise InvalidInput("links", links, "a table (dict) of network settings, such as latency_s")
-    if (
-        not links
-        and "devices" in tables
-        and not (tables["sites"] or graph or "devices_per_worker" in tables["hardware"])
-    ):
-        links = {"node_size": tables["devices"]}  # Devices without a network are in one node.
-    links = {"kind": _kind_of(links)} | links
-    check_choice("links.kind", links["kind"], (*LINKS, "sites"))
-    sites = graph.get("sites")
-    if sites is not None and len(set(sites)) < len(sites):
-        raise InvalidInput("graph.sites", sites, "a list of site names without duplicates")
-    if links["kind"] == "sites":
-        sites, links = _between_sites(links, graph, sites, list(tables["sites"]))
-        if any(key.startswith(("links.latency_s", "links.bandwidth_bytes_per_s")) for key in given):
-            bandwidth = np.broadcast_to(links["bandwidth_bytes_per_s"], links["latency_s"].shape)
-            warn_if_implausible(links["latency_s"], bandwidth)
-    elif links["kind"] == "table":
-        count = len(np.atleast_1d(link_numbers("links.latency_s", links.get("latency_s"))))
-        sites = sites or [str(k) for k in range(count)]
-        link_numbers("links.latency_s", links["latency_s"], (len(sites), len(sites)))
-    sites = tuple(tables["sites"] if sites is None else sites)
-    for name in tables["sites"]:
-        if name not in sites:
-            raise InvalidInput(
-                f"sites.{name}",
-                name,
-                "the name of one of the cluster's sites (locations)",
-                suggest(name, sites),
-            )
-    if links["kind"] == "nodes" and "node_size" in links and tables["sites"]:
-        message = (
-            f"links.node_size = {links['node_size']} cannot be used in a cluster file that has a [sites] section. Remove it, and "
-            "describe the nodes (machines) within a site with hardware.node_size and hardware.node_bytes_per_s."
-        )
-        raise Conflict("links.node_size", message, links["node_size"])
-    edge_indices(graph, sites)
-    if len(graph.get("coordinates", sites)) != len(sites):
-        raise InvalidInput(
-            "graph.coordinates",
-            graph["coordinates"],
-            "a list with exactly one pair (longitude, latitude) for each site",
-        )
-    return sites, links
-
-
-def _between_sites(
-    links: Table, graph: Table, sites: Sequence[str] | None, described: Sequence[str]
-) -> tuple[Sequence[str], Table]:
-    """Compute the latency and bandwidth between each pair of a cluster's sites (locations, such as data centers).
-
-    A cluster file can give these values as numbers, matrices or CSV files. It can also give cable lengths instead of latencies.
-
-    Args:
-        links: The file's ``[links]`` section. It is modified in place.
-        graph: The file's ``[graph]`` section, which lists the edges that the cable lengths belong to.
-        sites: The names of the sites, or None to infer them.
-        described: The names of the sites that have their own section in the file.
-
-    Returns:
-        The names of the sites, and the updated ``links``. Its ``latency_s`` is now a matrix whose entry (i, j) is the latency
-        between sites i and j. Its ``bandwidth_bytes_per_s`` is such a matrix or a single number.
-    """
-    readers = {
-        "latency_s": (read_latencies, "same_latency_s"),
-        "bandwidth_bytes_per_s": (read_bandwidths, "same_bytes_per_s"),
-    }
-    for key, (read, within) in readers.items():
-        if isinstance(links.get(key), dict):
-            sites, values = read(**links[key], sites=sites)
-            if (measured := values.diagonal()[values.diagonal() > 0]).size:
-                links.setdefault(within, float(np.median(measured)))
-            np.fill_diagonal(values, 0.0 if key == "latency_s" else math.inf)
-            links[key] = values
-    if ("km" in links) == ("latency_s" in links):
-        message = (
-            "The latencies between sites must be given either directly (latency_s) or as the length of each edge (km), but the "
-            f"section [links] has the keys {sorted(links)}. Set exactly one of latency_s and km."
-        )
-        raise Conflict("links", message, sorted(links))
-    if sites is None:
-        matrices = [links[key] for key in readers if isinstance(links.get(key), list)]
-        count = len(matrices[0]) if matrices else len(described)
-        sites = described if count == len(described) else [str(k) for k in range(count)]
-    if not 2 <= (n := len(sites)) <= MOST_SITES:
-        raise InvalidInput("graph.sites", sites, f"the names of 2 to {MOST_SITES} sites")
-    if "km" in links:
-        if "edges" not in graph:
-            message = "links.km gives a length for each edge, but graph.edges is missing. List the edges as pairs of sites."
-            raise Conflict("graph.edges", message)
-        pairs, lengths = edge_indices(graph, sites), np.full((n, n), math.inf)
-        np.minimum.at(lengths, tuple(pairs.T), link_numbers("links.km", links.pop("km"), (len(pairs),)))
-        require_connected("graph.edges", n, pairs, "Add edges that connect all sites.", tuple(sites))
-        fiber = csgraph_from_dense(lengths, null_value=math.inf)  # 0 km is a length like any other.
-        latency = shortest_path(fiber, method="D", directed=False) / FIBER_KM_PER_S
-    else:
-        latency = link_numbers("links.latency_s", links["latency_s"], (), (n, n))
-        latency = latency if latency.ndim else latency * (1 - np.eye(n))
-    if np.any(latency.diagonal()):
-        diagonal = latency.diagonal().tolist()
-        message = (
-            "This matrix gives the latencies between different sites (locations), so its diagonal must be 0, but the diagonal is "
-            f"{shown(diagonal)}. Set it to 0, and use links.same_latency_s for the latency between two workers at the same site."
-        )
-        raise Conflict("links.latency_s", message, diagonal)
-    links["latency_s"] = latency
-    for key, shape in (("bandwidth_bytes_per_s", (n, n)), ("nic_bytes_per_s", (n,))):
-        values = link_numbers(f"links.{key}", links.get(key, math.inf), (), shape)
-        links[key] = values if values.ndim else float(values)
-    return sites, links
-
-
-def edge_indices(graph: Table, sites: Sequence[str]) -> np.ndarray:
-    """Convert a cluster file's ``graph.edges`` from pairs of site names to pairs of indices in ``sites``, shape ``(edges, 2)``.
-
-    Raises:
-        InvalidInput: An edge names an unknown site.
-    """
-    index = {site: k for k, site in enumerate(sites)}
-    names = [name for edge in graph.get("edges", ()) for name in edge]
-    for name in names:
-        if name not in index:
-            raise InvalidInput(
-                "graph.edges", name, "a site name that is listed in graph.sites", suggest(name, sites)
-            )
-    return np.array([index[name] for name in names], np.int64).reshape(-1, 2)

@@ -27,7 +27,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.cluster import heaps
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.compiling import NONE, record_type, subroutine
 
 NEVER = 2**63 - 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import math
 import os
 import re
@@ -13,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
-from decentral import files
+from decentral.cluster.csv_cells import header_words, number_in, read_rows
 from decentral.errors import Conflict, InvalidInput, check_choice, suggest
 
 __all__ = ["SiteMatrix", "read_bandwidths", "read_latencies"]
@@ -33,7 +32,6 @@ Light travels 30 m in the lower limit, and a geostationary satellite link takes 
 PLAUSIBLE_BYTES_PER_S = (1e4, 2e12)
 WIDE_AREA_LATENCY_S, WIDE_AREA_BYTES_PER_S = 5e-3, 5e9
 """The latency above which a link counts as wide-area (1,000 km), and its highest plausible bandwidth (40 Gb/s, assumed)."""
-_MISSING = ("", "-", "na", "n/a", "nan", "null", "none")
 _SOURCES, _TARGETS = (
     {"src", "source", "from", "sender"},
     {"dst", "dest", "destination", "target", "to", "receiver"},
@@ -216,44 +214,6 @@ def warn_if_implausible(latency_s: np.ndarray, bytes_per_s: np.ndarray) -> None:
         )
     for message in found:
         warnings.warn(f"links.{message}", stacklevel=2)
-
-
-def read_rows(file: str | os.PathLike, key: str) -> list[list[str]]:
-    """Return the rows of a CSV file as lists of stripped strings, skipping empty lines and lines that start with ``#``.
-
-    Raises:
-        InvalidInput: The file cannot be read or is empty. The error refers to the setting ``key``, which gave the file.
-    """
-    text = files.read_text(file, key, "a CSV file").removeprefix("\ufeff")
-    lines = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
-    delimiter = next((mark for mark in ";\t," if lines and mark in lines[0]), None)
-    try:
-        rows = list(csv.reader(lines, delimiter=delimiter)) if delimiter else [line.split() for line in lines]
-    except csv.Error as error:
-        raise InvalidInput(key, str(file), "a valid CSV file", f"Parsing it failed: {error}.") from None
-    rows = [[cell.strip() for cell in row] for row in rows if any(cell.strip() for cell in row)]
-    if not rows:
-        raise InvalidInput(
-            key, str(file), "a CSV file with at least one row", "The file is empty or has only comments."
-        )
-    if delimiter == ";":  # Spreadsheets use semicolons where the comma is the decimal mark.
-        rows = [[re.sub(r"^(\d+),(\d+)$", r"\1.\2", cell) for cell in row] for row in rows]
-    return rows
-
-
-def number_in(cell: str) -> float | None:
-    """Parse a CSV cell. Return its number, NaN if it is empty or marks a missing value, or None if it holds any other text."""
-    if cell.lower() in _MISSING:
-        return math.nan
-    try:
-        return float(cell)
-    except ValueError:
-        return None
-
-
-def header_words(header: str) -> set[str]:
-    """Return the words of a column's header in lower case."""
-    return set(re.findall(r"[a-z0-9]+", header.lower()))
 
 
 def _pairs(names: Sequence[str], chosen: np.ndarray) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from decentral import files
-from decentral.cluster.measurements import header_words, number_in, read_rows
+from decentral.cluster.csv_cells import header_words, number_in, read_rows
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 
 __all__ = ["read_outages"]

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.links import LinkModel
 from decentral.cluster.random_streams import Purpose, four_uniforms
 from decentral.cluster.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s

@@ -17,7 +17,8 @@ import numpy as np
 
 from decentral.analysis.link_load import traffic_routes
 from decentral.cluster import Faults
-from decentral.cluster.compute import LONGEST_NS, ComputeModel
+from decentral.cluster.compute import ComputeModel
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.errors import Conflict
 from decentral.protocol import Environment, Federated, NodeProtocol, Rounds, StepCosts, StopAtTime

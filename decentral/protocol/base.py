@@ -19,8 +19,8 @@ from typing import Protocol as TypingProtocol
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.compute import LONGEST_NS, MOST_EVENTS
 from decentral.cluster.faults import Faults
+from decentral.cluster.limits import LONGEST_NS, MOST_EVENTS
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.config.kinds import made
 from decentral.cost.step.network import Communicator

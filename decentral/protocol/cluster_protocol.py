@@ -13,7 +13,7 @@ from typing import ClassVar
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.compute import check_draws, to_ns
+from decentral.cluster.limits import check_draws, to_ns
 from decentral.errors import ProtocolError
 from decentral.protocol.base import (
     Environment,
@@ -26,7 +26,8 @@ from decentral.protocol.base import (
 )
 from decentral.protocol.service import gradient_rate
 from decentral.topology import DirectedTopology, Topology
-from decentral.trace.trace import Replica, Trace, joined
+from decentral.trace.merging import joined
+from decentral.trace.trace import Replica, Trace
 
 PIECE_EVENTS = 2**18
 """The number of events per piece when a whole trace is generated."""

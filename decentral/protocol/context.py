@@ -15,8 +15,8 @@ from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
-from decentral.cluster.compute import LONGEST_NS
 from decentral.cluster.faults import Partitions
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.random_streams import Purpose, four_uniforms
 from decentral.cluster.transport import Link, LinkTable, Transport
 from decentral.errors import ProtocolError

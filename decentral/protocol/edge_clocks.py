@@ -16,8 +16,9 @@ from typing import Any
 import numpy as np
 
 from decentral.cluster.bulk import AFTER_ANY_RUN_NS, IndependentLosses, Transfers
-from decentral.cluster.compute import LONGEST_NS, check_surprise, duration_ns
+from decentral.cluster.compute import check_surprise, duration_ns
 from decentral.cluster.faults import Faults
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.links import Links
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of

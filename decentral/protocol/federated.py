@@ -10,7 +10,7 @@ from typing import ClassVar
 import numpy as np
 
 from decentral.cluster import Cluster, Purpose
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements, StepCosts

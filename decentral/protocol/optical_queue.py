@@ -6,7 +6,7 @@ import copy
 from bisect import bisect_right
 from typing import NamedTuple
 
-from decentral.cluster.compute import LONGEST_NS, to_ns
+from decentral.cluster.limits import LONGEST_NS, to_ns
 from decentral.protocol.base import Environment
 from decentral.protocol.service import RequestCost, optical_loads
 

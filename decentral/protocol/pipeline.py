@@ -13,8 +13,8 @@ from typing import ClassVar
 import numpy as np
 
 from decentral.cluster import Cluster, Faults
-from decentral.cluster.compute import to_ns
 from decentral.cluster.durations import ComputeTimes
+from decentral.cluster.limits import to_ns
 from decentral.cluster.transport import LinkTable
 from decentral.cost.step.pipeline import dfa_times
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number

@@ -25,8 +25,9 @@ from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.topology.rates import optimal_rates_within
+from decentral.trace.merging import joined
 from decentral.trace.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
-from decentral.trace.trace import Replica, Trace, joined
+from decentral.trace.trace import Replica, Trace
 
 
 @dataclass(frozen=True)

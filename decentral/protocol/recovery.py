@@ -7,7 +7,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.protocol.base import Environment
 from decentral.topology import neighbors

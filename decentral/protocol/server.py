@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.links import TableLinks
 from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, InvalidInput, Needs, RunFailed, check_integer

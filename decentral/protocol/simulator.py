@@ -24,9 +24,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.cluster.compute import LONGEST_NS, check_surprise
+from decentral.cluster.compute import check_surprise
 from decentral.cluster.durations import ComputeTimes
-from decentral.cluster.saturation import LockstepMonitor, SaturationMonitor
+from decentral.cluster.limits import LONGEST_NS
+from decentral.cluster.lockstep import LockstepMonitor
+from decentral.cluster.saturation import SaturationMonitor
 from decentral.cluster.transport import Link
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment

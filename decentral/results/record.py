@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from decentral.cluster.compute import MOST_EVENTS
+from decentral.cluster.limits import MOST_EVENTS
 from decentral.config.kinds import as_tuples
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
 from decentral.metrics import require_direction, require_recorded

@@ -14,7 +14,7 @@ from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import step_weights
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 
 Key = TypeVar("Key", bound=Hashable)
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import name_in_messages
-from decentral.cluster.compute import MOST_EVENTS
+from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Stop, StopAtEpochs, StopAtGradients, StopAtTokens

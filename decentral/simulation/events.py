@@ -30,9 +30,10 @@ from decentral.simulation.weights import unequal_samples
 from decentral.topology import Topology
 from decentral.topology.nodes import naming
 from decentral.trace import stream as windows
+from decentral.trace.merging import merge
 from decentral.trace.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, OFFER, Op
 from decentral.trace.stream import Stream
-from decentral.trace.trace import Replica, Trace, merge
+from decentral.trace.trace import Replica, Trace
 
 MANY = 10
 """The expected number of gradients per worker at or above which a run without any gradient is an error."""

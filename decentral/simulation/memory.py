@@ -7,7 +7,7 @@ from typing import NamedTuple
 import jax
 
 from decentral.algorithm import Algorithm
-from decentral.cluster.compute import MOST_EVENTS
+from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, check_integer
 from decentral.executor.memory import COPIES, require_device_memory, size_of
 from decentral.host_memory import require_memory

@@ -19,11 +19,10 @@ from typing import Protocol as TypingProtocol
 import numpy as np
 
 from decentral.topology.base import Topology
+from decentral.trace.merging import among, in_order, joined
 from decentral.trace.ops import EXCHANGE, group_position
-from decentral.trace.slots import (
-    SlotBook,
-)
-from decentral.trace.trace import ColumnHash, PairCounts, Replica, Trace, among, in_order, joined
+from decentral.trace.slots import SlotBook
+from decentral.trace.trace import ColumnHash, PairCounts, Replica, Trace
 
 SAMPLED_EVENTS = 2**17
 """The number of initial events from which the parallelism of a trace is estimated. At least eight per worker are used."""
@@ -256,7 +255,7 @@ class Stream:
 def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> Iterator[Trace]:
     """Generate the events of all replicas (seeds), and yield them in consecutive chunks, merged in order of time.
 
-    The order is the same as if the whole traces were combined with :func:`decentral.trace.trace.merge`.
+    The order is the same as if the whole traces were combined with :func:`decentral.trace.merging.merge`.
     """
     count = len(replicas)
 

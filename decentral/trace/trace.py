@@ -446,7 +446,7 @@ class Trace:
             first: The index of the first event to keep.
             last: The index after the last event to keep, or None to keep all events from ``first`` on.
         """
-        return _selected(self, slice(first, last))
+        return select_events(self, slice(first, last))
 
     def pieces(self, events: int) -> Iterator[Trace]:
         """Split the trace into shorter traces of consecutive events.
@@ -521,9 +521,9 @@ class Trace:
         """
         if len(self.replicas) == 1 and index == 0:
             return self
-        mine = _selected(self, self.replica_of_event == index)
+        mine = select_events(self, self.replica_of_event == index)
         mine = dataclasses.replace(mine, replicas=(self.replicas[index],))
-        return _with_own_tables(_as_replica(mine, -index))
+        return with_own_tables(as_replica(mine, -index))
 
     @cached_property
     def replica_of_event(self) -> np.ndarray:
@@ -836,7 +836,7 @@ class ColumnHash:
         if any(op.is_group for op in piece.ops):
             # An all-reduce or a mixing step refers to its table of participants by an index. The table is hashed instead of the
             # index, so that the hash does not depend on how the tables are numbered.
-            tables = _columns(piece, "group")
+            tables = bank_mask(piece, "group")
             columns["operands"] = np.where(tables, 0, piece.operands), "<i4"
             columns["groups"] = piece.groups.digests[piece.operands[tables]], "<u8"
         for name, (column, kind) in columns.items():
@@ -858,95 +858,20 @@ class ColumnHash:
         return hashlib.sha256(json.dumps(header, sort_keys=True).encode()).hexdigest()
 
 
-def merge(traces: Sequence[Trace]) -> Trace:
-    """Combine the traces of independent runs, usually one per seed, into one trace with their events interleaved in time.
-
-    The r-th trace becomes replica r, and its workers are renumbered accordingly. The IDs of gradients and messages are unchanged.
-    """
-    if len(traces) == 1:
-        return traces[0]
-    first = traces[0]
-    for trace in traces:
-        if (trace.n_workers, trace.ops, trace.banks) != (first.n_workers, first.ops, first.banks):
-            one, other = (
-                f"{each.n_workers} workers, the event types {[op.name for op in each.ops]} and the state arrays {each.persistent}"
-                for each in (first, trace)
-            )
-            raise Conflict(
-                "traces",
-                f"Traces can be merged only if they have the same structure, but one has {one}, and another has {other}.",
-            )
-    replicas = tuple(replica for trace in traces for replica in trace.replicas)
-    before = np.cumsum([0, *(len(trace.replicas) for trace in traces)])
-    return in_order(
-        [among(trace, int(index), replicas) for trace, index in zip(traces, before, strict=False)]
-    )
-
-
-def among(trace: Trace, index: int, replicas: tuple[Replica, ...]) -> Trace:
-    """Return a copy of one seed's trace with its workers renumbered, so that it can be merged with the traces of other seeds.
-
-    Args:
-        trace: The events of one seed, with n workers.
-        index: The position of this seed among all seeds. Worker i becomes worker ``index * n + i``.
-        replicas: The descriptions of all seeds of the merged trace, which replace ``trace.replicas`` in the copy.
-    """
-    return dataclasses.replace(_as_replica(trace, index), replicas=replicas)
-
-
-def in_order(parts: Sequence[Trace]) -> Trace:
-    """Merge the traces of several replicas (seeds) into one trace, with the events in order of time.
-
-    The workers are not renumbered here. Call :func:`among` on each trace first, so that the replicas have distinct worker
-    indices.
-    """
-    whole = joined(parts)
-    order = np.argsort(whole.time_s if whole.one_horizon else whole.progress, kind="stable")
-    return _selected(whole, order)
-
-
-def joined(parts: Sequence[Trace]) -> Trace:
-    """Concatenate traces that hold consecutive ranges of one run's events into a single trace.
-
-    Duplicate and unused tables of participants of all-reduces and mixing steps are removed.
-    """
-    grouped = any(op.is_group for op in parts[0].ops)
-    if len(parts) == 1 and not grouped:
-        return parts[0]
-    names = (*_COLUMNS, *(("duration_s",) if all(part.duration_s is not None for part in parts) else ()))
-    columns = {name: np.concatenate([getattr(part, name) for part in parts]) for name in names}
-    if any(part.lag_s is not None for part in parts):
-        lags_s = [np.zeros(len(part)) if part.lag_s is None else part.lag_s for part in parts]
-        columns["lag_s"] = np.concatenate(lags_s)
-    whole = dataclasses.replace(parts[0], **{"duration_s": None} | columns)
-    if not grouped:
-        return whole
-    groups = [part.groups for part in parts]
-    before = np.cumsum([0, *map(len, groups)])
-    starts = np.cumsum([0, *(each.start[-1] for each in groups)])
-    tables = _columns(whole, "group")
-    whole.operands[tables] += np.repeat(before[:-1], [int(_columns(part, "group").sum()) for part in parts])
-    everything = Groups(
-        np.concatenate([[0], *(each.start[1:] + start for each, start in zip(groups, starts, strict=False))]),
-        *(np.concatenate([getattr(each, name) for each in groups]) for name, _ in GROUP_COLUMNS[1:]),
-    )
-    return _with_own_tables(dataclasses.replace(whole, groups=everything))
-
-
-def _with_own_tables(trace: Trace) -> Trace:
+def with_own_tables(trace: Trace) -> Trace:
     """Return the trace without the unused and the duplicate entries of ``trace.groups``.
 
     ``trace.groups`` is a list of tables. Each gives the workers and weights of an all-reduce or a mixing step, and events refer
     to a table by its index. These indices are renumbered in place, so the trace that was passed in must not be used afterward.
     """
-    tables = _columns(trace, "group")
+    tables = bank_mask(trace, "group")
     if not tables.any():
         return dataclasses.replace(trace, groups=NO_GROUPS)
     groups, trace.operands[tables] = trace.groups.used(trace.operands[tables])
     return dataclasses.replace(trace, groups=groups)
 
 
-def _as_replica(trace: Trace, index: int) -> Trace:
+def as_replica(trace: Trace, index: int) -> Trace:
     """Return a copy of a trace whose workers, servers and pipeline stages are renumbered for use in a trace of several seeds.
 
     ``index`` is the number of seeds that come before this one. With n workers per seed, ``index * n`` is added to every worker
@@ -955,26 +880,26 @@ def _as_replica(trace: Trace, index: int) -> Trace:
     operands = trace.operands.copy()
     for bank, size in trace.persistent.items():
         if index:
-            operands[_columns(trace, bank)] += index * size
+            operands[bank_mask(trace, bank)] += index * size
     return dataclasses.replace(trace, operands=operands)
 
 
-_COLUMNS = "time_s", "op", "operands"
+REQUIRED_COLUMNS = "time_s", "op", "operands"
 
 
 def _event_columns(trace: Trace) -> dict[str, np.ndarray]:
     """Return the arrays of a trace that have one entry per event, by name."""
-    columns = {name: getattr(trace, name) for name in (*_COLUMNS, "duration_s", "lag_s")}
+    columns = {name: getattr(trace, name) for name in (*REQUIRED_COLUMNS, "duration_s", "lag_s")}
     return {name: column for name, column in columns.items() if column is not None}
 
 
-def _selected(trace: Trace, events: slice | np.ndarray) -> Trace:
+def select_events(trace: Trace, events: slice | np.ndarray) -> Trace:
     """Return a trace of the events that a slice, a mask or an array of indices selects."""
     columns = {name: column[events] for name, column in _event_columns(trace).items()}
     return dataclasses.replace(trace, **columns)
 
 
-def _columns(trace: Trace, bank: str) -> np.ndarray:
+def bank_mask(trace: Trace, bank: str) -> np.ndarray:
     """Return a boolean mask that selects all indices of one kind, such as all worker indices, from ``trace.operands``.
 
     That array has one row per event, with the indices of the workers, servers and messages on which the event acts. The meaning

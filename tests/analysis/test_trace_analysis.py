@@ -25,8 +25,9 @@ from decentral.plotting import gantt_figure, save_figure
 from decentral.protocol import Poisson, Requirements, StopAtTime
 from decentral.topology import named
 from decentral.trace.groups import Groups
+from decentral.trace.merging import merge
 from decentral.trace.ops import OPS, SERVER, UNKNOWN, Op, Operand
-from decentral.trace.trace import Trace, merge
+from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 from tests.helpers.example_traces import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SERVED, trace_of
 from tests.helpers.random_traces import ANSWERED as SERVER_OPS

@@ -30,7 +30,6 @@ from decentral.cluster import (
     uniforms,
 )
 from decentral.cluster.compute import (
-    LONGEST_NS,
     Constant,
     DeviceTime,
     Exponential,
@@ -44,6 +43,7 @@ from decentral.cluster.compute import (
     ShiftedExponential,
 )
 from decentral.cluster.faults import Partitions
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.transport import Link, LinkTable
 from decentral.simulation.tables import as_cluster
 from tests.helpers.cases import durations_ns

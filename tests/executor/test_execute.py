@@ -39,7 +39,8 @@ from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named
-from decentral.trace.trace import Trace, merge
+from decentral.trace.merging import merge
+from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid, raises_with
 
 N = 8

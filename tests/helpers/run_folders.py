@@ -7,7 +7,7 @@ from decentral import topology
 from decentral.analysis.statistics import AXES, final_metrics, time_to_target, time_to_target_summary
 from decentral.protocol import Environment, Poisson, StopAtTime
 from decentral.results.folder import write_arrays, write_json
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 
 
 def trace_of(n=6, seeds=(0, 1, 2), horizon_s=20.0):

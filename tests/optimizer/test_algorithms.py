@@ -9,7 +9,7 @@ import decentral
 from decentral import Record, problem, topology
 from decentral.optimizer.base import Optimizer
 from decentral.protocol import PROTOCOLS, StopAtGradients, rounds_of_counts
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 

@@ -25,7 +25,7 @@ from decentral.optimizer.meta_parameters import (
 )
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 

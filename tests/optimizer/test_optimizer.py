@@ -21,7 +21,7 @@ from decentral.problem import moe
 from decentral.simulation.setup import hyperparameters
 from decentral.spec.spec import load_spec
 from decentral.topology import named
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 
 GOYAL = {"kind": "goyal", "warmup_steps": 10, "factor": 4.0, "milestones": [20, 35], "decay": 0.1}

@@ -23,7 +23,7 @@ from decentral.model.zoo import layers
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_sample_loss, gradient_noise, heterogeneity, stack_shards
 from decentral.runner.run import run
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 
 KEY = jax.random.key(0)

@@ -17,7 +17,7 @@ from decentral.cluster import NodeLinks, TableLinks
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov
 from decentral.protocol import Requirements, StepCosts
-from decentral.trace.trace import joined
+from decentral.trace.merging import joined
 from tests.helpers.errors import raises_invalid, warns_with
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}

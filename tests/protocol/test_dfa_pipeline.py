@@ -16,8 +16,9 @@ from decentral.executor.batched.schedule import make_plan
 from decentral.plotting import gantt_figure
 from decentral.protocol import Pipeline, Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.topology import named
+from decentral.trace.merging import merge
 from decentral.trace.ops import feedback_ops, pipeline_ops
-from decentral.trace.trace import Trace, merge
+from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 

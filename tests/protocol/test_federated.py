@@ -35,7 +35,7 @@ from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named
 from decentral.trace.import_trace import export_csv, import_trace
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 
 N = 5

@@ -8,7 +8,7 @@ from decentral import Cluster, Faults, Federated, Links, Rounds, StopAtGradients
 from decentral.cluster.compute import LogNormal
 from decentral.protocol import Recorded, Requirements, StepCosts, cluster_protocol
 from decentral.topology import named
-from decentral.trace.trace import joined
+from decentral.trace.merging import joined
 
 SLOW = Cluster(compute=LogNormal(1.0, 0.5), links=Links(latency_s=0.3))
 

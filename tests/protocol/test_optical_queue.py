@@ -27,7 +27,7 @@ from decentral.protocol import (
 )
 from decentral.protocol.service import Service, request_cost
 from decentral.topology import named
-from decentral.trace.trace import joined
+from decentral.trace.merging import joined
 
 SERVICE = Service(RandomProjection(1000, 1000, batch=500, mode="anchor", signed=True))
 PROTOCOLS = [

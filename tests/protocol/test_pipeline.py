@@ -24,8 +24,9 @@ from decentral.protocol import (
     StopAtTime,
 )
 from decentral.topology import DirectedTopology, Topology, named
+from decentral.trace.merging import merge
 from decentral.trace.ops import StageShape
-from decentral.trace.trace import Trace, merge
+from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 

@@ -24,7 +24,7 @@ from decentral.cluster.bounds import batch_times, link_seconds
 from decentral.cluster.compute import LogNormal
 from decentral.protocol import Requirements, StepCosts
 from decentral.topology import named, named_directed
-from decentral.trace.trace import joined
+from decentral.trace.merging import joined
 from paper_figures.methods._lower_bounds import bounds_of
 from tests.helpers.errors import raises_invalid
 

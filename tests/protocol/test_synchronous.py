@@ -10,7 +10,7 @@ from decentral.cluster.compute import Constant, Exponential, Markov
 from decentral.protocol import AllReduce, Overlapped, Requirements, Rounds, StopAtTime
 from decentral.protocol.synchronous import base as synchronous
 from decentral.topology import named
-from decentral.trace.trace import joined
+from decentral.trace.merging import joined
 
 
 def environment_of(protocol, pattern, cluster, n=4):

@@ -14,7 +14,7 @@ from decentral import DADAO, A2CiD2, Environment, Gossip, Poisson, Record, StopA
 from decentral.algorithm.moments import second_moment_decay, stationary_consensus
 from decentral.problem import Quadratic, quadratic
 from decentral.topology import named
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 from paper_figures.a2cid2 import table_chi
 from paper_figures.dadao import table_communications, theorem_rate
 from tests.helpers.errors import raises_invalid

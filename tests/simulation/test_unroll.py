@@ -19,7 +19,7 @@ from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Unroll
 from decentral.topology import named
-from decentral.trace.trace import merge
+from decentral.trace.merging import merge
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 

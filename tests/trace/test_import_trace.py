@@ -10,7 +10,8 @@ from decentral.protocol import Requirements, StopAtTime
 from decentral.simulation.api import prepare
 from decentral.trace.groups import Groups
 from decentral.trace.import_trace import export_csv, import_trace
-from decentral.trace.trace import Trace, merge
+from decentral.trace.merging import merge
+from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.example_traces import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SERVED, trace_of
 

@@ -12,7 +12,8 @@ import decentral
 from decentral import A2CiD2, Gossip, Record, problem
 from decentral.executor.batched.schedule import make_plan
 from decentral.trace.groups import Groups
-from decentral.trace.trace import Trace, merge
+from decentral.trace.merging import merge
+from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 from tests.helpers.random_traces import ANSWERED, GROUPS, RING, N, matrix, traces
 

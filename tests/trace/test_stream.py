@@ -41,8 +41,9 @@ from decentral.simulation.memory import check_memory
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate
 from decentral.trace import stream as streams
+from decentral.trace.merging import joined, merge
 from decentral.trace.stream import Stream
-from decentral.trace.trace import ColumnHash, Replica, joined, merge
+from decentral.trace.trace import ColumnHash, Replica
 from tests.helpers import golden
 from tests.helpers.cases import durations_ns, mostly_slow
 from tests.helpers.errors import raises_invalid, raises_with

@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from decentral.trace.trace import Replica, Trace, merge
+from decentral.trace.merging import merge
+from decentral.trace.trace import Replica, Trace
 from tests.helpers.errors import raises_invalid
 
 

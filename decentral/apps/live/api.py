@@ -60,8 +60,9 @@ from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import with_objective_weights, worker_weights
 from decentral.topology import Topology
 from decentral.trace.groups import Groups
+from decentral.trace.merging import merge
 from decentral.trace.ops import AVERAGE, Op
-from decentral.trace.trace import Trace, merge
+from decentral.trace.trace import Trace
 
 PROCESS_BYTES = 400e6
 """The assumed memory use, in bytes, of one worker process with JAX and a small problem."""

@@ -15,7 +15,7 @@ from decentral.apps.live.job import Tensors
 from decentral.apps.live.kernels import APPLY_MEAN, parts_of
 from decentral.apps.live.process import Process
 from decentral.apps.live.worker import Holder, Worker
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.transport import Link
 from decentral.errors import ProtocolError
 from decentral.protocol.context import Context, Message, Slot, plain_copy

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.cluster import Cluster
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.protocol import Environment, Stop, StopAtTime
 
 Tensors = list[np.ndarray]

@@ -24,7 +24,8 @@ from decentral.simulation.events import with_events
 from decentral.simulation.setup import make_setup, replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate
-from decentral.trace.trace import Trace, merge
+from decentral.trace.merging import merge
+from decentral.trace.trace import Trace
 
 REPLICAS = 6
 """The number of runs (combinations of a learning rate and a seed) that the planner batches into one simulation.

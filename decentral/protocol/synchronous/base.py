@@ -16,8 +16,9 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.compute import LONGEST_NS, check_surprise, duration_ns
+from decentral.cluster.compute import check_surprise, duration_ns
 from decentral.cluster.faults import Faults, Partitions
+from decentral.cluster.limits import LONGEST_NS
 from decentral.errors import RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of

@@ -7,7 +7,7 @@ from collections import deque
 import numpy as np
 
 from decentral.cluster import LinkModel, Links
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.cost.step.network import Communicator

@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.compiling import NONE, enlarged
 from decentral.errors import Conflict
 from decentral.protocol.base import RoundIncomplete

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.cluster import Cluster, Purpose
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.random_streams import uniform_runs
 from decentral.cluster.sharing import NO_RESOURCE, FairSharing
 from decentral.cluster.transport import LinkTable, finish_times_ns

@@ -15,7 +15,8 @@ import numpy as np
 import scipy.sparse as sp
 
 from decentral.cluster import Cluster
-from decentral.cluster.compute import LONGEST_NS, ComputeModel
+from decentral.cluster.compute import ComputeModel
+from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.transport import LinkTable
 from decentral.errors import (
     Conflict,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.cluster import Purpose
-from decentral.cluster.compute import LONGEST_NS
+from decentral.cluster.limits import LONGEST_NS
 from decentral.protocol.base import Environment, RoundIncomplete
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier

@@ -1,0 +1,96 @@
+"""Detection of clients of a server that slow each other down by staying in lockstep."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.faults import Faults
+from decentral.cluster.transport import Link, Transport
+
+_LOCKSTEP_CYCLES = 4
+"""The number of cycles (a download and an upload) after which lockstep is reported. Real clients also start in lockstep."""
+_LOCKSTEP_TOLERANCE = 0.1
+"""The fraction of a run's time that lockstep may cost without a warning."""
+_LOCKSTEP_VARIATION = 0.1
+"""The coefficient of variation of compute times below which clients count as nearly identical."""
+
+
+class LockstepMonitor:
+    """A monitor that detects clients that slow each other down only because they are alike.
+
+    Under fair sharing, equal messages that start together end together. Identical clients of a server therefore all download,
+    then all compute, and then all upload, and each direction of the server's NIC is idle for much of the time.
+
+    A little noise ends the exact ties long before it spreads the clients out. Such a run is compared with a queueing
+    model of clients that have drifted apart.
+
+    Args:
+        transport: The links of the run.
+        cluster: The cluster of the run.
+        n_workers: The number of workers.
+    """
+
+    def __init__(self, transport: Transport, cluster: Cluster, n_workers: int) -> None:
+        self._transport = transport
+        self._cluster = cluster
+        self._n_workers = n_workers
+        self._messages = 0
+        self._delay_ns = 0.0
+        self._tied_messages = 0
+        self._tied_delay_ns = 0.0
+
+    def record(self, link: Link, took_ns: int, is_tied: bool) -> None:
+        """Record a transmission that took ``took_ns``, and whether it ended at the same instant as another one."""
+        delay_ns = took_ns - link.transmission_ns
+        self._messages += 1
+        self._delay_ns += delay_ns
+        if is_tied:
+            self._tied_messages += 1
+            self._tied_delay_ns += delay_ns
+
+    def warning(self, end_ns: int) -> str | None:
+        """Return the text of a warning if lockstep has slowed a run that ended at ``end_ns``, and otherwise None."""
+        fewest_messages = 2 * _LOCKSTEP_CYCLES * self._n_workers
+        if self._messages < fewest_messages or end_ns == 0:
+            return None
+        table = self._transport.table
+        sent, queued = self._transport.message_counts(end_ns)
+        busy_s = table.sum_by_resource((sent - queued) * table.message_bytes) / table.capacity_bytes_per_s
+        loads = busy_s / (end_ns / 1e9)
+        if self._is_slower_than_spread_clients(loads, end_ns) and self._has_little_noise():
+            delay_ns = self._delay_ns
+        elif self._tied_messages >= fewest_messages:
+            delay_ns = self._tied_delay_ns
+        else:
+            return None
+        # Clients that drift apart can gain neither more than they lose now, nor more than the bottleneck has left.
+        gain = min(1 - loads.max(), delay_ns / (self._n_workers * end_ns))
+        if gain <= _LOCKSTEP_TOLERANCE:
+            return None
+        return (
+            "Identical clients stay in lockstep: they all download at once and all upload at once, and the server's NIC is idle "
+            f"in between. Real clients drift apart, and may need up to {gain:.0%} less time. "
+            "Set cluster.links.jitter = 'log_normal', or use compute times that vary widely (cluster.compute)."
+        )
+
+    def _is_slower_than_spread_clients(self, loads: np.ndarray, end_ns: int) -> bool:
+        """Return whether Schweitzer's mean value analysis of the shared NICs beats the run by more than the tolerance."""
+        n = self._n_workers
+        table = self._transport.table
+        speedup = 1 / (1 - _LOCKSTEP_TOLERANCE)
+        faster_loads = speedup * loads[table.sum_by_resource(np.ones(len(table))) > 1]
+        if (faster_loads >= 1).any():
+            return False
+        # By Little's law, the faster run needs this many clients that make progress, and this many that wait.
+        progressing = speedup * (n - self._delay_ns / end_ns)
+        waiting = (faster_loads / (1 - faster_loads * (n - 1) / n) - faster_loads).sum()
+        return bool(progressing + waiting < n)
+
+    def _has_little_noise(self) -> bool:
+        """Return whether a small variation of the compute times is the only source of randomness."""
+        cluster = self._cluster
+        if cluster.faults != Faults() or cluster.links.jitter != "none":
+            return False
+        times_s = cluster.compute.draw(0, np.array([0]), np.array([0]), np.array([256]), self._n_workers)
+        return bool(np.ptp(times_s) > 0 and times_s.std() < _LOCKSTEP_VARIATION * times_s.mean())

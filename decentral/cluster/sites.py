@@ -1,0 +1,168 @@
+"""Resolve the sites (locations) of a cluster file, and the links between them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Literal
+
+import numpy as np
+from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
+
+from decentral.cluster.inheritance import Table
+from decentral.cluster.links import LINKS, LinkModel, link_numbers
+from decentral.cluster.measurements import MOST_SITES, read_bandwidths, read_latencies, warn_if_implausible
+from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest
+from decentral.topology.nodes import require_connected
+
+FIBER_KM_PER_S = 200_000.0
+"""The speed of light in optical fiber in km/s. It is two thirds of that in vacuum, because the refractive index is about 1.5."""
+
+
+def _kind_of(links: Table) -> Literal["nodes", "sites", "uniform"]:
+    """Infer the type of network from the ``[links]`` section of a cluster file that does not set ``links.kind``.
+
+    Returns:
+        ``"nodes"`` if the section has the key ``node_size``, ``"sites"`` if it gives latencies, bandwidths or distances as a list
+        or a file, and otherwise ``"uniform"``.
+    """
+    if "node_size" in links:
+        return "nodes"
+    tabular = any(
+        isinstance(links.get(key), dict | list) for key in ("latency_s", "bandwidth_bytes_per_s", "km")
+    )
+    return "sites" if tabular else "uniform"
+
+
+def sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:
+    """Return the names of the sites, and the table ``[links]`` with its files and distances resolved."""
+    links, graph = tables.get("links", {}), tables["graph"]
+    if isinstance(links, LinkModel):
+        return tuple(tables["sites"]), links
+    if not isinstance(links, dict):
+        raise InvalidInput("links", links, "a table (dict) of network settings, such as latency_s")
+    if (
+        not links
+        and "devices" in tables
+        and not (tables["sites"] or graph or "devices_per_worker" in tables["hardware"])
+    ):
+        links = {"node_size": tables["devices"]}  # Devices without a network are in one node.
+    links = {"kind": _kind_of(links)} | links
+    check_choice("links.kind", links["kind"], (*LINKS, "sites"))
+    sites = graph.get("sites")
+    if sites is not None and len(set(sites)) < len(sites):
+        raise InvalidInput("graph.sites", sites, "a list of site names without duplicates")
+    if links["kind"] == "sites":
+        sites, links = _between_sites(links, graph, sites, list(tables["sites"]))
+        if any(key.startswith(("links.latency_s", "links.bandwidth_bytes_per_s")) for key in given):
+            bandwidth = np.broadcast_to(links["bandwidth_bytes_per_s"], links["latency_s"].shape)
+            warn_if_implausible(links["latency_s"], bandwidth)
+    elif links["kind"] == "table":
+        count = len(np.atleast_1d(link_numbers("links.latency_s", links.get("latency_s"))))
+        sites = sites or [str(k) for k in range(count)]
+        link_numbers("links.latency_s", links["latency_s"], (len(sites), len(sites)))
+    sites = tuple(tables["sites"] if sites is None else sites)
+    for name in tables["sites"]:
+        if name not in sites:
+            raise InvalidInput(
+                f"sites.{name}",
+                name,
+                "the name of one of the cluster's sites (locations)",
+                suggest(name, sites),
+            )
+    if links["kind"] == "nodes" and "node_size" in links and tables["sites"]:
+        message = (
+            f"links.node_size = {links['node_size']} cannot be used in a cluster file that has a [sites] section. Remove it, and "
+            "describe the nodes (machines) within a site with hardware.node_size and hardware.node_bytes_per_s."
+        )
+        raise Conflict("links.node_size", message, links["node_size"])
+    edge_indices(graph, sites)
+    if len(graph.get("coordinates", sites)) != len(sites):
+        raise InvalidInput(
+            "graph.coordinates",
+            graph["coordinates"],
+            "a list with exactly one pair (longitude, latitude) for each site",
+        )
+    return sites, links
+
+
+def _between_sites(
+    links: Table, graph: Table, sites: Sequence[str] | None, described: Sequence[str]
+) -> tuple[Sequence[str], Table]:
+    """Compute the latency and bandwidth between each pair of a cluster's sites (locations, such as data centers).
+
+    A cluster file can give these values as numbers, matrices or CSV files. It can also give cable lengths instead of latencies.
+
+    Args:
+        links: The file's ``[links]`` section. It is modified in place.
+        graph: The file's ``[graph]`` section, which lists the edges that the cable lengths belong to.
+        sites: The names of the sites, or None to infer them.
+        described: The names of the sites that have their own section in the file.
+
+    Returns:
+        The names of the sites, and the updated ``links``. Its ``latency_s`` is now a matrix whose entry (i, j) is the latency
+        between sites i and j. Its ``bandwidth_bytes_per_s`` is such a matrix or a single number.
+    """
+    readers = {
+        "latency_s": (read_latencies, "same_latency_s"),
+        "bandwidth_bytes_per_s": (read_bandwidths, "same_bytes_per_s"),
+    }
+    for key, (read, within) in readers.items():
+        if isinstance(links.get(key), dict):
+            sites, values = read(**links[key], sites=sites)
+            if (measured := values.diagonal()[values.diagonal() > 0]).size:
+                links.setdefault(within, float(np.median(measured)))
+            np.fill_diagonal(values, 0.0 if key == "latency_s" else math.inf)
+            links[key] = values
+    if ("km" in links) == ("latency_s" in links):
+        message = (
+            "The latencies between sites must be given either directly (latency_s) or as the length of each edge (km), but the "
+            f"section [links] has the keys {sorted(links)}. Set exactly one of latency_s and km."
+        )
+        raise Conflict("links", message, sorted(links))
+    if sites is None:
+        matrices = [links[key] for key in readers if isinstance(links.get(key), list)]
+        count = len(matrices[0]) if matrices else len(described)
+        sites = described if count == len(described) else [str(k) for k in range(count)]
+    if not 2 <= (n := len(sites)) <= MOST_SITES:
+        raise InvalidInput("graph.sites", sites, f"the names of 2 to {MOST_SITES} sites")
+    if "km" in links:
+        if "edges" not in graph:
+            message = "links.km gives a length for each edge, but graph.edges is missing. List the edges as pairs of sites."
+            raise Conflict("graph.edges", message)
+        pairs, lengths = edge_indices(graph, sites), np.full((n, n), math.inf)
+        np.minimum.at(lengths, tuple(pairs.T), link_numbers("links.km", links.pop("km"), (len(pairs),)))
+        require_connected("graph.edges", n, pairs, "Add edges that connect all sites.", tuple(sites))
+        fiber = csgraph_from_dense(lengths, null_value=math.inf)  # 0 km is a length like any other.
+        latency = shortest_path(fiber, method="D", directed=False) / FIBER_KM_PER_S
+    else:
+        latency = link_numbers("links.latency_s", links["latency_s"], (), (n, n))
+        latency = latency if latency.ndim else latency * (1 - np.eye(n))
+    if np.any(latency.diagonal()):
+        diagonal = latency.diagonal().tolist()
+        message = (
+            "This matrix gives the latencies between different sites (locations), so its diagonal must be 0, but the diagonal is "
+            f"{shown(diagonal)}. Set it to 0, and use links.same_latency_s for the latency between two workers at the same site."
+        )
+        raise Conflict("links.latency_s", message, diagonal)
+    links["latency_s"] = latency
+    for key, shape in (("bandwidth_bytes_per_s", (n, n)), ("nic_bytes_per_s", (n,))):
+        values = link_numbers(f"links.{key}", links.get(key, math.inf), (), shape)
+        links[key] = values if values.ndim else float(values)
+    return sites, links
+
+
+def edge_indices(graph: Table, sites: Sequence[str]) -> np.ndarray:
+    """Convert a cluster file's ``graph.edges`` from pairs of site names to pairs of indices in ``sites``, shape ``(edges, 2)``.
+
+    Raises:
+        InvalidInput: An edge names an unknown site.
+    """
+    index = {site: k for k, site in enumerate(sites)}
+    names = [name for edge in graph.get("edges", ()) for name in edge]
+    for name in names:
+        if name not in index:
+            raise InvalidInput(
+                "graph.edges", name, "a site name that is listed in graph.sites", suggest(name, sites)
+            )
+    return np.array([index[name] for name in names], np.int64).reshape(-1, 2)
