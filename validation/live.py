@@ -16,8 +16,8 @@ import numpy as np
 
 import decentral as d
 from decentral import load_cluster
-from decentral.analysis.activity import summary_of
 from decentral.analysis.fit_cluster import write_cluster
+from decentral.analysis.trace_summary import summary_of
 from decentral.apps.live import Processes, live, verify
 from decentral.apps.live.wire import Wire, new_key
 from decentral.cluster.compute import Gamma

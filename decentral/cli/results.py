@@ -112,8 +112,8 @@ def report(options: argparse.Namespace) -> None:
 
 def trace(options: argparse.Namespace) -> None:
     """Run ``decentral trace``, which prints a summary of the events of a run, exports them, or draws a Gantt chart."""
-    from decentral.analysis.activity import trace_table
     from decentral.analysis.perfetto import write_perfetto
+    from decentral.analysis.trace_summary import trace_table
     from decentral.files import blaming
     from decentral.protocol import Recorded
     from decentral.results.folder import read_manifest, require_run

@@ -20,6 +20,7 @@ from decentral.cluster import Faults
 from decentral.cluster.compute import ComputeModel
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
+from decentral.cost.outages import mean_uptime_s, rescale_faults
 from decentral.errors import Conflict
 from decentral.protocol import Environment, Federated, NodeProtocol, Rounds, StepCosts, StopAtTime
 from decentral.protocol.simulator import Simulator
@@ -38,11 +39,6 @@ With 12 rounds, counting events under a Hann window has an error of about 0.1% o
 """
 MOST_EVENTS, MOST_GRADIENTS = 200_000, 4_000_000
 """The numbers of events and of gradients at which a throughput simulation is no longer extended, even if it has few rounds."""
-ROUNDS_UP, ROUNDS_DOWN = 100, 8
-"""The minimum mean uptime and downtime of a worker, in rounds, when outages are made shorter and more frequent.
-
-This rescaling lets a short simulation contain many outages. Each outage wastes one round, which biases the throughput by 1%.
-"""
 SHORTEST_UPTIME = 0.2
 """The shortest allowed mean time between crashes, as a multiple of the mean compute time of a gradient.
 
@@ -53,8 +49,6 @@ BATCHES = 16
 
 Each part must contain at least 20 communication rounds.
 """
-OUTAGES = 400
-"""The number of random outages that a throughput simulation should contain. Outages are rescaled in time to reach it."""
 STANDARD_ERROR, MOST_EXTENSION = 0.01, 8
 """The target relative standard error of the throughput, and the largest factor by which a trace is lengthened to reach it.
 
@@ -155,7 +149,7 @@ def measure(protocol: Any, environment: Environment, seed: int, fault_free: Rate
         horizon_s = (
             fault_free.horizon_s if fault_free.horizon_s >= 0.7 * rounds * round_s else rounds * round_s
         )
-        faults, factor, span_s, notes = _fitted_faults(
+        faults, factor, span_s, notes = rescale_faults(
             faults, n, horizon_s, round_s, getattr(protocol, "waits", False)
         )
         # Downloads shrink with the outages, so that they take the same share of the time and of the traffic.
@@ -292,7 +286,7 @@ def _with_merged_steps(protocol: Any, environment: Environment) -> tuple[Any, En
         return protocol, environment, 1
     cluster, steps = environment.cluster_or_default, _local_steps(protocol, environment)
     # A crash loses a whole merged step. To limit this error, a merged step lasts at most 1% of the mean time between faults.
-    most = 0.01 * _mean_up_s(cluster.faults, environment.topology.n) / environment.time_unit_s
+    most = 0.01 * mean_uptime_s(cluster.faults, environment.topology.n) / environment.time_unit_s
     delay = environment.requirements.delay_steps
     merged = max(k for k in range(1, int(min(steps, max(most, 1))) + 1) if steps % k == delay % k == 0)
     if merged == 1 or environment.requirements.exact_rounds:
@@ -305,64 +299,6 @@ def _with_merged_steps(protocol: Any, environment: Environment) -> tuple[Any, En
         time_unit_s=environment.time_unit_s * merged,
     )
     return dataclasses.replace(protocol, local_steps=steps // merged), environment, merged
-
-
-def _span_s(faults: Faults) -> float:
-    """Return the length in seconds of the period that a fault model's scheduled outages and network partitions cover.
-
-    This is the latest finite time at which one of them starts or ends, or 0 if there is no such time.
-    """
-    times = [time for _, *both in faults.down for time in both]
-    times += [time for *both, _ in faults.partitions for time in both]
-    return max((time for time in times if time < math.inf), default=0.0)
-
-
-def _mean_up_s(faults: Faults, n: int) -> float:
-    """Return the approximate mean time in seconds between two faults that hit the same worker, in a cluster of ``n`` workers."""
-    scheduled = len(faults.down) / n + len(faults.partitions)
-    return min(faults.crash_every_s, _span_s(faults) / scheduled if _span_s(faults) else math.inf)
-
-
-def _fitted_faults(
-    faults: Faults, n: int, horizon_s: float, round_s: float, has_barriers: bool
-) -> tuple[Faults, float, float, list[str]]:
-    """Compress a cluster's faults in time, so that a short simulation can measure their effect on throughput.
-
-    A simulation of ``horizon_s`` seconds could miss rare, long outages entirely. This function therefore makes all outages
-    shorter and more frequent by the same factor, so that workers are still down for the same fraction of the time. The throughput
-    barely changes as long as an outage lasts much longer than a communication round (``round_s``).
-
-    Returns:
-        A tuple ``(faults, factor, span_s, notes)``. ``faults`` is the fault model, compressed by ``factor``.
-        ``span_s`` is the last time at which one of
-        its scheduled (not random) faults starts or ends, or 0 if it has none. ``notes`` holds sentences for the cost report.
-    """
-    span_s = _span_s(faults)
-    needed = span_s / horizon_s
-    if not span_s:
-        # Without barriers, the workers' phases remember an outage for many rounds, so more outages would change the result.
-        if has_barriers and faults.down_s:
-            needed = OUTAGES * (faults.crash_every_s + faults.down_s) / (n * horizon_s)
-        needed = min(max(needed, 20 * faults.down_s / horizon_s), faults.down_s / (ROUNDS_DOWN * round_s))
-    factor = min(needed, _mean_up_s(faults, n) / (ROUNDS_UP * round_s))
-    notes = (
-        [f"The step time is the mean over the {span_s:.6g} s that the scheduled faults cover."]
-        if span_s
-        else []
-    )
-    if factor <= 1:
-        return faults, 1.0, span_s, notes
-    faster = dataclasses.replace(
-        faults,
-        crash_every_s=faults.crash_every_s / factor,
-        down_s=faults.down_s / factor,
-        down=tuple((worker, start / factor, end / factor) for worker, start, end in faults.down),
-        partitions=tuple((start / factor, end / factor, k) for start, end, k in faults.partitions),
-    )
-    notes.append(
-        f"Outages were simulated {factor:.3g} times as short and as frequent, which adds at most about 1%."
-    )
-    return faster, factor, span_s / factor, notes
 
 
 def _availability_correction(

@@ -11,11 +11,11 @@ import jax
 import numpy as np
 
 from decentral.algorithm import Algorithm
-from decentral.analysis.activity import summary_of
 from decentral.analysis.link_load import link_load, traffic_routes
 from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.statistics import AXES, time_to_target_summary
+from decentral.analysis.trace_summary import summary_of
 from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.cost.step.worker import performance
 from decentral.errors import DivergenceWarning, RunWarning

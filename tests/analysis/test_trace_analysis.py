@@ -15,11 +15,10 @@ from decentral.analysis.activity import (
     bytes_per_link,
     served,
     staleness,
-    summary_of,
-    trace_table,
     utilization,
 )
 from decentral.analysis.perfetto import write_perfetto
+from decentral.analysis.trace_summary import summary_of, trace_table
 from decentral.apps.report.timeline import timeline_view
 from decentral.plotting import gantt_figure, save_figure
 from decentral.protocol import Poisson, Requirements, StopAtTime

@@ -17,7 +17,7 @@ import decentral
 from decentral import cost, problem
 from decentral.cost import trust
 from decentral.cost.step import kernels, network
-from decentral.cost.step.layout import problems
+from decentral.cost.step.layout_rules import problems
 from decentral.cost.step.model import step
 from decentral.cost.step.pipeline import bubble_s
 from decentral.cost.workload.config import MODELS

@@ -8,13 +8,14 @@ from typing import Any
 import numpy as np
 
 from decentral.cost.step import network
+from decentral.cost.step.communication import reduced_behind
 from decentral.cost.step.kernels import Constants, product
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import MEMORY_FRACTION, Machine
 from decentral.cost.step.memory import Memory, memory
 from decentral.cost.step.method import BACKPROPAGATION, MethodCosts
 from decentral.cost.step.mfu import applicable, flops_per_token, utilization
-from decentral.cost.step.model import CONSTANTS, Step, reduced_behind, step
+from decentral.cost.step.model import CONSTANTS, Step, step
 from decentral.cost.step.optical import GENERATED_PER_S
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.workload.models import Workload
@@ -131,7 +132,7 @@ def estimate(
     """Estimate the time, the model FLOPs utilization (MFU) and the memory of one synchronous step.
 
     If the layout has several workers, they all-reduce their gradients. The layout is not checked; see
-    ``decentral.cost.step.layout.problems``.
+    ``decentral.cost.step.layout_rules.problems``.
 
     Args:
         model: The model that is trained, such as a :class:`Transformer`.

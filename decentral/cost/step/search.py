@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 
 from decentral.cost.step.estimate import Estimate, estimate
-from decentral.cost.step.layout import Layout, legal, problems
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.layout_rules import legal, problems
 from decentral.cost.step.machine import Machine
 from decentral.cost.step.memory import memory
 from decentral.cost.step.method import BACKPROPAGATION, MethodCosts

@@ -13,7 +13,8 @@ from decentral.cluster.hardware import Hardware
 from decentral.cluster.job import Job
 from decentral.cost.step.energy import JOULES_PER_KWH, LOAD_OVER_TDP, power_w
 from decentral.cost.step.estimate import Estimate
-from decentral.cost.step.layout import Layout, ineffective_settings
+from decentral.cost.step.layout import Layout
+from decentral.cost.step.layout_rules import ineffective_settings
 from decentral.cost.step.machine import machine_of
 from decentral.cost.step.memory import Memory
 from decentral.cost.step.method import MethodCosts

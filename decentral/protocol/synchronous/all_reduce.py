@@ -11,7 +11,8 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 
 from decentral.cluster import Cluster
-from decentral.cost.step.model import CONSTANTS, reduced_behind
+from decentral.cost.step.communication import reduced_behind
+from decentral.cost.step.model import CONSTANTS
 from decentral.errors import (
     Conflict,
     InvalidInput,

@@ -24,8 +24,8 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.analysis.activity import summary_of
 from decentral.analysis.fit_cluster import write_cluster
+from decentral.analysis.trace_summary import summary_of
 from decentral.apps.live import Processes, live, verify
 from decentral.apps.live.process import Clock
 from decentral.apps.live.wire import Wire, new_key
