@@ -8,7 +8,8 @@ from decentral.algorithm.annealed import Annealed
 from decentral.algorithm.async_local_sgd import AsyncLocalSGD
 from decentral.algorithm.base import ALGORITHMS, Algorithm, State, pytree, static
 from decentral.algorithm.choco import CHOCO, CHOCOState
-from decentral.algorithm.compression import COMPRESSORS, Compressor
+from decentral.algorithm.compression import COMPRESSORS
+from decentral.algorithm.compressor import Compressor
 from decentral.algorithm.continuized import Continuized, ContinuizedState
 from decentral.algorithm.d2 import D2, D2State
 from decentral.algorithm.dadao import DADAO, DADAOState

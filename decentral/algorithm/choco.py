@@ -11,7 +11,8 @@ import numpy as np
 import scipy.sparse as sp
 
 from decentral.algorithm.base import WithOptimizer, innermost, known, pytree, static
-from decentral.algorithm.compression import Compressor, as_compressor, compress, contraction, decompress
+from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
+from decentral.algorithm.compressor import Compressor
 from decentral.errors import InvalidInput, check_choice, check_flag
 from decentral.protocol.base import Environment, Requirements
 from decentral.topology import Topology, spectra

@@ -6,8 +6,8 @@ import dataclasses
 from typing import Any
 
 from decentral.algorithm.base import pytree, static
-from decentral.algorithm.compression import BlockTopK
 from decentral.algorithm.sparse_loco import SparseLoCo
+from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.optimizer.base import Optimizer
 
 

@@ -8,7 +8,8 @@ from decentral.algorithm.averaging import (
     Averaging,
 )
 from decentral.algorithm.base import State, pytree, static
-from decentral.algorithm.compression import BFloat16, Float16, as_compressor, compress, decompress
+from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.quantizers import BFloat16, Float16
 from decentral.errors import Conflict, check_integer
 from decentral.protocol.base import Environment, Requirements
 

@@ -8,8 +8,9 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.base import pytree, static
-from decentral.algorithm.compression import BlockTopK, Encoded
+from decentral.algorithm.compressor import Encoded
 from decentral.algorithm.diloco import DiLoCo, DiLoCoState
+from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.errors import InvalidInput
 from decentral.model.layouts import layouts_like
 

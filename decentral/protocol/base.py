@@ -1,4 +1,4 @@
-"""The interface between algorithms and protocols, and the conditions that stop a run.
+"""The interface between algorithms and protocols.
 
 An algorithm states its :class:`Requirements`, and the setup of a run computes its :class:`StepCosts`. From both, a
 :class:`Protocol` derives the :class:`Environment` of the run.
@@ -9,29 +9,25 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from numbers import Real
-from typing import Any, Self, TypeVar
 from typing import Protocol as TypingProtocol
 
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.faults import Faults
-from decentral.cluster.limits import LONGEST_NS, MOST_EVENTS
 from decentral.cluster.optical_units import OpticalUnitNode
-from decentral.config.kinds import made
 from decentral.cost.step.network import Communicator
 from decentral.cost.step.worker import WorkerStep
-from decentral.errors import Conflict, InvalidInput, RunFailed, check_choice, check_integer, check_number
+from decentral.errors import Conflict, check_choice
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.observer import Observer
 from decentral.protocol.service import Service
+from decentral.protocol.stop import Stop
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.trace.ops import StageShape
-from decentral.trace.stream import Source
 from decentral.trace.trace import Replica, Trace
 
 COMMUNICATION_PATTERNS = {
@@ -529,164 +525,6 @@ class Environment:
         return math.sqrt(2 * self.chi_1 * self.chi_2) * self.undirected.total_rate
 
 
-@dataclass(frozen=True)
-class StopAtTime:
-    """A stopping condition that ends the run after ``time_s`` simulated seconds.
-
-    Args:
-        time_s: The duration of the run in simulated seconds, above 0.
-    """
-
-    time_s: float
-
-    def __post_init__(self) -> None:
-        stop_s = check_number("stop.time_s", self.time_s, 0, LONGEST_NS / 1e9, above=True)
-        object.__setattr__(self, "time_s", stop_s)
-
-
-@dataclass(frozen=True)
-class StopAtGradients:
-    """A stopping condition that ends the run after a total number of gradients, counted over all workers.
-
-    If the last gradient completes a round of local steps, the run also includes the communication at the end of that round. The
-    details depend on the protocol:
-
-    * :class:`~decentral.Rounds` ends with a synchronization if the last gradient is also the last one of its round. DiLoCo with n
-      workers and H local steps thus ends with an outer step if ``gradients`` is a multiple of n * H. Otherwise the run ends in
-      the middle of a round, with local steps that were never synchronized. No extra gradients are computed to finish a round, and
-      no round is shortened.
-    * :class:`~decentral.Federated` delivers the uploads of all workers that have finished their local steps, and the server's
-      replies. No further gradient is completed meanwhile. Unfinished local steps never reach the server. If the server still
-      waits for a minimum number of uploads (a quorum), it sends no reply.
-    * ``AllReduce``, ``Overlapped`` and ``Server`` train a single global model, and count a gradient when it is applied to this
-      model. One update may apply several gradients. The run ends with the first update that brings the count to at least
-      ``gradients``.
-    * Asynchronous gossip has no rounds, so the run ends with the last gradient.
-    * :class:`~decentral.Pipeline` counts a batch when the last stage has computed its gradient. Earlier stages do not finish
-      the batches that are then in flight (see :doc:`/stages`).
-
-    The run does not wait for messages that a permanent network partition blocks. Some algorithms, such as Streaming DiLoCo, apply
-    an average several local steps after they send their messages. The run does not wait for such a delayed average either.
-
-    The same rules apply to runs that stop after a number of samples, epochs or tokens.
-
-    Args:
-        gradients: The number of gradients, at least 1. A float with an integer value, such as ``1e4``, is accepted.
-
-    Raises:
-        InvalidInput: ``gradients`` is not a positive integer, or exceeds the largest number of events in a run.
-
-    Example:
-        >>> import decentral
-        >>> problem = decentral.problem.quadratic(n=4, d=3)
-        >>> ring = decentral.topology.named("ring", n=4)
-        >>> result = decentral.simulate(problem, ring, decentral.Gossip(), stop=decentral.StopAtGradients(100))
-        >>> int(result.metrics["gradients"][0, -1])  # first seed, last evaluation
-        100
-    """
-
-    gradients: int
-
-    def __post_init__(self) -> None:
-        given = self.gradients
-        count = int(given) if isinstance(given, float) and given.is_integer() else given  # Accept 1e4.
-        object.__setattr__(self, "gradients", check_integer("stop.gradients", count, 1, MOST_EVENTS))
-
-
-@dataclass(frozen=True)
-class StopAtSamples:
-    """A stopping condition that ends the run once the workers together have processed a given number of training samples.
-
-    The number of samples is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`. If the
-    last gradient completes a round of local steps, the communication at the end of that round is included.
-
-    Args:
-        samples: The number of samples, above 0.
-    """
-
-    samples: float
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "samples", check_number("stop.samples", self.samples, above=True))
-
-
-@dataclass(frozen=True)
-class StopAtEpochs:
-    """A stopping condition that ends the run once the workers together have processed at least ``epochs`` epochs.
-
-    An epoch is as many samples as all workers hold together, and ``epochs`` may be a fraction. In an asynchronous run, fast
-    workers pass over their own data more often than slow ones.
-
-    The number of epochs is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`.
-
-    Args:
-        epochs: The number of passes over the data, above 0.
-    """
-
-    epochs: float
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "epochs", check_number("stop.epochs", self.epochs, above=True))
-
-
-@dataclass(frozen=True)
-class StopAtTokens:
-    """A stopping condition that ends the run once the workers together have processed a given number of tokens.
-
-    The number of tokens is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`. If the
-    last gradient completes a round of local steps, the communication at the end of that round is included.
-
-    Args:
-        tokens: The number of tokens, above 0.
-    """
-
-    tokens: float
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "tokens", check_number("stop.tokens", self.tokens, above=True))
-
-
-Stop = StopAtTime | StopAtGradients
-"""The stopping conditions that a protocol receives: a simulated time or a number of gradients."""
-Budget = StopAtSamples | StopAtEpochs | StopAtTokens
-"""The stopping conditions that specify an amount of data. They are converted to gradients once the problem is known."""
-AnyStop = Stop | Budget
-"""All stopping conditions that a user can specify."""
-
-
-def as_stop(value: Any) -> AnyStop:
-    """Convert the user's ``stop`` argument to a stopping condition.
-
-    The argument may be a number of simulated seconds, a dictionary such as the ``[stop]`` table of a spec, or a stopping
-    condition, which is returned unchanged.
-
-    Raises:
-        InvalidInput: The value is none of these.
-    """
-    if isinstance(value, Real):
-        return StopAtTime(value)  # type: ignore[arg-type]
-    if isinstance(value, Mapping):
-        return made("stop", value, STOPS, AnyStop)
-    if not isinstance(value, AnyStop):
-        classes = ", ".join(f"decentral.{known.__name__}" for known in STOPS.values())
-        raise InvalidInput(
-            "stop",
-            value,
-            f"a number of simulated seconds, a dict such as {{'kind': 'gradients', 'gradients': 100}}, or one of {classes}",
-        )
-    return value
-
-
-STOPS = {
-    "time": StopAtTime,
-    "gradients": StopAtGradients,
-    "samples": StopAtSamples,
-    "epochs": StopAtEpochs,
-    "tokens": StopAtTokens,
-}
-"""The classes of stopping conditions, by the value of ``stop.kind`` in a spec."""
-
-
 class Protocol(TypingProtocol):
     """The interface of a protocol, which decides when workers compute gradients and when they communicate.
 
@@ -736,120 +574,3 @@ class Protocol(TypingProtocol):
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of simulated events per gradient, from which the memory of a run is estimated."""
         ...
-
-
-PATIENCE = 256
-"""The factor by which :func:`until` extends the simulated time without finding a new gradient before it gives up.
-
-It then concludes that the workers have stopped computing gradients.
-"""
-
-
-class RoundIncomplete(Exception):
-    """The signal that a run must be simulated for longer, because the communication of its last round is not finished.
-
-    A protocol raises it if the requested number of gradients is reached, but the messages that follow the last gradient arrive
-    after the time up to which the run was simulated.
-    """
-
-
-class Counted(Source, TypingProtocol):
-    """The interface of objects that yield a run's events and can be truncated after a given number of gradients."""
-
-    def up_to(self, gradients: int) -> tuple[int, Self]:
-        """Truncate the events after ``gradients`` gradients, or keep all events if they contain fewer gradients than that.
-
-        Returns:
-            The number of gradients that were kept, and an object that yields the kept events.
-        """
-        ...
-
-
-S = TypeVar("S", bound=Counted)
-
-
-def _before_failure(build: Callable[[float], S], horizon_s: float, gradients: int) -> tuple[int, S]:
-    """Simulate a run that stops after ``gradients`` gradients, without failing on a deadlock that comes only afterward.
-
-    The time of the last gradient is not known in advance, so the simulation may go past it and reach such a deadlock. It is then
-    repeated up to the start of the deadlock. If that gives too few gradients, the deadlock's error is raised.
-
-    Args:
-        build: A function that simulates the run up to a given time in seconds, and returns its events.
-        horizon_s: The time up to which to simulate.
-        gradients: The number of gradients after which the events are cut off.
-
-    Returns:
-        The number of gradients that were kept, and an object that yields the kept events.
-    """
-    try:
-        return build(horizon_s).up_to(gradients)
-    except RunFailed as failure:
-        if failure.since_s >= horizon_s:
-            raise
-        taken, found = build(failure.since_s).up_to(gradients)
-        if taken < gradients:
-            raise
-        return taken, found
-
-
-def until(stop: Stop, environment: Environment, build: Callable[[float], S], headroom: float = 1.0) -> S:
-    """Generate the events of a run up to its stopping condition, by calling ``build`` with a sufficiently long time horizon.
-
-    If the run stops at a given time, ``build`` is called once with that time. If the run stops after a number of gradients, its
-    duration is not known in advance. ``build`` is then called repeatedly, with twice the horizon each time, until the events
-    contain enough gradients. The surplus events are dropped.
-
-    Args:
-        stop: The stopping condition.
-        environment: The run's topology and rates. The expected gradient rate determines the initial horizon.
-        build: A function ``build(horizon_s)`` that returns the events up to a time in seconds, as a trace or as another object
-            that can be truncated with a method ``up_to(gradients)``. A longer horizon may only append events.
-        headroom: The factor by which to lengthen the initial horizon.
-
-    Returns:
-        The events up to the stop, of the type that ``build`` returns.
-
-    Raises:
-        InvalidInput: The workers compute no gradients, or they stop computing before the requested number is reached.
-        RunFailed: The workers are deadlocked before the stop.
-    """
-    if isinstance(stop, StopAtTime):
-        return build(float(stop.time_s))
-    faults, n = environment.cluster_or_default.faults, environment.topology.n
-    rate = environment.gradients_per_s * n
-    if rate <= 0:
-        raise Conflict(
-            "stop.gradients",
-            f"The run is to stop after {stop.gradients} gradients, but the workers compute none. Stop by time instead.",
-            got=stop.gradients,
-        )
-    all_down_s = faults.all_down_s(n).tolist()
-    # The search doubles the time in which some worker is up, so that a long outage of all workers costs nothing.
-    working_s = headroom * 1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate
-    before, progress_s = -1, 0.0
-    while True:
-        horizon_s = working_s
-        for from_s, until_s in all_down_s:
-            if from_s < horizon_s and until_s < math.inf:
-                horizon_s += until_s - from_s
-        try:
-            taken, found = _before_failure(build, horizon_s, stop.gradients)
-        except RoundIncomplete:
-            working_s *= 2
-            continue
-        if taken >= stop.gradients:
-            return found
-        if taken > before:
-            progress_s = working_s
-        elif working_s > PATIENCE * (progress_s + faults.down_s):
-            reason = f"no further one finishes within {horizon_s:.3g} s"
-            if all_down_s and all_down_s[-1][0] < horizon_s < all_down_s[-1][1]:
-                reason = f"all workers are permanently down from {all_down_s[-1][0]:g} s on"
-            raise Conflict(
-                "stop.gradients",
-                f"The run is to stop after {stop.gradients} gradients, but only {taken} are computed, and {reason}. "
-                "Stop after fewer gradients, or by time.",
-                got=stop.gradients,
-            )
-        working_s, before = 2 * working_s, taken

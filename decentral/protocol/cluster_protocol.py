@@ -15,16 +15,10 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.limits import check_draws, to_ns
 from decentral.errors import ProtocolError
-from decentral.protocol.base import (
-    Environment,
-    Requirements,
-    StepCosts,
-    Stop,
-    StopAtGradients,
-    kind_of,
-    until,
-)
+from decentral.protocol.base import Environment, Requirements, StepCosts, kind_of
+from decentral.protocol.horizon import until
 from decentral.protocol.service import gradient_rate
+from decentral.protocol.stop import Stop, StopAtGradients
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.merging import joined
 from decentral.trace.trace import Replica, Trace
@@ -94,8 +88,8 @@ class ClusterProtocol:
         If False, the run ends with its last gradient. If a subclass returns True, its method :meth:`run` must:
 
         * stop computing after ``environment.gradient_budget`` gradients, and simulate the remaining communication;
-        * raise :class:`~decentral.protocol.base.RoundIncomplete` if the simulated time ends before that communication does. The
-          caller then tries again with a later end time.
+        * raise :class:`~decentral.protocol.horizon.RoundIncomplete` if the simulated time ends before that communication does.
+          The caller then tries again with a later end time.
         """
         return False
 

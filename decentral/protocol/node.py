@@ -13,9 +13,10 @@ from typing import Any, ClassVar
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.transport import LinkTable
 from decentral.errors import InvalidInput, ProtocolError, RunFailed
-from decentral.protocol.base import Environment, Requirements, RoundIncomplete, StepCosts
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.context import Context, Message
+from decentral.protocol.horizon import RoundIncomplete
 from decentral.protocol.overlap import message_s
 from decentral.protocol.simulator import Simulator
 from decentral.topology import DirectedTopology, Topology

@@ -16,13 +16,14 @@ import numpy as np
 from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
 from decentral.cluster.edge_links import EdgeLinks
 from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest
-from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtGradients, StopAtTime
+from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, bulk_pieces, can_generate_in_bulk
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
+from decentral.protocol.stop import Stop, StopAtGradients, StopAtTime
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.topology.rates import optimal_rates_within
 from decentral.trace.merging import joined

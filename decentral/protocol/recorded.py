@@ -12,7 +12,8 @@ import numpy as np
 from decentral import files
 from decentral.cluster.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput
-from decentral.protocol.base import Environment, Requirements, StepCosts, Stop, StopAtTime
+from decentral.protocol.base import Environment, Requirements, StepCosts
+from decentral.protocol.stop import Stop, StopAtTime
 from decentral.topology import Topology
 from decentral.trace.import_trace import read_log
 from decentral.trace.ops import COPY, GRADIENT_START, PULL, RESET, SEND

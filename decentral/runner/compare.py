@@ -19,7 +19,7 @@ from decentral.errors import InvalidInput, InvalidInputs
 from decentral.executor.devices import Devices, as_devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
-from decentral.protocol.base import as_stop
+from decentral.protocol.stop import as_stop
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison
 from decentral.results.record import Record

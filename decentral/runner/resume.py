@@ -14,7 +14,7 @@ from decentral import files, loggers, ranks
 from decentral.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, RunWarning
 from decentral.protocol import AnyStop
-from decentral.protocol.base import STOPS, as_stop
+from decentral.protocol.stop import STOPS, as_stop
 from decentral.results import folder as folders
 from decentral.results.arithmetic import warn_of_inexact_resumption
 from decentral.results.checkpoint import read_checkpoint, verify_checkpoint

@@ -12,7 +12,7 @@ from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Stop, StopAtEpochs, StopAtGradients, StopAtTokens
-from decentral.protocol.base import Budget
+from decentral.protocol.stop import Budget
 
 _OTHER_STOP = "Set the stop to a simulated time or a number of gradients instead."
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 
 from decentral.algorithm import SGD, Algorithm, Optimizer
 from decentral.algorithm.base import innermost
-from decentral.algorithm.compression import Sketch
 from decentral.algorithm.petra import PETRA, VARIANTS
+from decentral.algorithm.sketch import Sketch
 from decentral.cluster import Cluster, Job
 from decentral.cluster.compute import IndependentTimes
 from decentral.cost.step.estimate import PASSES, Estimate, optimizer_step_s

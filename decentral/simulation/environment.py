@@ -14,7 +14,7 @@ from functools import lru_cache
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import name_in_messages
-from decentral.algorithm.compression import Sketch
+from decentral.algorithm.sketch import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime

@@ -31,7 +31,7 @@ from decentral.optical.newma import DETECTORS, Newma
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
-from decentral.protocol.base import as_stop
+from decentral.protocol.stop import as_stop
 from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.environment import environment_of, with_gradient_time

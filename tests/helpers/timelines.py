@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal
 from decentral.executor.batched.schedule import make_plan
-from decentral.protocol.base import Requirements, StepCosts, StopAtTime
+from decentral.protocol.base import Requirements, StepCosts
+from decentral.protocol.stop import StopAtTime
 from decentral.topology import Topology, named
 
 

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 from decentral.analysis.activity import bytes_per_link
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, Purpose, uniforms
 from decentral.cluster.compute import Constant, Exponential, RecordedTimes
-from decentral.protocol.base import Requirements, StopAtGradients
+from decentral.protocol.base import Requirements
 from decentral.protocol.mailbox import Mailbox
+from decentral.protocol.stop import StopAtGradients
 from decentral.topology import named, named_directed
 from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.timelines import check, clusters, graphs, rows, same_as_start, timeline

@@ -12,8 +12,9 @@ import decentral
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import Constant, LogNormal, RecordedTimes
 from decentral.errors import RunFailed
-from decentral.protocol.base import Requirements, StopAtGradients, StopAtTime
+from decentral.protocol.base import Requirements
 from decentral.protocol.rendezvous import Rendezvous, poisson_counts
+from decentral.protocol.stop import StopAtGradients, StopAtTime
 from decentral.topology import Topology, named, named_directed
 from tests.helpers.errors import raises_invalid, raises_with, warns_with
 from tests.helpers.timelines import check, clusters, disjoint, graphs, rows, same_as_start, timeline

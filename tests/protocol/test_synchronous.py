@@ -8,7 +8,7 @@ import pytest
 from decentral.cluster import Cluster, Faults
 from decentral.cluster.compute import Constant, Exponential, Markov
 from decentral.protocol import AllReduce, Overlapped, Requirements, Rounds, StopAtTime
-from decentral.protocol.synchronous import base as synchronous
+from decentral.protocol.synchronous import compute_times
 from decentral.topology import named
 from decentral.trace.merging import joined
 
@@ -33,7 +33,7 @@ def test_block_and_piece_sizes_do_not_change_the_trace(protocol, pattern, monkey
     )
     environment = environment_of(protocol, pattern, cluster)
     whole = protocol.timeline(environment, StopAtTime(300.0), 1)
-    monkeypatch.setattr(synchronous, "BUFFERED_DRAWS", 1)
+    monkeypatch.setattr(compute_times, "BUFFERED_DRAWS", 1)
     again = joined(list(protocol.stream(environment, StopAtTime(300.0), 1).pieces(7)))
     assert again.hash == whole.hash
     np.testing.assert_array_equal(again.duration_s, whole.duration_s)
@@ -41,7 +41,7 @@ def test_block_and_piece_sizes_do_not_change_the_trace(protocol, pattern, monkey
 
 @pytest.mark.parametrize("protocol", [Rounds(round_s=1e6), Rounds(local_steps=10**9)])
 def test_one_long_round_streams_in_bounded_memory(protocol, monkeypatch):
-    monkeypatch.setattr(synchronous, "BUFFERED_DRAWS", 1024)
+    monkeypatch.setattr(compute_times, "BUFFERED_DRAWS", 1024)
     environment, peaks = environment_of(protocol, "average", Cluster(Exponential(1.0), speeds=(1.0, 0.1))), []
     for time_s in (5e3, 5e3, 5e4):  # the first run warms up caches
         tracemalloc.start()

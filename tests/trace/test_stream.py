@@ -33,7 +33,7 @@ from decentral.protocol import (
     cluster_protocol,
 )
 from decentral.protocol.service import Service
-from decentral.protocol.synchronous import base as synchronous
+from decentral.protocol.synchronous import compute_times
 from decentral.results.record import Record
 from decentral.runner.resume import resume
 from decentral.runner.run import run
@@ -93,7 +93,7 @@ def clocks(protocol, cluster, graph=RING, message_bytes=100, service=None):
 def draw_few(monkeypatch):
     """Buffer only 16 compute times per worker, so that a run refills the buffers several times."""
     monkeypatch.setattr(durations, "BUFFERED_DRAWS", 1)
-    monkeypatch.setattr(synchronous, "BUFFERED_DRAWS", 1)
+    monkeypatch.setattr(compute_times, "BUFFERED_DRAWS", 1)
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.meta_parameters import MetaParameters
 from decentral.problem import Problem
 from decentral.protocol import Protocol
-from decentral.protocol.base import AnyStop
+from decentral.protocol.stop import AnyStop
 from decentral.pytrees import pytree, static
 from decentral.random_keys import Draw
 from decentral.results.record import Record

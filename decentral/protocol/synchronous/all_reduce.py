@@ -25,7 +25,7 @@ from decentral.errors import (
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
-from decentral.protocol.synchronous.base import SynchronousRun, barrier, count_started
+from decentral.protocol.synchronous.base import SynchronousRun, barrier
 from decentral.protocol.synchronous.collectives import (
     COLLECTIVES,
     FIXED_DURATION_NEEDS,
@@ -34,6 +34,7 @@ from decentral.protocol.synchronous.collectives import (
     Collective,
     check_times,
 )
+from decentral.protocol.synchronous.compute_times import count_started
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import FETCH, STEP, WORK
 from decentral.trace.trace import Trace

@@ -25,12 +25,12 @@ import numpy as np
 from decentral.cluster.limits import LONGEST_NS
 from decentral.compiling import NONE, enlarged
 from decentral.errors import Conflict
-from decentral.protocol.base import RoundIncomplete
+from decentral.protocol.horizon import RoundIncomplete
 from decentral.protocol.observer import EndOfEvents
 from decentral.protocol.synchronous import drifting_events as events
-from decentral.protocol.synchronous.base import NEVER
 from decentral.protocol.synchronous.drifting_events import Request
 from decentral.protocol.synchronous.drifting_traffic import Traffic, Wiring
+from decentral.protocol.synchronous.outages import NEVER
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, RoundLog
 from decentral.protocol.synchronous.rounds_run import RoundsRun
 from decentral.trace.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, MIX, Op

@@ -16,12 +16,13 @@ from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
 from decentral.protocol.observer import ObserverRequired
-from decentral.protocol.synchronous.base import NEVER, SynchronousRun
+from decentral.protocol.synchronous.base import SynchronousRun
 from decentral.protocol.synchronous.collectives import (
     has_identical_links,
     simultaneous_transmissions_ns,
     step_ns,
 )
+from decentral.protocol.synchronous.outages import NEVER
 from decentral.protocol.synchronous.round_log import RoundLog
 from decentral.topology import Schedule
 from decentral.trace.ops import EXCHANGE, MIX

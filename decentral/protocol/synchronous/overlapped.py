@@ -10,9 +10,10 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer
-from decentral.protocol.base import Environment, Stop, StopAtGradients
+from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import ClusterProtocol, Pieces
-from decentral.protocol.synchronous.base import NEVER, StartedGradients, SynchronousRun, barrier
+from decentral.protocol.stop import Stop, StopAtGradients
+from decentral.protocol.synchronous.base import SynchronousRun, barrier
 from decentral.protocol.synchronous.collectives import (
     COLLECTIVES,
     FIXED_DURATION_NEEDS,
@@ -21,6 +22,8 @@ from decentral.protocol.synchronous.collectives import (
     Collective,
     check_times,
 )
+from decentral.protocol.synchronous.compute_times import StartedGradients
+from decentral.protocol.synchronous.outages import NEVER
 from decentral.trace.groups import Groups
 from decentral.trace.ops import FETCH, LOAD, REDUCE
 from decentral.trace.trace import Replica, Trace

@@ -9,11 +9,13 @@ import numpy as np
 
 from decentral.cluster import Purpose
 from decentral.cluster.limits import LONGEST_NS
-from decentral.protocol.base import Environment, RoundIncomplete
+from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
-from decentral.protocol.synchronous.base import NEVER, SynchronousRun, barrier
+from decentral.protocol.horizon import RoundIncomplete
+from decentral.protocol.synchronous.base import SynchronousRun, barrier
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
 from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
+from decentral.protocol.synchronous.outages import NEVER
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.trace.ops import (
     ABANDON,

@@ -1,0 +1,142 @@
+"""The base classes of compressors, and the compressed form of a tensor."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral.algorithm.base import pytree, static
+from decentral.algorithm.compression import COMPRESSORS
+from decentral.errors import (
+    InvalidInput,
+    check_number,
+)
+from decentral.model.layouts import Labels, Layout, layouts_like
+
+
+class Compressor:
+    """The base class of message compressors.
+
+    A compressor is a frozen dataclass of Python values, stored in a static field of an algorithm. A subclass defines
+    :meth:`encode`, :meth:`decode` and :meth:`delta`.
+    """
+
+    layouts: Labels | None = None
+    """The layouts of the model's tensors, if the compressor depends on the order of their entries. A simulation sets them."""
+
+    @property
+    def reducible(self) -> bool:
+        """Whether the workers' compressed messages can be averaged with an all-reduce, instead of an all-gather.
+
+        An all-reduce sends partial sums of the messages, so such a sum must fit into the size of one message. This holds for two
+        kinds of compressors:
+
+        - Quantizers that send every entry, because each partial sum can be quantized again.
+        - Compressors that multiply by a matrix, if all workers use the same matrix.
+
+        It does not hold for sparse messages, whose sum has more nonzero entries than each message.
+        """
+        return False
+
+    def encode(self, leaf: jax.Array, key: jax.Array) -> tuple[jax.Array, ...]:
+        """Compress one tensor, and return the tuple of arrays that is transmitted for it.
+
+        Args:
+            leaf: The tensor to compress.
+            key: A JAX random key, which only random compressors use.
+        """
+        raise NotImplementedError
+
+    def decode(self, sent: tuple[jax.Array, ...], shape: tuple[int, ...]) -> jax.Array:
+        """Reconstruct a dense tensor from its compressed form.
+
+        Args:
+            sent: The tuple of arrays that :meth:`encode` returned.
+            shape: The shape of the original tensor.
+        """
+        raise NotImplementedError
+
+    def delta(self, size: int) -> float:
+        """Return the compressor's contraction factor delta for a vector of ``size`` entries.
+
+        Let C(x) be the vector x after compression and decoding. Then ``E||C(x) - x||^2 <= (1 - delta) ||x||^2``. A lossless
+        compressor has delta = 1, and delta = 0 means that there is no guarantee.
+        """
+        raise NotImplementedError
+
+    def compress(self, tree: Any, key: jax.Array) -> Any:
+        """Compress every tensor of a pytree.
+
+        Args:
+            tree: A pytree of arrays, such as a model or a gradient.
+            key: A JAX random key, which is split so that each tensor gets its own.
+
+        Returns:
+            A pytree of the same structure, with an :class:`Encoded` object in place of each tensor.
+        """
+        leaves, structure = jax.tree.flatten(tree)
+        layouts = jax.tree.leaves(layouts_like(self.layouts, tree))
+        keys = jax.random.split(key, len(leaves))
+        # A tensor gets the same random numbers whatever a framework calls it.
+        ranks = np.argsort(np.argsort([layout.rank for layout in layouts], kind="stable")).tolist()
+        sent = [
+            Encoded(self.encode(layout.standardize(leaf), keys[rank]), self, layout, leaf.dtype)
+            for leaf, layout, rank in zip(leaves, layouts, ranks, strict=True)
+        ]
+        return jax.tree.unflatten(structure, sent)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the compressor's name (under ``"kind"``) and its settings as a dict, as written in an experiment file."""
+        kind = next(kind for kind, cls in COMPRESSORS.items() if type(self) is cls)
+        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.init}  # type: ignore[arg-type]
+        return {"kind": kind, **{name: value for name, value in fields.items() if value is not None}}
+
+
+@pytree
+class Encoded:
+    """One compressed tensor of a message.
+
+    Attributes:
+        sent: The arrays that are transmitted.
+        compressor: The compressor that produced these arrays and can decode them.
+        layout: The layout of the original tensor, whose standard form was encoded.
+        dtype: The dtype of the original tensor.
+    """
+
+    sent: tuple[jax.Array, ...]
+    compressor: Compressor = static()
+    layout: Layout = static()
+    dtype: Any = static()
+
+
+@dataclasses.dataclass(frozen=True)
+class Ordered(Compressor):
+    """The base class of compressors whose result can depend on the order of a model's tensors and of their entries."""
+
+    layouts: Labels | None = dataclasses.field(default=None, init=False, repr=False)
+
+
+@dataclasses.dataclass(frozen=True)
+class Fractional(Ordered):
+    """The base class of compressors that send a fixed fraction of each leaf's entries.
+
+    Args:
+        fraction: The share of each leaf's entries that is sent, in (0, 1]. At least one entry is sent.
+    """
+
+    fraction: float = 0.1
+
+    def __post_init__(self) -> None:
+        check_number("compressor.fraction", self.fraction, above=True)
+        if self.fraction > 1:
+            raise InvalidInput("compressor.fraction", self.fraction, "a number above 0 and at most 1")
+
+    def kept(self, size: int) -> int:
+        """Return the number of values that are sent for a leaf with ``size`` entries."""
+        return max(1, round(self.fraction * size))
+
+    def delta(self, size: int) -> float:
+        return self.kept(size) / size

@@ -1,0 +1,170 @@
+"""The conditions that stop a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from numbers import Real
+from typing import Any
+
+from decentral.cluster.limits import LONGEST_NS, MOST_EVENTS
+from decentral.config.kinds import made
+from decentral.errors import InvalidInput, check_integer, check_number
+
+
+@dataclass(frozen=True)
+class StopAtTime:
+    """A stopping condition that ends the run after ``time_s`` simulated seconds.
+
+    Args:
+        time_s: The duration of the run in simulated seconds, above 0.
+    """
+
+    time_s: float
+
+    def __post_init__(self) -> None:
+        stop_s = check_number("stop.time_s", self.time_s, 0, LONGEST_NS / 1e9, above=True)
+        object.__setattr__(self, "time_s", stop_s)
+
+
+@dataclass(frozen=True)
+class StopAtGradients:
+    """A stopping condition that ends the run after a total number of gradients, counted over all workers.
+
+    If the last gradient completes a round of local steps, the run also includes the communication at the end of that round. The
+    details depend on the protocol:
+
+    * :class:`~decentral.Rounds` ends with a synchronization if the last gradient is also the last one of its round. DiLoCo with n
+      workers and H local steps thus ends with an outer step if ``gradients`` is a multiple of n * H. Otherwise the run ends in
+      the middle of a round, with local steps that were never synchronized. No extra gradients are computed to finish a round, and
+      no round is shortened.
+    * :class:`~decentral.Federated` delivers the uploads of all workers that have finished their local steps, and the server's
+      replies. No further gradient is completed meanwhile. Unfinished local steps never reach the server. If the server still
+      waits for a minimum number of uploads (a quorum), it sends no reply.
+    * ``AllReduce``, ``Overlapped`` and ``Server`` train a single global model, and count a gradient when it is applied to this
+      model. One update may apply several gradients. The run ends with the first update that brings the count to at least
+      ``gradients``.
+    * Asynchronous gossip has no rounds, so the run ends with the last gradient.
+    * :class:`~decentral.Pipeline` counts a batch when the last stage has computed its gradient. Earlier stages do not finish
+      the batches that are then in flight (see :doc:`/stages`).
+
+    The run does not wait for messages that a permanent network partition blocks. Some algorithms, such as Streaming DiLoCo, apply
+    an average several local steps after they send their messages. The run does not wait for such a delayed average either.
+
+    The same rules apply to runs that stop after a number of samples, epochs or tokens.
+
+    Args:
+        gradients: The number of gradients, at least 1. A float with an integer value, such as ``1e4``, is accepted.
+
+    Raises:
+        InvalidInput: ``gradients`` is not a positive integer, or exceeds the largest number of events in a run.
+
+    Example:
+        >>> import decentral
+        >>> problem = decentral.problem.quadratic(n=4, d=3)
+        >>> ring = decentral.topology.named("ring", n=4)
+        >>> result = decentral.simulate(problem, ring, decentral.Gossip(), stop=decentral.StopAtGradients(100))
+        >>> int(result.metrics["gradients"][0, -1])  # first seed, last evaluation
+        100
+    """
+
+    gradients: int
+
+    def __post_init__(self) -> None:
+        given = self.gradients
+        count = int(given) if isinstance(given, float) and given.is_integer() else given  # Accept 1e4.
+        object.__setattr__(self, "gradients", check_integer("stop.gradients", count, 1, MOST_EVENTS))
+
+
+@dataclass(frozen=True)
+class StopAtSamples:
+    """A stopping condition that ends the run once the workers together have processed a given number of training samples.
+
+    The number of samples is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`. If the
+    last gradient completes a round of local steps, the communication at the end of that round is included.
+
+    Args:
+        samples: The number of samples, above 0.
+    """
+
+    samples: float
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "samples", check_number("stop.samples", self.samples, above=True))
+
+
+@dataclass(frozen=True)
+class StopAtEpochs:
+    """A stopping condition that ends the run once the workers together have processed at least ``epochs`` epochs.
+
+    An epoch is as many samples as all workers hold together, and ``epochs`` may be a fraction. In an asynchronous run, fast
+    workers pass over their own data more often than slow ones.
+
+    The number of epochs is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`.
+
+    Args:
+        epochs: The number of passes over the data, above 0.
+    """
+
+    epochs: float
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "epochs", check_number("stop.epochs", self.epochs, above=True))
+
+
+@dataclass(frozen=True)
+class StopAtTokens:
+    """A stopping condition that ends the run once the workers together have processed a given number of tokens.
+
+    The number of tokens is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`. If the
+    last gradient completes a round of local steps, the communication at the end of that round is included.
+
+    Args:
+        tokens: The number of tokens, above 0.
+    """
+
+    tokens: float
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "tokens", check_number("stop.tokens", self.tokens, above=True))
+
+
+Stop = StopAtTime | StopAtGradients
+"""The stopping conditions that a protocol receives: a simulated time or a number of gradients."""
+Budget = StopAtSamples | StopAtEpochs | StopAtTokens
+"""The stopping conditions that specify an amount of data. They are converted to gradients once the problem is known."""
+AnyStop = Stop | Budget
+"""All stopping conditions that a user can specify."""
+
+
+def as_stop(value: Any) -> AnyStop:
+    """Convert the user's ``stop`` argument to a stopping condition.
+
+    The argument may be a number of simulated seconds, a dictionary such as the ``[stop]`` table of a spec, or a stopping
+    condition, which is returned unchanged.
+
+    Raises:
+        InvalidInput: The value is none of these.
+    """
+    if isinstance(value, Real):
+        return StopAtTime(value)  # type: ignore[arg-type]
+    if isinstance(value, Mapping):
+        return made("stop", value, STOPS, AnyStop)
+    if not isinstance(value, AnyStop):
+        classes = ", ".join(f"decentral.{known.__name__}" for known in STOPS.values())
+        raise InvalidInput(
+            "stop",
+            value,
+            f"a number of simulated seconds, a dict such as {{'kind': 'gradients', 'gradients': 100}}, or one of {classes}",
+        )
+    return value
+
+
+STOPS = {
+    "time": StopAtTime,
+    "gradients": StopAtGradients,
+    "samples": StopAtSamples,
+    "epochs": StopAtEpochs,
+    "tokens": StopAtTokens,
+}
+"""The classes of stopping conditions, by the value of ``stop.kind`` in a spec."""

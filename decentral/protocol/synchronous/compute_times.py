@@ -1,0 +1,162 @@
+"""The compute times of synchronous runs, drawn in blocks for all workers."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.compute import check_surprise, duration_ns
+from decentral.protocol.synchronous.outages import NEVER
+
+BUFFERED_DRAWS = 2**17
+"""The number of compute times that are drawn in advance for all workers together, but at least 16 per worker."""
+
+
+class StartedGradients(NamedTuple):
+    """The timing of the gradients that a group of workers has started, with one array entry per gradient.
+
+    Attributes:
+        owner: The position of the gradient's worker within the group. If the group's ranks are in the array ``workers``, then
+            ``workers[owner]`` gives the rank for each gradient.
+        duration_ns: The compute time of the gradient.
+        end_ns: The time at which the gradient ends, unless it is interrupted.
+    """
+
+    owner: np.ndarray
+    duration_ns: np.ndarray
+    end_ns: np.ndarray
+
+    @classmethod
+    def joined(cls, parts: list[StartedGradients]) -> StartedGradients:
+        """Concatenate several ``StartedGradients`` into one, field by field."""
+        if len(parts) == 1:
+            return parts[0]
+        return (
+            cls(*map(np.concatenate, zip(*parts, strict=True))) if parts else cls(*np.empty((3, 0), np.int64))
+        )
+
+
+class ComputeTimeBuffer:
+    """A buffer of the workers' random compute times, which are drawn in advance from one random stream per worker.
+
+    The k-th gradient that a worker starts takes the k-th compute time of its stream, whether or not the gradient is completed.
+    The times are drawn in blocks, which has no effect on their values.
+
+    Attributes:
+        block: The number of compute times that are buffered for each worker.
+        gradients_per_s: The expected number of gradients per second of all workers together, if they never wait.
+    """
+
+    def __init__(self, cluster: Cluster, n: int, seed: int, horizon_s: float) -> None:
+        self._model, self._seed, self._horizon_s = cluster.compute, seed, horizon_s
+        self._speeds = cluster.speed_of(n, seed)
+        self.gradients_per_s = float(self._speeds.sum()) / self._model.mean_s
+        expected = horizon_s * float(self._speeds.max()) / self._model.mean_s
+        self.block = int(min(expected + 4, max(BUFFERED_DRAWS // n, 16)))
+        self._buffer = np.empty((n, 0), np.int64)
+        self._drawn = np.zeros(n, np.int64)  # draws of each worker that have entered the buffer
+        self._next = np.zeros(n, np.int64)  # index of each worker's next draw in the flattened buffer
+        self._available = 0  # a lower bound on the unused draws in any row of the buffer
+
+    def peek(
+        self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Look up the durations and end times of the next ``count`` gradients of some workers, without marking them as started.
+
+        If a worker computes fewer gradients, ``limits`` gives their number, and its further times are meaningless.
+
+        Returns:
+            ``(duration_ns, end_ns)``, both of shape ``(count, workers)``, if each worker computes the gradients one after
+            the other from ``start_ns`` on.
+        """
+        if count > self._available:
+            self._refill(count)
+        if count == 1:
+            durations = self._buffer.take(self._next[workers])[None]
+            return durations, durations + start_ns
+        durations = self._buffer.take(self._next[workers] + np.arange(count)[:, None])
+        # A sum can overflow only after it has passed every horizon, and the running maximum keeps it there.
+        return durations, np.maximum.accumulate(np.add.accumulate(durations) + start_ns)
+
+    def consume(self, workers: np.ndarray, counts: int | np.ndarray, stop_ns: int = NEVER) -> None:
+        """Mark buffered compute times as used, after each of the ``workers`` has started ``counts`` gradients.
+
+        The times must have been looked up with :meth:`peek` just before. Gradients are interrupted at ``stop_ns``.
+        """
+        self._next[workers] += counts
+        self._available -= counts if isinstance(counts, int) else int(counts.max())
+
+    def lend(self) -> tuple[np.ndarray, np.ndarray]:
+        """Refill the buffer and return it, shape ``(n, block)``, with the flat index of each worker's next compute time.
+
+        The caller advances these indices in place, and calls the method again when one reaches the end of its row.
+        """
+        self._refill(1)
+        self._available = 0
+        return self._buffer, self._next
+
+    def compute(
+        self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray
+    ) -> StartedGradients:
+        """Let each worker start one gradient after another until it has none remaining or reaches its time limit.
+
+        Args:
+            workers: The ranks of the workers. The other arguments have the same shape.
+            clock_ns: The time at which each worker starts. It is advanced in place to the end of its last gradient.
+            remaining: The largest number of gradients to start. It is decreased in place.
+            until_ns: A worker starts no gradient at this time or later.
+
+        Returns:
+            The gradients that were started. Those of one worker are in chronological order.
+        """
+        parts, count = [], 2
+        while (busy := ((remaining > 0) & (clock_ns < until_ns)).nonzero()[0]).size:
+            count = min(4 * count, self.block)
+            ranks = workers[busy]
+            durations, ends = self.peek(ranks, clock_ns[busy], count)
+            counts = np.minimum(count_started(ends, until_ns[busy]), remaining[busy])
+            self.consume(ranks, counts)
+            remaining[busy] -= counts
+            clock_ns[busy] = ends[counts - 1, np.arange(len(busy))]
+            started = np.arange(count) < counts[:, None]
+            parts.append(StartedGradients(busy.repeat(counts), durations.T[started], ends.T[started]))
+        return StartedGradients.joined(parts)
+
+    def _refill(self, count: int) -> None:
+        """Draw new compute times for the workers whose buffers run low, so that each has at least ``count`` unused ones."""
+        n, width = self._buffer.shape
+        unused = (np.arange(n) + 1) * width - self._next
+        check_surprise(self._model, self._speeds, float((self._drawn - unused).sum()), self._horizon_s)
+        self.block = max(self.block, count)
+        rows = np.flatnonzero((unused < max(count, width // 2)) | (width < self.block))
+        kept = self._buffer[rows][np.arange(width) >= width - unused[rows, None]]
+        missing = self.block - unused[rows]
+        seconds = self._model.draw(self._seed, rows, self._drawn[rows], missing, n)
+
+        refilled = np.empty((len(rows), self.block), np.int64)
+        is_kept = np.arange(self.block) < unused[rows, None]
+        refilled[is_kept] = kept
+        refilled[~is_kept] = duration_ns(seconds, self._speeds[rows].repeat(missing))
+        if width < self.block:
+            self._buffer = refilled
+        else:
+            self._buffer[rows] = refilled
+        self._drawn[rows] += missing
+        self._next[rows] = rows * self.block
+        unused[rows] = self.block
+        self._available = int(unused.min())
+
+
+def count_started(end_ns: np.ndarray, until_ns: np.ndarray) -> np.ndarray:
+    """Return how many gradients each worker starts before a deadline, if it computes them back to back.
+
+    Args:
+        end_ns: The time at which each gradient would end, shape ``(gradients, workers)``.
+        until_ns: The deadline of each worker, shape ``(workers,)``.
+
+    Returns:
+        The counts, shape ``(workers,)``. Each is at least 1, because the first gradient is assumed to have started.
+    """
+    return 1 + (end_ns[:-1] < until_ns).sum(axis=0)
