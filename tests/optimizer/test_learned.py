@@ -11,7 +11,7 @@ import pytest
 from safetensors.numpy import save_file
 
 from decentral import Gossip, Trace, problem, replay
-from decentral.optimizer import learned as optimizer
+from decentral.optimizer import blocks
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.optimizer.learned import learned, time_features
 from decentral.optimizer.meta_parameters import (
@@ -163,8 +163,8 @@ def test_blocks_of_a_tensor_are_the_tensor(monkeypatch):
     }
     whole = learned(some_meta())
     state, updates = whole.init(params), []
-    for size in (optimizer.BLOCK, 10):
-        monkeypatch.setattr(optimizer, "BLOCK", size)
+    for size in (blocks.BLOCK, 10):
+        monkeypatch.setattr(blocks, "BLOCK", size)
         updates.append(jax.jit(learned(some_meta()).update)(params, state, params))
     close(updates[1], updates[0], 1e-12)
 

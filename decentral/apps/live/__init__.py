@@ -4,8 +4,8 @@
 """
 
 # wire.py carries messages. process.py is the event loop of every process, on which coordinator.py and worker.py build.
-# host.py runs the nodes of a message-driven protocol, rounds.py implements real collectives, and kernels.py does the
-# arithmetic. log.py turns the processes' logs into a trace, and replay.py checks it.
+# host.py and context.py run the nodes of a message-driven protocol. rounds.py, leaders.py and gossip.py implement
+# synchronous rounds, and kernels.py does the arithmetic. merging.py turns the logs into a trace, and replay.py checks it.
 
 import lazy_loader
 

@@ -9,7 +9,6 @@ import math
 import shutil
 import tempfile
 import time
-import warnings
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -17,35 +16,30 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import jax
-import numpy as np
-
 from decentral import files, ranks
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import as_algorithm
 from decentral.apps.live.coordinator import Caller
-from decentral.apps.live.job import Code, Job
-from decentral.apps.live.kernels import export
-from decentral.apps.live.log import Kept, merged
-from decentral.apps.live.replay import Elements, place_of
+from decentral.apps.live.job import Job
+from decentral.apps.live.log import Kept
+from decentral.apps.live.merging import merged
+from decentral.apps.live.replay import place_of
 from decentral.apps.live.roles import check_protocol, roles_of
+from decentral.apps.live.start import at_start, averaging_weights
+from decentral.apps.live.support import check_setup
 from decentral.apps.live.wire import Wire, new_key
 from decentral.cluster import Cluster
-from decentral.cluster.faults import Partitions
-from decentral.cluster.links import NodeLinks
 from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, check_number
 from decentral.host_memory import available_bytes
 from decentral.problem import Problem
 from decentral.progress import bar
 from decentral.protocol import (
     Environment,
-    Federated,
     Poisson,
     Protocol,
     Rendezvous,
     Stop,
     StopAtGradients,
-    StopAtTime,
 )
 from decentral.results import folder as folders
 from decentral.results.record import Record
@@ -54,14 +48,12 @@ from decentral.runner.launchers import Launcher, launcher_from, submit
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import require_gradients
 from decentral.simulation.outcome import with_target
-from decentral.simulation.setup import Setup, replay_setup, user_setup
-from decentral.simulation.shapes import flows, model_state_rule
+from decentral.simulation.setup import Setup, user_setup
+from decentral.simulation.shapes import flows
 from decentral.simulation.simulation import Simulation
-from decentral.simulation.weights import with_objective_weights, worker_weights
+from decentral.simulation.weights import worker_weights
 from decentral.topology import Topology
-from decentral.trace.groups import Groups
 from decentral.trace.merging import merge
-from decentral.trace.ops import AVERAGE, Op
 from decentral.trace.trace import Trace
 
 PROCESS_BYTES = 400e6
@@ -214,7 +206,7 @@ class Processes:
                 or it cannot listen on the address ``listen``.
         """
         for setup in setups:
-            _check(setup)
+            check_setup(setup)
         n, most = setups[0].problems[0].n_workers, available_bytes() // PROCESS_BYTES
         if str(self.launcher).startswith("spawn") and n > most:
             raise Conflict(
@@ -328,7 +320,7 @@ class Processes:
                     initial[place_of(node, initial)],
                 )
 
-            weigh = partial(_weights, worker_weights([problem], n), n)
+            weigh = partial(averaging_weights, worker_weights([problem], n), n)
             caller = Caller(
                 n + bool(roles.server), launch, self.wait_s, weigh, lambda done: shown.update(done - shown.n)
             )
@@ -390,143 +382,3 @@ def _run_seeds(
         for trace, environment in zip(traces, environments, strict=True)
     ]
     return marked, kept, environments
-
-
-def _check(run: Setup) -> None:
-    name, problem, algorithm, environment = run.name, run.problems[0], run.algorithms[0], run.environments[0]
-    has_outages = environment.cluster_or_default.faults.outage
-    if has_outages and isinstance(run.protocol, Federated) and run.protocol.downloads_on_return(environment):
-        warnings.warn(
-            f"live: a worker of {name} keeps its model after an outage, whereas a simulated one downloads the server's. "
-            "To make the two agree, set cluster.faults.on_return = 'keep'.",
-            stacklevel=2,
-        )
-    rule = model_state_rule(problem)
-    if has_outages and rule is not None and rule.local_parameters is not None:
-        raise Conflict(
-            "problem.local",
-            "A live worker that copies a state after an outage would lose its local parameters. Remove the outages, or use "
-            "simulate.",
-        )
-    reason = (
-        "needs the realized rates of gradients and exchanges, which are measured from the events. In a live run, these are "
-        "known only at the end."
-    )
-    if run.constants != "assumed":
-        message = f"constants = {run.constants!r} {reason} Set it to 'assumed'."
-        raise Conflict(f"algorithm.{name}.constants", message, run.constants)
-    if algorithm.rescale == "realized_rate":
-        message = f"rescale = {algorithm.rescale!r} {reason} Remove this setting."
-        raise Conflict(f"algorithm.{name}.rescale", message, algorithm.rescale)
-    if environment.requirements.may_stay_silent:
-        message = (
-            f"The algorithm {name!r} may skip messages, but live processes send a full message in every round, so skipping "
-            "would save no time. Use simulate."
-        )
-        raise Conflict("algorithm", message, name)
-    if not run.record.trace:
-        raise InvalidInput(
-            "record.trace",
-            False,
-            "true",
-            "A live run must store its trace (the log of its events), because real events cannot be regenerated from a seed.",
-        )
-    if environment.cluster is None:
-        raise Conflict(
-            "cluster",
-            "A live run on Poisson clocks needs a cluster. Its exchange rates are relative to the mean time per gradient, "
-            "so this time must be known in advance. Set it in cluster.compute. Alternatively, use "
-            "protocol.kind = 'rendezvous', which does not need this time in advance.",
-        )  # fmt: skip
-    if environment.costs.service is not None:
-        raise Conflict(
-            "cluster.optical_units",
-            "Live runs do not support optical processing units. Remove them from the cluster, or use simulate.",
-        )
-    if any(op.is_group for op in roles_of(run.protocol, environment).ops) and flows(problem, algorithm):
-        message = (
-            f"The algorithm {name!r} has a continuous flow (its state keeps changing between events), so it cannot use "
-            "collective communication in a live run. A real worker would have to send its state before it knows when the "
-            "collective will end. Use pairwise exchanges, or use simulate."
-        )
-        raise Conflict("algorithm", message, name)
-    cluster, n = environment.cluster or Cluster(), problem.n_workers
-    Partitions(cluster.faults, n)
-    if isinstance(run.stop, StopAtTime):
-        cluster.faults.outages(0, n, run.stop.time_s)
-        if run.record.events is None:
-            run.record.schedule(
-                Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
-            )
-    links = cluster.links
-    has_nics = isinstance(links, NodeLinks) and links.nic_bytes_per_s < np.inf
-    if has_nics and 1 < len(set(links.site_of(np.arange(n)))) < n:
-        warnings.warn(
-            "live: the workers of a node do not share its NIC, so each gets the full cluster.links.nic_bytes_per_s. "
-            "Use simulate to include their contention.",
-            stacklevel=4,
-        )
-
-
-def _one_event(ops: Sequence[Op], n: int, table: tuple = ([0], [0], [1.0]), seed: int = 0) -> Trace:
-    return Trace.from_arrays(
-        [1.0], [0], [[0] * 4], n_workers=n, ops=ops, seed=seed, groups=Groups.of([table])
-    )
-
-
-def at_start(
-    ops: Sequence[Op], problem: Problem, algorithm: Algorithm, environment: Environment, seed: int
-) -> tuple[Code, Elements, dict[str, Any]]:
-    """Prepare the code and the initial states with which the processes of a live run start.
-
-    Both are taken from a simulation of the same run, which is set up but not executed. ``ops`` lists the types of events
-    that can occur in the run.
-
-    Returns:
-        A tuple ``(code, states, shapes)``.
-
-        * ``code`` holds the serialized JAX functions that execute the events.
-        * ``states`` holds the initial state of each worker and server.
-        * ``shapes`` gives the array shapes of the states, gradients and messages.
-    """
-    # Setting up a simulation requires events. The real ones are not known yet, so one event of the type ops[0] stands in.
-    trace = _one_event(ops, problem.n_workers, seed=seed)
-    is_external = bool(problem.untraceable_reason)
-    executor = "sequential" if is_external else "batched"
-    start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor=executor))
-    context = start.context
-    if is_external and algorithm.feedback is None:
-        context = context._replace(gradient=start.program.problem.portable_oracle())
-    return export(start.program, context, start.elements), states_of(start), start.elements
-
-
-def states_of(simulation: Simulation) -> Elements:
-    """Return the current state of each worker and server of a simulation, as separate lists of arrays."""
-    executor = simulation.executor
-    held = [bank for bank in ("worker", "server") if bank in executor.layout.state_banks]
-    banks = {bank: jax.tree.leaves(executor.states(bank=bank)) for bank in held}
-    return {
-        (bank, number): list(map(np.array, state))
-        for bank, leaves in banks.items()
-        for number, state in enumerate(zip(*leaves, strict=True))
-    }
-
-
-def _weights(of_workers: np.ndarray | None, n: int, table: tuple) -> list[float]:
-    """Return the coefficients for averaging the workers' models when the objective weights the workers unequally.
-
-    As in the simulator, each original coefficient is multiplied by its worker's weight in the objective. The products are
-    then rescaled to have the same sum as the original coefficients.
-
-    Args:
-        of_workers: The weight of each worker in the objective. With None, the original coefficients are returned.
-        n: The number of workers.
-        table: The original average, as three lists ``(receivers, senders, coefficients)``.
-    """
-    if of_workers is None:
-        return table[2]
-    return (
-        with_objective_weights(_one_event([AVERAGE], n, table), of_workers)
-        .groups.weight[len(table[2]) :]
-        .tolist()
-    )

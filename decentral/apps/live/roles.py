@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any, NamedTuple
 
-from decentral.apps.live import gossip, host, rounds
+from decentral.apps.live import gossip, host, leaders, rounds
 from decentral.apps.live.coordinator import Coordinator
 from decentral.apps.live.job import Job, Tensors
 from decentral.apps.live.process import Disconnected
@@ -107,7 +107,7 @@ def roles_of(protocol: Any, environment: Environment) -> Roles:
         server = host.ServerHost if n in ranks else None
         return Roles(_live_ops(protocol.ops(environment)), host.WorkerHost, coordinator, server)
     if isinstance(protocol, AllReduce):
-        return Roles((ops.STEP, ops.WORK, *_MEMBERSHIP_OPS), rounds.AllReduceWorker, rounds.AllReduceLeader)
+        return Roles((ops.STEP, ops.WORK, *_MEMBERSHIP_OPS), rounds.AllReduceWorker, leaders.AllReduceLeader)
     pattern = environment.requirements.patterns[0]
     if pattern in ("exchange", "pairs"):
         own = _live_ops(rounds.PairwiseExchanges().ops(environment))
@@ -115,7 +115,7 @@ def roles_of(protocol: Any, environment: Environment) -> Roles:
         mean = ops.GATHER if environment.requirements.gathered else ops.AVERAGE
         own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS, *_MEMBERSHIP_OPS)
     if pattern == "average":
-        return Roles(own, rounds.RoundsWorker, rounds.RoundsLeader)
+        return Roles(own, rounds.RoundsWorker, leaders.RoundsLeader)
     return Roles(own, gossip.GossipWorker, gossip.GossipLeader)
 
 

@@ -9,7 +9,6 @@ import os
 import shutil
 import uuid
 import warnings
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,13 +18,18 @@ import jax
 import numpy as np
 
 from decentral import files, ranks
-from decentral.analysis.statistics import AXES
-from decentral.apps.live.api import at_start, require_live_extra, states_of
-from decentral.apps.live.completeness import required_states
-from decentral.apps.live.coordinator import LIVES
+from decentral.apps.live.api import require_live_extra
 from decentral.apps.live.log import Kept
+from decentral.apps.live.log_checks import describe_state, first_malformed, first_missing
 from decentral.apps.live.replay import Elements, place_of
+from decentral.apps.live.rounding import (
+    MACHINE_ENTRIES,
+    metric_difference,
+    relative_error,
+    summary_differences,
+)
 from decentral.apps.live.saved_arrays import saved_difference
+from decentral.apps.live.start import at_start, states_of
 from decentral.errors import Conflict, InvalidInput, RunFailed
 from decentral.protocol import AllReduce
 from decentral.results import folder as folders
@@ -45,14 +49,10 @@ from decentral.trace.trace import Trace
 
 FAR = 1e-2
 """The relative distance between the final states of a live run and of its fast replay at which a warning is issued."""
-COUNTS = (*AXES, "messages")
-"""Metrics that do not depend on rounding, and must therefore be exactly equal."""
-OF_THE_MACHINE = ("rows", "devices", "problem_hash")
-"""Entries of an algorithm's summary that describe how the replay was executed. They are not compared."""
 SCOPE_OF_FOLDER = (
     "The summary and any saved models, checkpoints and link loads agree with the replay up to rounding.\n"
     "Not checked: that real processes produced the trace, and its durations and labels; wall times, tuning and the provenance in "
-    f"manifest.json; the checkpoints' hashes; {', '.join(OF_THE_MACHINE)} in summary.json; images, reports and logs."
+    f"manifest.json; the checkpoints' hashes; {', '.join(MACHINE_ENTRIES)} in summary.json; images, reports and logs."
 )
 SCOPE_OF_STATES = "Not checked: that real processes produced the trace, and every result besides the states and the metrics."
 
@@ -284,7 +284,7 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
             )
     summary = folders.in_json(summary_of(manifest, with_target(list(results.values()), spec.record_object())))
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
-    if difference := next(_json_differences(stored, summary, tolerance, ()), None):
+    if difference := next(summary_differences(stored, summary, tolerance, ()), None):
         raise _Mismatch(difference)
     differences = {name: saved_difference(folder.results[name], result) for name, result in results.items()}
     runs[:] = [run._replace(difference=differences[run.name]) for run in runs]
@@ -328,32 +328,6 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
     )
 
 
-def _json_differences(stored: Any, replayed: Any, tolerance: float, path: tuple[str, ...]) -> Iterator[str]:
-    """Yield a sentence for each entry in which a run's ``summary.json`` differs from the summary of its replay.
-
-    Floats are compared with the relative ``tolerance``. ``path`` has the keys that lead to the entries being compared.
-    """
-    if isinstance(stored, dict) and isinstance(replayed, dict):
-        for key in replayed | stored:
-            if len(path) == 2 and key in OF_THE_MACHINE:
-                continue
-            if key in stored and key in replayed:
-                yield from _json_differences(stored[key], replayed[key], tolerance, (*path, key))
-            else:
-                yield f"summary.json {'has the extra entry' if key in stored else 'lacks'} {'.'.join((*path, key))}."
-    elif isinstance(stored, list) and isinstance(replayed, list) and len(stored) == len(replayed):
-        for index, pair in enumerate(zip(stored, replayed, strict=True)):
-            yield from _json_differences(*pair, tolerance, (*path, str(index)))
-    elif not _agree(stored, replayed, tolerance):
-        yield f"summary.json has {'.'.join(path)} = {stored!r}, but the replay gives {replayed!r}."
-
-
-def _agree(stored: Any, replayed: Any, tolerance: float) -> bool:
-    if isinstance(stored, float) and isinstance(replayed, float):
-        return math.isclose(stored, replayed, rel_tol=tolerance)
-    return stored == replayed
-
-
 # -- one algorithm ------------------------------------------------------------------------------------------------------
 
 
@@ -394,8 +368,8 @@ def _check(launcher: Launcher, claim: _Claim, hashes: list | None = None) -> tup
     metrics = {key: values[:, :records] for key, values in RunOutcome(fast).metrics().items() if records != 0}
     ends = states_of(fast)
     for k, one in enumerate(checked):
-        rounding = _distance(ends, states[k], k, claim.setup.trace.n_workers)
-        difference = _compare_metrics(claim.metrics, metrics, k, fast.dtype)
+        rounding = relative_error(ends, states[k], k, claim.setup.trace.n_workers)
+        difference = metric_difference(claim.metrics, metrics, k, fast.dtype)
         checked[k] = one._replace(difference=difference, rounding=rounding)
         if not rounding < FAR:
             warnings.warn(
@@ -415,9 +389,9 @@ def _compare_states(launcher: Launcher, claim: _Claim, trace: Trace, k: int) -> 
     Return a description of the first difference (or None), and the states at the point where the replay ended.
     """
     seed, kept, problem = trace.replicas[0].seed or 0, claim.kept[k], claim.setup.problems[k]
-    if malformed := _malformed(kept, trace):
+    if malformed := first_malformed(kept, trace):
         return malformed, {}
-    missing = _first_missing(kept, trace, isinstance(claim.setup.protocol, AllReduce))
+    missing = first_missing(kept, trace, isinstance(claim.setup.protocol, AllReduce))
     if not len(kept.event):
         if missing is not None:
             return missing[1], {}
@@ -449,118 +423,7 @@ def _compare_states(launcher: Launcher, claim: _Claim, trace: Trace, k: int) -> 
         return None, states
     event, node, tensor = difference
     leaves = jax.tree.leaves_with_path(shapes[place_of(node, initial)[0]])
-    return f"{_after(trace, event, node)}, tensor state{jax.tree_util.keystr(leaves[tensor][0])}", states
-
-
-def _after(trace: Trace, event: int, node: int) -> str:
-    """Return the part of a message that locates a state, such as ``"after event 7 (reset at 0.500000 s): worker 2"``."""
-    owner = "the server" if node == trace.n_workers else f"worker {trace.names[node]}"
-    return f"after event {event} ({trace.ops[trace.op[event]].name} at {trace.time_s[event]:.6f} s): {owner}"
-
-
-def _malformed(kept: Kept, trace: Trace) -> str | None:
-    """Check the shapes, types, ranges and order of the arrays in which a live run stored its logged states.
-
-    Return a description of the first fault, or None if there is none.
-    """
-    rows = kept.event.size
-    shapes = {
-        "event": (rows,),
-        "node": (rows,),
-        "checksums": (rows, *kept.checksums.shape[-1:]),
-        "unapplied": (kept.unapplied.size // 2, 2),
-        "unfinished": (kept.unfinished.size,),
-    }
-    for name, shape in shapes.items():
-        if (array := getattr(kept, name)).shape != shape or array.dtype.kind not in "iu":
-            return f"in its array {name!r}, which has shape {array.shape} and type {array.dtype} for {rows} states"
-    states = list(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
-    for row, (event, node) in enumerate(states):
-        if not (0 <= event < len(trace) and 0 <= node <= trace.n_workers):
-            return f"in row {row} of its states: the trace has no event {event} or no node {node}"
-        if row and states[row - 1] >= (event, node):
-            return f"in row {row} of its states, which is repeated or out of order"
-    return None
-
-
-def _first_missing(kept: Kept, trace: Trace, replicated: bool) -> tuple[int, str] | None:
-    """Check that a live run logged a state for every event that updates one, and for no other event.
-
-    Return None if it did. Otherwise return the index of the first event with a missing or superfluous state, and a description of
-    the fault.
-    """
-    required = required_states(trace, replicated)
-    present = set(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
-    unapplied, interruptions = set(map(tuple, kept.unapplied.tolist())), Counter[int]()
-    written, checked = {event for event, _ in required}, {event for event, _ in present}
-    for state in sorted(required.keys() ^ present):
-        event, node = state
-        if state in present:
-            # In all-reduce, a worker whose gradient came too late still applies the step.
-            if not (replicated and event in written and node < trace.n_workers):
-                return event, f"{_after(trace, *state)} has a state, but this event does not write it"
-            continue
-        # Each process of a worker can be interrupted once. Some copy of an all-reduce's model survives until the last step.
-        interruptions[node] += 1
-        possible = required[state] and interruptions[node] <= LIVES
-        if not (
-            possible and state in unapplied and (not replicated or event in checked or event == max(written))
-        ):
-            lacking = len(required.keys() - present)
-            return (
-                event,
-                f"{_after(trace, *state)} has no state ({lacking:,} of {len(required):,} states are missing)",
-            )
-    last = {node: event for event, node in sorted(present)}
-    for node in sorted(last.keys() - kept.final.keys() - set(kept.unfinished.tolist())):
-        return len(trace), f"{_after(trace, last[node], node)} has no final state"
-    for node in sorted(kept.final.keys() - last.keys()):
-        return len(trace), f"in the final state of node {node}, which no event wrote"
-    return None
-
-
-def _compare_metrics(
-    stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], k: int, dtype: np.dtype
-) -> str | None:
-    """Compare the stored metrics of a live run's ``k``-th seed with those of its replay.
-
-    Return a description of the first metric that differs by more than rounding errors, or None if all agree.
-    """
-    eps = float(np.finfo(dtype).eps)
-    for name in {**replayed, **stored}:
-        if name not in stored or name not in replayed:
-            return f"in the metric {name}, which {'the replay does not record' if name in stored else 'is missing'}"
-        if stored[name].shape != replayed[name].shape:
-            return f"in the metric {name}: it has shape {stored[name].shape}, but the replay gives {replayed[name].shape}"
-        theirs, ours = stored[name][k], replayed[name][k]
-        # The number of threads changes the order of sums. A metric that decays to zero keeps the rounding error of its start.
-        start = np.abs(np.nan_to_num(ours[:1], posinf=0.0, neginf=0.0)).sum()
-        rtol, atol = (0.0, 0.0) if name in COUNTS else (math.sqrt(eps), 4 * eps * start)
-        for record in np.flatnonzero(~np.isclose(theirs, ours, rtol, atol, equal_nan=True)):
-            values = f"it is {theirs[record]:.12g}, but the replay gives {ours[record]:.12g}"
-            return f"in the metric {name} at evaluation point {record}: {values}"
-    return None
-
-
-def _distance(fast: Elements, exact: Elements, k: int, n: int) -> float:
-    """Return the relative difference between the final states of two replays of a live run, which measures rounding errors.
-
-    The value is ``max|fast - exact| / max|exact|`` over the floating-point entries of one seed's states.
-
-    Args:
-        fast: The final states of all seeds, from an ordinary simulation.
-        exact: The final states of one seed, from the bitwise exact replay.
-        k: The position of that seed among all seeds.
-        n: The number of workers per seed.
-    """
-    pairs = [
-        (a.astype(float).ravel(), b.astype(float).ravel())
-        for (bank, number), state in exact.items()
-        if (place := (bank, number + k * (n if bank == "worker" else 1))) in fast
-        and bank in ("worker", "server")
-        for a, b in zip(fast[place], state, strict=True)
-        if a.dtype.kind not in "iub"
-    ]
-    a, b = map(np.concatenate, zip(*pairs, strict=True))
-    with np.errstate(all="ignore"):
-        return float(np.abs(a - b).max() / (np.abs(b).max() or 1.0))
+    return (
+        f"{describe_state(trace, event, node)}, tensor state{jax.tree_util.keystr(leaves[tensor][0])}",
+        states,
+    )

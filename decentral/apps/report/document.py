@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import base64
-import io
 import json
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,22 +16,18 @@ from decentral.analysis.html import Content, Markup, element, facts, folded
 from decentral.analysis.statistics import mean_interval
 from decentral.analysis.tables import comparison_table
 from decentral.apps.report.curves import Curve, curves_of
+from decentral.apps.report.link_loads import link_loads_section
 from decentral.apps.report.page import page, table_markup
+from decentral.apps.report.sweep_curves import curves_of_sweep
 from decentral.errors import Conflict, InvalidInput
 from decentral.plotting.metrics import AXES
-from decentral.plotting.style import STYLE
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison, load
 from decentral.results.result import Result, RunFolder, how_it_ran
 from decentral.results.sweep import Sweep, is_sweep
 
-if TYPE_CHECKING:
-    from decentral.analysis.link_load import LinkLoad
-
 MOST_RECORDS = 500
 """The largest number of evaluation points drawn per curve. Longer curves are subsampled evenly."""
-MOST_CATEGORIES = 12
-"""The largest number of distinct values for which a numeric setting is plotted on a categorical axis."""
 
 
 class _Report(NamedTuple):
@@ -190,7 +184,7 @@ def _run(run: RunFolder) -> _Report:
             "Results": tables,
             "Plots": _plots(curves),
             "Timeline": element("div", None if timelines else none, id="timeline-plot"),
-            "Load per link": _link_loads(run),
+            "Load per link": link_loads_section(run),
         },
         details,
         {"curves": curves, "timelines": timelines},
@@ -241,73 +235,6 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
     ]
 
 
-def _link_loads(run: RunFolder) -> Content:
-    """Return the report's section with figures of the network traffic on each link.
-
-    Algorithms with identical traffic share one figure.
-    """
-    from decentral.analysis.link_load import LinkLoad
-
-    file = run.path / "links.npz"
-    if not file.is_file():
-        return element("p", "The load per link is not available. It is stored only with record.trace = true.")
-    arrays, groups = folders.read_arrays(file, "links"), {}
-    for name in dict.fromkeys(key.rpartition("/")[0] for key in arrays):
-        *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
-        same = *(column.tobytes() for column in columns), int(omitted)
-        groups.setdefault(same, (LinkLoad._make([*columns, int(omitted)]), []))[1].append(name)
-    workers = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
-    caption = (
-        "Means over the run of the first seed. Each half of an edge shows the traffic that leaves the node at that end, and "
-        "the color of a node shows the utilization of its NIC. Unused links are dotted, and unlimited capacities are gray."
-    )
-    figures = [_link_load(", ".join(names), load, workers) for load, names in groups.values()]
-    drawn = any(load.bytes_per_s.any() for load, _ in groups.values())
-    return [figures, element("p", caption, class_="small") if drawn else None]
-
-
-def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
-    """Return the HTML of one figure of the network traffic on each link, with a heading and a short text.
-
-    The text names the busiest link and NIC, and gives the number of messages that could not be attributed to a link.
-    """
-    import matplotlib
-    from matplotlib.ticker import EngFormatter
-
-    from decentral.plotting.link_load import link_load_figure, node_names
-
-    omitted = (
-        f"The load of {load.omitted_messages:,} messages is not available per link, because the trace does not record the "
-        "routes of collectives or the sizes of exchanges between pipelines and of imported messages."
-    ) * bool(load.omitted_messages)
-    if not load.bytes_per_s.any():
-        return [element("h3", title), element("p", omitted or "No message was transmitted.")]
-    names = node_names(load, workers)
-    link = int(load.bytes_per_s.argmax())
-    text = (
-        f"The busiest link, from {names[load.source[link]]} to {names[load.target[link]]}, carried "
-        f"{EngFormatter('B/s', places=1)(load.bytes_per_s[link])}."
-    )
-    if np.isfinite(load.utilization).any():
-        link = int(np.nanargmax(load.utilization))
-        ends = f"from {names[load.source[link]]} to {names[load.target[link]]}"
-        text += f" The highest utilization of a link is {100 * load.utilization[link]:.3g}%, {ends}."
-    if np.isfinite(load.nic_utilization).any():
-        node = int(np.nanargmax(load.nic_utilization))
-        text += (
-            f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, at {names[node]}."
-        )
-    image = io.BytesIO()
-    with matplotlib.rc_context(STYLE):
-        link_load_figure(load, workers).savefig(image, format="png", dpi=130, metadata={"Software": None})
-    source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
-    return [
-        element("h3", title),
-        element("p", f"{text} {omitted}".strip()),
-        element("img", src=source, alt=f"Load per link of {title}", class_="load"),
-    ]
-
-
 def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
     """Yield a collapsed table for each tuned algorithm, with the values that were tried and those that were chosen."""
     target, seeds = tuning.get("target"), ", ".join(map(str, tuning.get("seeds", [])))
@@ -337,7 +264,7 @@ def _sweep(path: Path) -> _Report:
             comparison = load(path)
         rows = json.loads(comparison.table(format="json"))
         tables = _tables(comparison, rows)
-        curves = _curves_of_sweep(comparison, rows, joined=sweep.search != "random")
+        curves = curves_of_sweep(comparison, rows, joined=sweep.search != "random")
         by_run = {(row["run"], row["algorithm"]): one for one, row in zip(comparison, rows, strict=True)}
         if found := [by_run[one.run.id, one.algorithm] for one in sweep.best()]:
             caveat = (
@@ -375,60 +302,3 @@ def _sweep(path: Path) -> _Report:
         [folded("Base spec of the sweep", facts(sweep.source)), _provenance(sweep.provenance)],
         {"curves": curves},
     )  # fmt: skip
-
-
-def _curves_of_sweep(
-    comparison: Comparison, rows: Sequence[dict[str, Any]], *, joined: bool
-) -> dict[str, Any] | None:
-    """Return the data for charts of a sweep's final metrics against each swept setting. Return None if no setting varies.
-
-    Args:
-        comparison: The results of the sweep.
-        rows: The rows of the comparison's table.
-        joined: Whether to connect the points that share the algorithm and all settings except the one on the x axis. Use False
-            for a random search, whose runs share no values.
-    """
-    settings = [list((result.place and result.place.settings) or {}) for result in comparison]
-    axes: dict[str, dict[str, Any]] = {}
-    places: dict[str, dict[Any, float]] = {}
-    for key in dict.fromkeys(key for own in settings for key in own):
-        values = list(dict.fromkeys(row[key] for row, own in zip(rows, settings, strict=True) if key in own))
-        numeric = all(type(value) in (int, float) for value in values)
-        values = sorted(values) if numeric else values
-        categories = None if numeric and len(values) > MOST_CATEGORIES else [str(value) for value in values]
-        places[key] = {value: place if categories else value for place, value in enumerate(values)}
-        log = categories is None and 0 < 8 * values[0] < values[-1]
-        axes[key] = {"title": key, "categories": categories, "log": log}
-
-    lines: dict[str, tuple[list[str], list[Mapping[str, Any]]]] = {}
-    for row, own in zip(rows, settings, strict=True):
-        if not joined:
-            lines.setdefault(row["algorithm"], (own, []))[1].extend(
-                [row, {}]
-            )  # The empty row breaks the line.
-            continue
-        for key in own:
-            others = ", ".join(f"{other} = {row[other]}" for other in own if other != key)
-            name = f"{row['algorithm']} ({others})" if others else row["algorithm"]
-            lines.setdefault(name, ([key], []))[1].append(row)
-
-    # Times to target are not comparable if the runs have different targets.
-    incomparable = ("_minus_best", *(["_to_target"] if len({row.get("target") for row in rows}) > 1 else []))
-    metrics = [name for name in rows[0] if any(isinstance(row[name], dict) for row in rows)]
-    curves = {}
-    for name, (own, points) in lines.items():
-        if joined:
-            points.sort(key=lambda row: places[own[0]][row[own[0]]])
-        curves[name] = Curve(
-            {key: np.array([places[key].get(row.get(key), np.nan) for row in points]) for key in own},
-            {
-                metric: (_column(points, metric, "mean"), _column(points, metric, "half_width"))
-                for metric in metrics
-                if not metric.endswith(incomparable)
-            },
-        )
-    return curves_of(curves, axes) if axes else None
-
-
-def _column(rows: Iterable[Mapping[str, Any]], metric: str, part: str) -> np.ndarray:
-    return np.array([(row.get(metric) or {}).get(part) for row in rows], float)

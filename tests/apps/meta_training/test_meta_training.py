@@ -16,7 +16,8 @@ import pytest
 from decentral import Gossip, Optimizer, problem, simulate, topology
 from decentral.apps.meta_training import PES, MetaTrainingFailed, ProblemTask, meta_train
 from decentral.apps.meta_training.pes import pes_gradient
-from decentral.apps.meta_training.run import load_meta_spec, resume_meta_training, run_meta_training
+from decentral.apps.meta_training.run import resume_meta_training, run_meta_training
+from decentral.apps.meta_training.spec import load_meta_spec
 from decentral.apps.meta_training.trainer import MetaTraining
 from decentral.optimizer import meta_parameters
 from decentral.optimizer.meta_parameters import HAND_MADE, SHIPPED, load_meta_parameters, provenance
@@ -328,7 +329,7 @@ def test_pairs_on_two_devices_are_those_on_one(finished):
     """A subprocess runs on two virtual devices, which changes only the order of the sum over pairs."""
     script = (
         "import jax, json, sys\n"
-        "from decentral.apps.meta_training.run import load_meta_spec\n"
+        "from decentral.apps.meta_training.spec import load_meta_spec\n"
         "training = load_meta_spec(json.loads(sys.argv[1])).training()\n"
         "assert training.devices == jax.device_count() == 2\n"
         "while not training.done:\n"

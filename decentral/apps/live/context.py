@@ -1,0 +1,298 @@
+"""The context that turns a protocol's actions into kernel calls, log entries and real messages."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from decentral.apps.live.job import Tensors
+from decentral.apps.live.kernels import APPLY_MEAN, parts_of
+from decentral.cluster.limits import LONGEST_NS
+from decentral.cluster.transport import Link
+from decentral.errors import ProtocolError
+from decentral.protocol.context import Context, Message, Slot, plain_copy
+from decentral.trace.ops import EVALUATE, OFFER, PULL, SEND, STEP, Op
+
+_CONTAINERS: dict[str, Callable] = {"tuple": tuple, "list": list, "set": set, "dict": dict}
+_CANNOT_OBSERVE = (
+    "ctx.observe and ctx.take_snapshot are not available in a live run, because they rely on the simulator's sequential "
+    "executor. Use decentral.simulate for this protocol."
+)
+
+
+def encode_plain(value: Any) -> Any:
+    """Convert plain Python data into nested lists for JSON, from which ``decode_plain`` restores the original types.
+
+    JSON has no tuples, sets or non-string keys. Each container therefore becomes a list that starts with the name of its type.
+    """
+    kind = type(value).__name__
+    if kind not in _CONTAINERS:
+        return value
+    return [kind, *map(encode_plain, value.items() if kind == "dict" else value)]
+
+
+def decode_plain(value: Any) -> Any:
+    """Invert :func:`encode_plain`."""
+    return _CONTAINERS[value[0]](map(decode_plain, value[1:])) if isinstance(value, list) else value
+
+
+class LiveContext(Context):
+    """The implementation of :class:`~decentral.protocol.Context` for runs on real processes.
+
+    A protocol defines each worker, server or coordinator as a node object, which calls its context to compute gradients, send
+    messages and set timers. This context really performs these actions instead of simulating them. The base class documents the
+    methods.
+
+    Attributes:
+        slots: A dictionary with the tensors of each gradient and message that this process holds. The keys are unique buffer
+            names (slots).
+    """
+
+    is_live = True
+
+    def __init__(self, process: Any) -> None:
+        super().__init__(process.shared, process.number)
+        self._process = process
+        self.slots: dict[Slot | None, Tensors] = {}
+        self._offered: dict[Slot, Tensors] = {}
+        self._senders: dict[Slot, int] = {}  # The origins of the gradients that wait for a step.
+        self._recorded = {op.name for op in self.protocol.ops(self.environment)}
+        self._unrecorded = {op.name for op in self.protocol.unrecorded_ops(self.environment)}
+        self._deferred: deque[tuple[Callable, tuple]] = deque()
+        self._starting: Callable[[], None] | None = None
+        self._at_own_model, self._started_ns = False, 0
+        self._called_ns: int | None = None
+
+    @property
+    def now_ns(self) -> int:
+        return self._process.cause_ns
+
+    def observe(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        raise ProtocolError(_CANNOT_OBSERVE)
+
+    def take_snapshot(self) -> None:
+        raise ProtocolError(_CANNOT_OBSERVE)
+
+    def settle(self) -> None:
+        """Run the calls that the protocol has postponed with ``defer``.
+
+        Then start a gradient computation if the protocol has requested one.
+        """
+        while self._deferred:
+            function, arguments = self._deferred.popleft()
+            function(*arguments)
+        start, self._starting = self._starting, None
+        if start is not None:
+            self._started_ns = self.now_ns
+            start()
+
+    # -- ops ---------------------------------------------------------------------------------------------------------
+
+    def new_slot(self, bank: str) -> str:
+        return self._process.new_slot()
+
+    def execute(
+        self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
+    ) -> None:
+        if op.name not in self._recorded and op.name not in self._unrecorded:
+            raise ProtocolError(
+                f"The op {op.name!r} is not among those that the protocol's ops() returns. "
+                "A protocol must declare every op (event type) that it executes, so add this one to ops()."
+            )
+        self._execute(op, (a, b, c, d, e), took_ns=took_ns)
+
+    def _execute(self, op: Op, given: Sequence[Any], **fields: Any) -> None:
+        process, names, values, outputs = self._process, [], [], []
+        for operand, value in zip(op.operands, given, strict=False):
+            is_slot = operand.bank not in ("worker", "server")
+            names.append(str(value) if is_slot else int(value))
+            if is_slot and operand.closes:
+                content = self.slots.pop(value, []) + self._offered.pop(value, [])
+                values += [content] if operand.reads else []
+            elif is_slot and operand.opens:
+                outputs.append(value)
+        recorded = op.name not in self._unrecorded
+        # The gradient of an evaluate event has been computed by compute_at, in the worker's other thread.
+        if op.name != EVALUATE.name and parts_of(op):
+            self.slots.update(
+                zip(outputs, process.do(op, names, *values, recorded=recorded, **fields), strict=True)
+            )
+            if op.name == PULL.name:
+                self._continue_model_state(int(given[0]), outputs[0])
+        elif recorded:
+            process.log(process.stamp(), op.name, *names, **fields)
+            process.counts[op.name, names[0]] += 1
+
+    def _continue_model_state(self, worker: int, point: Slot) -> None:
+        """Let a worker's next forward pass start from the statistics of its last gradient that waits for the current step."""
+        self._senders = {slot: sender for slot, sender in self._senders.items() if slot in self.slots}
+        for slot, sender in reversed(self._senders.items()):
+            if sender == worker:
+                self.slots[point] = self._process.kernels.with_model_state(
+                    self.slots[point], self.slots[slot]
+                )
+                return
+
+    def step(
+        self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
+    ) -> None:
+        process = self._process
+        mean = process.kernels.mean_gradient(workers, weights, [self.slots.pop(slot) for slot in slots])
+        time_ns, table = process.stamp(), ([-1] * len(workers), workers, weights)
+        count, elapsed = process.counts[STEP.name, 0], process.elapsed(time_ns)
+        (state,) = process.kernels(APPLY_MEAN, 0, count, process.state, mean, elapsed=elapsed)
+        process.write(state, time_ns, STEP.name, 0, 0, took_ns=took_ns, table=table)
+        process.counts[STEP.name, 0] += 1
+        process.gradients += len(workers)
+
+    # -- scheduling --------------------------------------------------------------------------------------------------
+
+    def notify(self, to: int, method: str, *arguments: Any) -> None:
+        if to == self.rank:
+            self.defer(getattr(self.node, method), *arguments)
+        else:
+            encoded = encode_plain(plain_copy(arguments))
+            self._process.send_to(to, "call", method=method, arguments=encoded, called_ns=self._origin_ns)
+
+    @property
+    def _origin_ns(self) -> int:
+        """The time at which the current handler would run if calls between nodes took no time."""
+        return self.now_ns if self._called_ns is None else self._called_ns
+
+    def run_call(self, method: str, arguments: Sequence[Any], called_ns: int) -> None:
+        """Call a method of the node, which another process has requested with ``notify`` at ``called_ns``.
+
+        A simulated ``notify`` takes no time. Its real delay is therefore counted in the transit time of the
+        messages that it triggers, where a calibration finds it.
+        """
+        self._called_ns = called_ns
+        getattr(self.node, method)(*arguments)
+        self.settle()
+        self._called_ns = None
+
+    def call_at(
+        self, time_ns: int, function: Callable[[Any], None], argument: Any = None, order: int = 0
+    ) -> None:
+        self._process.at(time_ns, function, argument)
+
+    def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
+        (self._deferred.appendleft if first else self._deferred.append)((function, arguments))
+
+    def recovery_ns(self, worker: int) -> int:
+        if worker != self.rank:
+            raise ProtocolError(
+                "In a live run, a node cannot know when another worker recovers from an outage. "
+                "Call ctx.recovery_ns only with the node's own rank, or use decentral.simulate."
+            )
+        return self.now_ns if self.is_up else LONGEST_NS
+
+    # -- messages ----------------------------------------------------------------------------------------------------
+
+    def send(self, to: int, tag: Any = None, *, model: bool = True) -> None:
+        # A message to a process that is known to be dead would stay in flight forever.
+        if self.link(to).target in self._process.peers:
+            super().send(to, tag, model=model)
+
+    def push(self, link: Link, slot: Slot, tag: Any) -> Message:
+        self._execute(SEND, (self.rank, slot), to=link.target)
+        return self.transmit(link, slot, tag)
+
+    def offer(self, link: Link, outbound: int, inbound: int) -> None:
+        ends = sorted([(self.rank, str(inbound)), (link.target, str(outbound))])
+        match = [*(end for end, _ in ends), *(slot for _, slot in ends)]
+        (twice,) = self._process.do(OFFER, [self.rank, str(inbound)], match=match)
+        self.slots[outbound] = self._offered[inbound] = twice[: len(twice) // 2]
+
+    def transmit(
+        self,
+        link: Link,
+        slot: Slot | None,
+        tag: Any,
+        *,
+        empty: bool = False,
+        on_departure: Callable[[Message], None] | None = None,
+    ) -> Message:
+        process = self._process
+        (transmission_ns, lost), receiver = link.draw(), process.peers.get(link.target)
+        message = Message(self.rank, slot, tag, self._origin_ns, lost)
+
+        def post(route: dict) -> None:
+            if on_departure is not None:
+                on_departure(message)
+            # Even a lost message carries its tensors, because the receiver may hand it back.
+            tensors = self.slots.pop(message.slot, [])
+            if process.peers.get(link.target) == receiver:
+                process.send_to(
+                    link.target, "link", tensors, what="arrival", route=route, fields=_fields_of(message)
+                )
+
+        process.links.send(
+            link, None if empty else transmission_ns, post, at_departure=on_departure is not None
+        )
+        return message
+
+    def return_to_sender(self, message: Message) -> None:
+        self._process.send_to(
+            message.sender, "returned", self.slots.pop(message.slot, []), **_fields_of(message)
+        )
+
+    def unpack(
+        self, sender: int, tensors: Tensors, slot: Slot | None, tag: Any, sent_ns: int, lost: bool
+    ) -> Message:
+        """Wrap data from another process in a ``Message``, the object that the protocol's handlers receive.
+
+        A ``Message`` refers to its payload by name instead of containing it. This method therefore also stores the payload
+        ``tensors`` in the dictionary ``self.slots``, under the name ``slot``. If ``slot`` is None, there is no payload.
+        """
+        if slot is not None:
+            self.slots[slot] = tensors
+            if STEP.name in self._recorded and self.rank == self._process.job.n:
+                self._senders[slot] = sender
+        return Message(sender, slot, decode_plain(tag), sent_ns, lost)
+
+    # -- gradients ---------------------------------------------------------------------------------------------------
+
+    def compute(self) -> None:
+        if not self.is_up:
+            self._computes_after_outage = True
+        elif not self.is_computing:
+            self.is_computing = self._at_own_model = True
+            self._starting = lambda: self._process.start_gradient(self._commit)
+
+    def _commit(self) -> None:
+        self.is_computing = False
+        self.node.on_gradient_done()
+
+    def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
+        def finish(gradient: Tensors, took_ns: int) -> None:
+            self.is_computing, self.slots[slot] = False, gradient
+            on_done(took_ns)
+
+        if self.is_up and not self.is_computing:
+            count = self._process.counts[EVALUATE.name, self.rank] if index is None else index
+            self.is_computing, self._at_own_model = True, False
+            self._starting = lambda: self._process.compute(slot, self.slots[slot], count, finish)
+
+    def stop_gradient(self) -> int | None:
+        had_begun = self.is_computing and self._starting is None
+        self.is_computing, self._starting = False, None
+        self._process.cancel_gradient()
+        return self.now_ns - self._started_ns if had_begun else None
+
+    def crash(self) -> None:
+        """Begin an emulated outage of this worker: notify the protocol, and cancel the gradient computation in progress.
+
+        If that gradient was being computed on the worker's own model, it is logged as discarded, and a new one is started
+        automatically after the outage.
+        """
+        interrupted = self.is_computing and self._at_own_model
+        if interrupted:
+            self._process.lose_gradient()
+            self.stop_gradient()
+        self._crash(interrupted)
+
+
+def _fields_of(message: Message) -> dict[str, Any]:
+    tag = encode_plain(plain_copy(message.tag))
+    return {"slot": message.slot, "tag": tag, "sent_ns": message.sent_ns, "lost": message.lost}

@@ -1,0 +1,215 @@
+"""The TOML files of ``decentral meta-train``, and the tasks that they describe."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+
+from decentral.apps.meta_training.task import Task
+from decentral.apps.meta_training.tasks import ProblemTask, trace_task
+from decentral.apps.meta_training.trainer import PES, MetaTraining
+from decentral.config import schema as grammar
+from decentral.config.overrides import read_tables
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    InvalidInputs,
+    attempt,
+    check_choice,
+    check_integer,
+    check_keys,
+)
+from decentral.optimizer.meta_parameters import (
+    HAND_MADE,
+    MetaParameters,
+    initial_meta_parameters,
+)
+from decentral.problem import stack_shards
+from decentral.results.folder import check_name
+from decentral.spec.spec import Spec, validate
+
+
+@dataclasses.dataclass(frozen=True)
+class MetaSpec:
+    """The validated contents of a TOML file for ``decentral meta-train``, the command that trains a learned optimizer.
+
+    The file lists the tasks on which the optimizer is trained. There are two kinds:
+
+    - A task with ``kind = "problem"`` (the default) trains a model on a single worker. It has the keys ``problem`` and
+      ``optimizer``. The optional key ``seeds`` gives several data sets, one per random seed.
+    - A task with ``kind = "trace"`` trains a model in a simulated distributed run. It is written like an experiment for
+      ``decentral run``, with one algorithm that uses a learned optimizer. Its key ``steps`` divides the run into that many equal
+      parts. Meta-training treats each part as one training step, and measures the loss after it.
+
+    Attributes:
+        name: The name of the output folder and of the trained optimizer's weights.
+        pes: The settings of the meta-training method, persistent evolution strategies (PES), and of its outer optimizer.
+        task: The tasks, each as the dict of one ``[[task]]`` table.
+        hidden: The number of units in each hidden layer of the optimizer's neural network.
+        seed: The random seed of the meta-training. It is also the seed of every task that does not set its own.
+
+    Raises:
+        InvalidInput: ``name``, ``hidden`` or ``seed`` is invalid.
+    """
+
+    name: str
+    pes: PES
+    task: tuple[dict[str, Any], ...]
+    hidden: int = 16
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        check_name("name", self.name)
+        check_integer("hidden", self.hidden)
+        check_integer("seed", self.seed, 0)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the spec as plain data that can be written to TOML."""
+        pes = dataclasses.asdict(self.pes) | {"episode_steps": list(self.pes.episode_steps)}
+        plain = {"name": self.name, "seed": self.seed, "hidden": self.hidden}
+        return plain | {"pes": pes, "task": list(self.task)}
+
+    def training(self, devices: int | None = None) -> MetaTraining:
+        """Set up the meta-training that this spec describes, and return it as a ``MetaTraining`` that has not taken a step yet.
+
+        This loads the data of every task. For a task that is a distributed run, it also simulates when the workers compute and
+        communicate. ``devices`` is the number of JAX devices to use.
+
+        Raises:
+            InvalidInput: The tasks, the settings in ``pes`` and ``devices`` are inconsistent with each other.
+        """
+        tasks = [_task(table, self.seed) for table in self.task]
+        return MetaTraining(
+            tasks, self.pes, random_meta_parameters(self.hidden, self.seed), self.seed, devices
+        )
+
+
+def load_meta_spec(
+    source: str | Path | Mapping[str, Any], *, overrides: Sequence[str] = (), smoke: bool = False
+) -> MetaSpec:
+    """Read the spec of a meta-training, apply overrides and validate it.
+
+    Args:
+        source: The path of a TOML file, the name of a packaged spec, or a dictionary with the contents of such a file.
+        overrides: Strings of the form ``"dotted.key=TOML value"``, such as ``"pes.outer_steps=100"``.
+        smoke: Whether to apply the spec's ``[smoke]`` table before the overrides.
+
+    Raises:
+        InvalidInputs: The spec is invalid. The error lists all problems.
+    """
+    where = "spec" if isinstance(source, Mapping) else str(source)
+    tables = read_tables(source, overrides=overrides, smoke=smoke, category="meta_trainings")
+    if runs := [key for key in ("topology", "problem", "algorithm", "stop") if key in tables]:
+        advice = "a meta-training has this table only inside a [[task]]. To run an ordinary spec, use decentral run."
+        raise InvalidInputs(where, [f"{runs[0]}: {advice}"])
+    problems: list[str] = []
+    pes = grammar.build("pes", tables.pop("pes", {}), PES, problems, called="pes.{}".format)
+    given = tables.pop("task", [])
+    tasks: Any = [given] if isinstance(given, Mapping) else given
+    if not isinstance(tasks, list) or not tasks:
+        advice = 'Add a [[task]] table with problem = { kind = ... } and optimizer = { kind = "learned" }'
+        problems.append(f"task: the spec has no task. {advice}.")
+        tasks = []
+    for number, table in enumerate(tasks):
+        found: list[str] = []
+        attempt(lambda: _run_of(table, 0), found)  # noqa: B023  The lambda is called immediately.
+        problems += [
+            f"task.{number}.{re.sub(r'^(task|algorithm.alone)[.]', '', problem)}" for problem in found
+        ]
+    spec = grammar.build("", tables, MetaSpec, problems, pes=pes or PES(), task=tuple(tasks))
+    if problems:
+        raise InvalidInputs(where, dict.fromkeys(problems))
+    return spec
+
+
+def _run_of(table: Any, seed: int) -> Spec:
+    """Convert a ``[[task]]`` table of a meta-training into an ordinary run spec. The conversion validates the table.
+
+    A task with ``kind = "problem"`` becomes a run with a single worker.
+
+    Args:
+        table: The ``[[task]]`` table.
+        seed: The seed of the meta-training, which is used if the task has none.
+
+    Raises:
+        InvalidInput: The table is invalid.
+    """
+    if not isinstance(table, Mapping):
+        raise InvalidInput(
+            "kind", table, "a [[task]] table", "Each task must be a TOML table, not a single value."
+        )
+    if not isinstance(table.get("name", ""), str):
+        raise InvalidInput("name", table["name"], "a string", "Put the name of the task in quotes.")
+    tables = {key: item for key, item in table.items() if key not in ("kind", "name", "steps")}
+    if check_choice("kind", table.get("kind", "problem"), ("problem", "trace")) == "trace":
+        check_integer("steps", table.get("steps"))
+        known = "topology", "problem", "algorithm", "protocol", "cluster", "stop", "seed", "seeds"
+        check_keys("task", tables, known, ("protocol", "cluster", "seed", "seeds"))
+    else:
+        check_keys("task", tables, ("problem", "optimizer", "seed", "seeds"), ("seed", "seeds"))
+        optimizer = tables.pop("optimizer")
+        if not isinstance(optimizer, Mapping) or optimizer.get("kind") != "learned":
+            raise InvalidInput(
+                "optimizer",
+                optimizer,
+                'a table { kind = "learned", ... }',
+                "Only a learned optimizer can be meta-trained.",
+            )
+        tables["algorithm"] = {"kind": "sgd", "name": "alone", "optimizer": optimizer}
+        tables |= {"topology": {"kind": "complete", "n": 1}, "stop": {"kind": "gradients", "gradients": 1}}
+    spec = validate({"seed": seed} | _with_placeholder(tables) | {"name": "task"}, "task")
+    if len(spec.algorithm) > 1:
+        advice = "Write a separate [[task]] table for each algorithm."
+        raise InvalidInput("algorithm", spec.algorithm_names(), "one algorithm", advice)
+    return spec
+
+
+def _with_placeholder(table: Any) -> Any:
+    """Return a copy of a meta-training task's settings in which every learned optimizer has placeholder weights.
+
+    A task is validated like an ordinary experiment, in which a learned optimizer needs weights (the key ``meta_parameters``).
+    A task does not set them, because they are still to be trained.
+    """
+    if isinstance(table, list | tuple):
+        return [_with_placeholder(item) for item in table]
+    if not isinstance(table, Mapping):
+        return table
+    inner = {name: _with_placeholder(item) for name, item in table.items()}
+    if inner.get("kind") != "learned":
+        return inner
+    if "meta_parameters" in inner:
+        raise Conflict(
+            "optimizer.meta_parameters",
+            f"A task cannot set meta_parameters = {inner['meta_parameters']!r}, because the meta-training determines them. "
+            "Remove the key. To start from existing meta-parameters, call meta_train(..., initial=...) in Python.",
+            inner["meta_parameters"],
+        )
+    return inner | {"meta_parameters": HAND_MADE}
+
+
+def _task(table: Mapping[str, Any], seed: int) -> Task:
+    """Create one task on which a learned optimizer is meta-trained, from a ``[[task]]`` table of the TOML file.
+
+    The result is a ``ProblemTask`` for training on a single worker, or a ``TraceTask`` for a distributed run. ``seed`` is used if
+    the table has no seed of its own.
+    """
+    spec, name = _run_of(table, seed), table.get("name", "")
+    ((own, algorithm),) = spec.algorithms().items()
+    if table.get("kind", "problem") == "problem":
+        problems = [spec.problem_of(seed) for seed in spec.seed_list]
+        return ProblemTask(problems[0], algorithm.optimizer, stack_shards(problems), name)  # type: ignore[attr-defined]
+    graph: Any = spec.topology_of(spec.seed)
+    return trace_task(
+        spec.problem_of(spec.seed), graph, algorithm, spec.protocols()[own], cluster=spec.cluster_object(),
+        stop=spec.stop_object(), steps=table["steps"], seeds=spec.seed_list, name=name or None,
+    )  # fmt: skip
+
+
+def random_meta_parameters(hidden: int, seed: int) -> MetaParameters:
+    """Return the meta-parameters from which a meta-training with this seed starts."""
+    return initial_meta_parameters(jax.random.fold_in(jax.random.key(seed), 2**31), hidden)

@@ -1,0 +1,85 @@
+"""The report's figures of the traffic on each link."""
+
+from __future__ import annotations
+
+import base64
+import io
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from decentral.analysis.html import Content, element
+from decentral.plotting.style import STYLE
+from decentral.results import folder as folders
+from decentral.results.result import RunFolder
+
+if TYPE_CHECKING:
+    from decentral.analysis.link_load import LinkLoad
+
+
+def link_loads_section(run: RunFolder) -> Content:
+    """Return the report's section with figures of the network traffic on each link.
+
+    Algorithms with identical traffic share one figure.
+    """
+    from decentral.analysis.link_load import LinkLoad
+
+    file = run.path / "links.npz"
+    if not file.is_file():
+        return element("p", "The load per link is not available. It is stored only with record.trace = true.")
+    arrays, groups = folders.read_arrays(file, "links"), {}
+    for name in dict.fromkeys(key.rpartition("/")[0] for key in arrays):
+        *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
+        same = *(column.tobytes() for column in columns), int(omitted)
+        groups.setdefault(same, (LinkLoad._make([*columns, int(omitted)]), []))[1].append(name)
+    workers = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
+    caption = (
+        "Means over the run of the first seed. Each half of an edge shows the traffic that leaves the node at that end, and "
+        "the color of a node shows the utilization of its NIC. Unused links are dotted, and unlimited capacities are gray."
+    )
+    figures = [_link_load(", ".join(names), load, workers) for load, names in groups.values()]
+    drawn = any(load.bytes_per_s.any() for load, _ in groups.values())
+    return [figures, element("p", caption, class_="small") if drawn else None]
+
+
+def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
+    """Return the HTML of one figure of the network traffic on each link, with a heading and a short text.
+
+    The text names the busiest link and NIC, and gives the number of messages that could not be attributed to a link.
+    """
+    import matplotlib
+    from matplotlib.ticker import EngFormatter
+
+    from decentral.plotting.link_load import link_load_figure, node_names
+
+    omitted = (
+        f"The load of {load.omitted_messages:,} messages is not available per link, because the trace does not record the "
+        "routes of collectives or the sizes of exchanges between pipelines and of imported messages."
+    ) * bool(load.omitted_messages)
+    if not load.bytes_per_s.any():
+        return [element("h3", title), element("p", omitted or "No message was transmitted.")]
+    names = node_names(load, workers)
+    link = int(load.bytes_per_s.argmax())
+    text = (
+        f"The busiest link, from {names[load.source[link]]} to {names[load.target[link]]}, carried "
+        f"{EngFormatter('B/s', places=1)(load.bytes_per_s[link])}."
+    )
+    if np.isfinite(load.utilization).any():
+        link = int(np.nanargmax(load.utilization))
+        ends = f"from {names[load.source[link]]} to {names[load.target[link]]}"
+        text += f" The highest utilization of a link is {100 * load.utilization[link]:.3g}%, {ends}."
+    if np.isfinite(load.nic_utilization).any():
+        node = int(np.nanargmax(load.nic_utilization))
+        text += (
+            f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, at {names[node]}."
+        )
+    image = io.BytesIO()
+    with matplotlib.rc_context(STYLE):
+        link_load_figure(load, workers).savefig(image, format="png", dpi=130, metadata={"Software": None})
+    source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
+    return [
+        element("h3", title),
+        element("p", f"{text} {omitted}".strip()),
+        element("img", src=source, alt=f"Load per link of {title}", class_="load"),
+    ]
