@@ -133,6 +133,15 @@ def _read(entry: dict[str, Any]) -> Device:
 
 DEVICES: dict[str, Device] = {entry["name"]: _read(entry) for entry in HARDWARE["devices"]}
 """The accelerators of the catalog, by name."""
+REPORTED_MIB: dict[str, int] = {
+    entry["name"]: entry["reported_MiB"] for entry in HARDWARE["devices"] if "reported_MiB" in entry
+}
+"""The capacity in MiB that ``nvidia-smi`` reports, for devices whose nominal GB are closer to GiB.
+
+The values for H200 and B200 come from published logs. The others are not checked against the source.
+"""
+BLOCK_SCALED = ("B200", "GB200", "B300", "GB300")
+"""The name prefixes of the devices that support matrix products in block-scaled formats (MXFP8, NVFP4)."""
 
 
 def device(name: str) -> Device:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from decentral.cluster import Device
-from decentral.cluster.devices import WIRE_FRACTION
+from decentral.cluster.devices import BLOCK_SCALED, WIRE_FRACTION
 from decentral.cluster.hardware import SCALEUP_FRACTION, Hardware
 from decentral.cost.step.layout import PAYLOAD_BYTES
 from decentral.errors import Conflict
@@ -21,8 +21,6 @@ CEILING_FRACTION = 0.8
 It is about the mean of 0.87 on A100, 0.80 on H100, 0.78 on B200, 0.51 on MI300X and 0.97 on Gaudi2 (measured in
 stas00/ml-engineering).
 """
-BLOCK_SCALED = ("B200", "GB200", "B300", "GB300")
-"""The name prefixes of the devices that support matrix products in block-scaled formats (MXFP8, NVFP4)."""
 COMPUTE_UNITS = 108
 """The number of streaming multiprocessors that is assumed for a device without a known number. It is that of an A100."""
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from decentral.cluster import DEVICES
-from decentral.cluster.devices import CHANGED
+from decentral.cluster.devices import CHANGED, REPORTED_MIB
 from decentral.cost.step.kernels import Constants
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import Machine
@@ -26,15 +26,6 @@ MARGINAL = (0.9, 1.2)
 """The range of the ratio of estimated to available memory in which it is uncertain whether a model fits on a device.
 
 The upper end applies to the estimate without fragmentation, because the allocator releases its cache before it fails.
-"""
-REPORTED_MIB = {
-    "V100-SXM2-32GB": 32768, "A100-SXM4-40GB": 40960, "A100-SXM4-80GB": 81920, "A100-PCIe-80GB": 81920,
-    "H100-SXM5-80GB": 81559, "H100-PCIe-80GB": 81559, "H800-SXM": 81559, "H100-96GB-HBM2e-500W": 97871, "H200-SXM": 143771,
-    "B200-SXM": 183359, "GB200 (per GPU)": 189471, "GB300 (per GPU)": 284208, "RTX 4090": 24564,
-}  # fmt: skip
-"""The capacity in MiB that ``nvidia-smi`` reports, for devices whose nominal GB are closer to GiB.
-
-The values for H200 and B200 come from published logs. The others are not checked against the source.
 """
 
 
