@@ -19,30 +19,42 @@ import numpy as np
 
 import decentral
 from decentral.cache import enable_compilation_cache
-from decentral.config.overrides import read_tables
 from decentral.files import TEMPORARY
 from tests.helpers.ranks import Job, run_ranks, start_ranks
 
-RECORDS = 200
+METHODS = {
+    "a2cid2": {"protocol": {"kind": "rendezvous"}},
+    "diloco": {"local_steps": 3, "protocol": {"kind": "rounds"}},
+}
+RECORDS = 150
 LONGEST_END_S = 90.0
 # The rounding of a collective depends on the number of ranks.
 RANK_COUNTS = {"a2cid2": (2, 3), "diloco": (2,)}
-TOLERANCES = {"a2cid2": 0.0, "diloco": 1e-3}
+TOLERANCES = {"a2cid2": 0.0, "diloco": 1e-9}
 
 
 def train(method: str, folder: Path) -> decentral.Result:
-    """Start or resume a tiny transformer's run with frequent checkpoints, and report its progress in a file."""
+    """Start or resume a small run with frequent checkpoints, and report its progress in a file."""
 
     def report(evaluation: decentral.Evaluation) -> None:
         (folder / f"reached_{evaluation.record}").touch()
+        if decentral.ranks.count() > 1:
+            time.sleep(0.1)  # The run must last long enough for all kills.
 
     options = {"plot": False, "progress": False, "checkpoint_every_s": 0.0, "callback": report}
     if folder.exists():
         return decentral.resume(folder, **options)[0]
-    spec = read_tables("language_model", smoke=True)
-    spec["algorithm"] = [table for table in spec["algorithm"] if table["kind"] == method]
-    spec["stop"]["time_s"] = 2000.0
-    spec["record"] = {"count": RECORDS}
+    spec = {
+        "name": method,
+        "topology": {"kind": "ring", "n": 6},
+        "problem": {"kind": "quadratic", "d": 20, "noise": 0.1},
+        "cluster": {"links": {"latency_s": 0.1}},
+        "stop": {"kind": "time", "time_s": 100.0},
+        "record": {"count": RECORDS},
+        "algorithm": [
+            {"kind": method, "optimizer": {"kind": "adamw", "learning_rate": 0.01}, **METHODS[method]}
+        ],
+    }
     return decentral.run(spec, out=folder, executor="sequential", **options)[0]
 
 
