@@ -15,6 +15,7 @@ import dataclasses
 import json
 import os
 import queue
+import re
 import select
 import signal
 import sys
@@ -34,6 +35,7 @@ _GRACE_S = 3.0
 _DEADLINE_S = 20.0
 """The longest time for which a rank outlives a failure that it knows of."""
 _KEYS = "decentral/watchdog/"
+_BROKEN_CONNECTION = re.compile(r"recv\(\)|send\(\)|SocketServer|Connection (closed|reset|refused)")
 _DEFAULT_HANDLERS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 
 
@@ -316,6 +318,8 @@ def _end_for(error: BaseException) -> None:
         stop_job(signal.SIGINT)
     elif isinstance(error, DecentralError):
         end_job(str(error), 2 if isinstance(error, InvalidInput) else 1)
+    elif type(error).__name__ == "JaxRuntimeError" and _BROKEN_CONNECTION.search(str(error)):
+        end_job(f"The connection to another rank broke, so that rank has probably died ({error}).", 1)
     else:
         end_job("".join(traceback.format_exception(error)).rstrip(), 1)
 
