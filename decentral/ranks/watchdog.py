@@ -35,7 +35,7 @@ _GRACE_S = 3.0
 _DEADLINE_S = 20.0
 """The longest time for which a rank outlives a failure that it knows of."""
 _KEYS = "decentral/watchdog/"
-_BROKEN_CONNECTION = re.compile(r"recv\(\)|send\(\)|SocketServer|Connection (closed|reset|refused)")
+_BROKEN_CONNECTION = re.compile(r"recv\(\)|send\(\)|SocketServer|Connection (closed|reset)")
 _DEFAULT_HANDLERS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 
 

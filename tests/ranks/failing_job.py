@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -40,6 +41,8 @@ def die_during_third_checkpoint(folder: Path) -> None:
     def write_or_die(path, arrays):
         written.append(path)
         if ranks.rank() == 1 and len(written) == 3:
+            while not path.with_name(path.name.replace("-1.shard", "-0.shard")).exists():
+                time.sleep(0.1)
             os.kill(os.getpid(), signal.SIGKILL)
         write_arrays(path, arrays)
 
