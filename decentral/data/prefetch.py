@@ -35,7 +35,11 @@ class BatchRequest:
 
     def read(self) -> list[PyTree]:
         """Read the micro-batches in the calling thread."""
-        return list(map(self.dataset.read, self.indices, self.seeds))
+        batches = map(self.dataset.read, self.indices, self.seeds)
+        if self.dataset.prefetch or self.dataset.array_bytes is not None:
+            return list(batches)
+        # A user's code may write every batch into the same arrays.
+        return [jax.tree.map(np.array, batch) for batch in batches]
 
 
 class _Pending(NamedTuple):

@@ -69,3 +69,18 @@ def test_a_problem_can_be_sent_while_it_reads_a_token_file(tmp_path):
     problem.batch(0, 0)
     copied = pickle.loads(cloudpickle.dumps(problem))
     np.testing.assert_array_equal(copied.batch(0, 1)[0], problem.batch(0, 1)[0])
+
+
+def test_a_batch_survives_the_next_read_into_the_same_array():
+    class Reusing(Logged):
+        output = np.zeros((64, 1), np.float32)
+
+        def read(self, indices, seed=0):
+            self.output[: len(indices), 0] = indices
+            return self.output[: len(indices)]
+
+    problem = make(Reusing(prefetch=False))
+    batches, _ = problem.batch(0, 0)
+    expected = np.array(batches)
+    problem.batch(1, 0)
+    np.testing.assert_array_equal(batches, expected)
