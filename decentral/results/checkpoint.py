@@ -62,12 +62,14 @@ def read_checkpoint(path: Path) -> LazyArrays:
     """
     allowed = "an intact file written by decentral"
     common = files.open_arrays(path, "checkpoint", allowed, f"{folders.DAMAGED} {_BEGIN_AGAIN}")
-    shards = []
+    shards: dict[str, LazyArrays] = {}
     for suffix in map(str, np.ravel(common.get(_SHARDS, []))):
         if not re.fullmatch(folders.SHARD_SUFFIX, suffix):
             raise damaged_checkpoint(path, f"{suffix!r} does not name a shard")
-        shards.append(files.open_arrays(path.with_suffix(suffix), "checkpoint", allowed, _DAMAGED_SHARD))
-    return LazyArrays.merge(common, *shards, without=[_SHARDS])
+        if suffix in shards:  # A small file could otherwise exhaust memory and file descriptors.
+            raise damaged_checkpoint(path, f"it lists the shard {suffix!r} twice")
+        shards[suffix] = files.open_arrays(path.with_suffix(suffix), "checkpoint", allowed, _DAMAGED_SHARD)
+    return LazyArrays.merge(common, *shards.values(), without=[_SHARDS])
 
 
 def verify_checkpoint(path: Path) -> None:

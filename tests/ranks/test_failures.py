@@ -31,6 +31,10 @@ def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     folders.write_arrays(damaged / "checkpoint/gossip.npz", {"shards": np.array(["./../../metrics.npz"])})
     with pytest.raises(decentral.InvalidInput, match="does not name a shard"):
         decentral.resume(damaged)
+    suffix = next(damaged.glob("checkpoint/*-0.shard")).name.removeprefix("gossip")
+    folders.write_arrays(damaged / "checkpoint/gossip.npz", {"shards": np.array([suffix, suffix])})
+    with pytest.raises(decentral.InvalidInput, match="twice"):
+        decentral.resume(damaged)
 
     stopped = run_ranks(3, [*JOB, "resume", folder], check=False)
     output = "".join(process.stderr for process in stopped)
