@@ -139,6 +139,8 @@ class RunWriter:
         Raises:
             InvalidInput: The folder holds something else, is in use, or cannot be written.
         """
+        # If only rank 0 makes this call, the job must fail before an earlier run is overwritten.
+        ranks.barrier("the creation of a run folder")
         path = ranks.on_first(
             lambda: str(folders.create(out, manifest["name"], manifest, overwrite=overwrite)),
             "the creation of a run folder",
