@@ -129,6 +129,10 @@ def resume(
             simulations = _restored(writer, setups, is_new=stop is not None) if setups else None
             # Everything above only reads, so a rejected run is left as it was.
             ranks.barrier("the resumption of a run")
+            if ranks.is_first():
+                # Every kill during a checkpoint leaves such files, which can be as large as the states.
+                for unfinished in (path / "checkpoint").glob(files.TEMPORARY):
+                    unfinished.unlink()
             if stop is not None:
                 with files.blaming(path, "DIR", "a folder that can be written", "{error}."):
                     ranks.on_first(lambda: folders.prepare_extension(path), "the extension of a run")
